@@ -31,9 +31,6 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// An entry is written twice: to the journal, and as rows.
-const WRITES_PER_ENTRY: u64 = 2;
-
 /// How long snapshots are refused after one did not fit, since each attempt writes the whole reserve.
 const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(30);
 
@@ -81,14 +78,20 @@ pub(super) fn admit_entries(core: &GroupState, entries: &[Entry], has_deletes_ah
         let EntryPayload::Normal(encoded) = &entry.payload else { continue };
         let Ok(proposal) = decode_proposal(encoded) else { return Err(RpcError::DiskFull(why)) };
         if proposal.commands.iter().any(|it| needs_disk_space(it) || is_recording && deletes_keys(it)) {
-            data_bytes += encoded.bytes.len() as u64;
+            data_bytes += written_bytes(encoded.bytes.len(), &proposal.commands);
         }
         leads_to_delete |= !is_recording && proposal.commands.iter().any(deletes_rows);
     }
-    if data_bytes == 0 || leads_to_delete && core.context.disk_reserve.take(WRITES_PER_ENTRY * data_bytes) {
+    if data_bytes == 0 || leads_to_delete && core.context.disk_reserve.take(data_bytes) {
         return Ok(());
     }
     Err(RpcError::DiskFull(why))
+}
+
+/// An entry is written twice: to the journal, and as rows. Its splices become whole rows and pages.
+fn written_bytes(entry_bytes: usize, commands: &[Command]) -> u64 {
+    let expanded_bytes: usize = commands.iter().map(Command::expanded_bytes).sum();
+    (2 * entry_bytes + expanded_bytes) as u64
 }
 
 /// Refuses `bytes` of a snapshot that a full disk must not take. One that replaces older rows frees their space.
@@ -145,5 +148,41 @@ pub(crate) fn deletes_keys(command: &Command) -> bool {
         other => other
             .steps()
             .any(|step| matches!(step, Step::Write(Table::Data, Operation::Delete { .. }) | Step::Remove(_))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bytes::Bytes;
+    use kvorum_api::{ShardId, Version, collection::Descriptor};
+    use kvorum_storage::{
+        codec::encoded_command_bytes,
+        command::Condition,
+        pages::CollectionPut,
+        splice::{CollectionSplice, SpliceBase},
+        txn::{Part, TxnCommand, TxnId},
+    };
+    use std::sync::Arc;
+
+    #[test]
+    fn spliced_pop_is_no_delete_and_costs_its_whole_row() {
+        let descriptor = Descriptor::decode(Bytes::from_static(b"\0\x01\x04\0\0\0\0\0\0\0\x07")).unwrap();
+        let base = SpliceBase { value: vec![b'x'; 10_100].into(), descriptor, pages: Vec::new() };
+        let pop = CollectionPut {
+            key: "list".into(),
+            value: base.value.slice(100..),
+            descriptor: Arc::new(base.descriptor.clone()),
+            edits: Arc::default(),
+            ttl_ms: None,
+            condition: Condition::Version(Version::default()),
+        };
+        let step = Step::SpliceCollection(Arc::new(CollectionSplice::of(&pop, &base).unwrap()));
+        let part = Part { steps: vec![(0, step)], ..Part::default() };
+        let command = Command::from(TxnCommand::Prepare { id: TxnId(Version::default()), primary: ShardId(1), part });
+        assert!(needs_disk_space(&command) && !deletes_rows(&command));
+        let entry_bytes = encoded_command_bytes(&command);
+        assert!(entry_bytes < 1_000);
+        assert!(written_bytes(entry_bytes, &[command]) > 10_000);
     }
 }

@@ -36,6 +36,7 @@ pub(super) const CASES: &[Case] = &[
     ("sweep_is_bounded_and_continues_after_a_restart", sweep_is_bounded_and_continues_after_a_restart),
     ("edits_of_a_row_that_is_gone_are_refused", edits_of_a_row_that_is_gone_are_refused),
     ("splice_expands_only_against_its_base", splice_expands_only_against_its_base),
+    ("splices_apply_alike_in_one_batch_and_after_a_snapshot", splices_apply_alike_in_one_batch_and_after_a_snapshot),
     ("string_operations_refuse_a_collection", string_operations_refuse_a_collection),
     ("intent_keeps_its_pages_and_blocks_no_page_read", intent_keeps_its_pages_and_blocks_no_page_read),
     ("moment_has_a_whole_collection_or_is_refused", moment_has_a_whole_collection_or_is_refused),
@@ -84,6 +85,18 @@ pub(crate) fn small(key: &str, value: &str) -> CollectionPut {
 
 pub(crate) fn step(put: CollectionPut) -> Step {
     Step::PutCollection(Arc::new(put))
+}
+
+/// The splice that removes the first of a stored collection's many pages, and adds one after the last.
+pub(super) fn rotation(shard: &CpShard, key: &str) -> Step {
+    let entry = shard.get(key.as_bytes()).unwrap().entry.unwrap();
+    let before = ids_of(&entry);
+    let after: Vec<PageId> = before.iter().map(|id| id + 1).collect();
+    let condition = Condition::Version(entry.version);
+    let put = CollectionPut { condition, ..paged(key, entry.generation().unwrap(), &before, &after) };
+    let descriptor = Descriptor::clone(entry.collection.as_deref().unwrap());
+    let base = SpliceBase { value: entry.value.unwrap(), descriptor, pages: vec![(before[0], page(before[0]))] };
+    Step::SpliceCollection(Arc::new(CollectionSplice::of(&put, &base).unwrap()))
 }
 
 /// The command that commits steps in this shard alone.
@@ -259,6 +272,38 @@ fn splice_expands_only_against_its_base(fixture: &mut dyn Fixture) {
     assert_eq!(stored_rows(&replica.shard)[0].entry.collection, Some(new.descriptor));
     assert_eq!(replica.shard.read_pages(&read_of("k", 5, &[1, 100])).unwrap(), [None, Some(page(1))]);
     assert_eq!(audit(&replica.shard), PageCounts { pages: 99, marks: 0 });
+}
+
+fn splices_apply_alike_in_one_batch_and_after_a_snapshot(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::new(fixture);
+    put_ok(&mut replica, paged("k", 5, &[], &Vec::from_iter(0..100)));
+    let splice = rotation(&replica.shard, "k");
+    let aborted = id(&replica, 100);
+    prepare(&mut replica, aborted, vec![splice.clone()]);
+    run(&mut replica, TxnCommand::Resolve { id: aborted, commit: None });
+    commit(&mut replica, vec![splice]).unwrap();
+
+    replica.time_ms += 1_000;
+    let splice = rotation(&replica.shard, "k");
+    let committed = id(&replica, 101);
+    prepare(&mut replica, committed, vec![splice.clone()]);
+    let installed = CpShard::open(MemDisk::new().open(), SPEC).unwrap();
+    transfer(&replica.shard, &installed);
+    let transferred = replica.log.len();
+    run(&mut replica, TxnCommand::Resolve { id: committed, commit: Some(committed.0) });
+    assert_eq!(commit(&mut replica, vec![splice]).unwrap_err().cause, Cause::Condition);
+    let splice = rotation(&replica.shard, "k");
+    commit(&mut replica, vec![splice]).unwrap();
+
+    installed.apply(&replica.log[transferred..]).unwrap();
+    // Here every base is in the unwritten batch.
+    let batched = CpShard::open(MemDisk::new().open(), SPEC).unwrap();
+    batched.apply(&replica.log).unwrap();
+    for shard in [&replica.shard, &installed, &batched] {
+        assert_eq!(shard.applied_hash(), replica.shard.applied_hash());
+        assert_eq!(ids_of(&stored_rows(shard)[0].entry), Vec::from_iter(3..103_u64));
+        assert_eq!(audit(shard), PageCounts { pages: 100, marks: 0 });
+    }
 }
 
 fn string_operations_refuse_a_collection(fixture: &mut dyn Fixture) {

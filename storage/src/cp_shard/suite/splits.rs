@@ -2,7 +2,7 @@
 
 use super::{
     Case, Fixture,
-    collections::{commit, commit_command, paged, put_ok, step, stored_rows},
+    collections::{commit, commit_command, ids_of, paged, put_ok, rotation, step, stored_rows},
     failpoint::FaultyEngine,
     fixture::{SPEC, TestReplica, apply_next, bytes, contents_of, delete, increment, put, put_ttl, settings},
     history::{HOUR_MS, keeping, last, read, transfer},
@@ -43,6 +43,7 @@ pub(super) const CASES: &[Case] = &[
     ("full_cache_takes_writes_while_it_is_counted", full_cache_takes_writes_while_it_is_counted),
     ("full_cache_stays_near_its_bound_across_a_split", full_cache_stays_near_its_bound_across_a_split),
     ("pages_and_marks_are_counted_again", pages_and_marks_are_counted_again),
+    ("splice_that_is_retried_in_a_child_applies_once", splice_that_is_retried_in_a_child_applies_once),
     ("inherited_history_is_kept_and_then_swept", inherited_history_is_kept_and_then_swept),
     ("sealed_parent_never_touches_the_rows", sealed_parent_never_touches_the_rows),
     ("sealed_snapshot_keeps_the_rows_of_a_late_replica", sealed_snapshot_keeps_the_rows_of_a_late_replica),
@@ -428,6 +429,25 @@ fn pages_and_marks_are_counted_again(fixture: &mut dyn Fixture) {
     assert_eq!(high.state().pages, PageCounts { pages: 2, marks: 0 });
     assert_eq!(replica.state().pages, PageCounts::default());
     assert_eq!(rows_in(&replica, ColumnFamily::Locks), edited.len() + 2);
+}
+
+fn splice_that_is_retried_in_a_child_applies_once(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::new(fixture);
+    put_ok(&mut replica, paged("z", 1, &[], &Vec::from_iter(0..100)));
+    let early = commit_command(&replica, vec![rotation(&replica.shard, "z")]);
+    run(&mut replica, early.clone());
+    let late = commit_command(&replica, vec![rotation(&replica.shard, "z")]);
+    let [_, high] = split(&mut replica);
+    assert_eq!(replica.apply(vec![late.clone().into()]), [REFUSED]);
+    // A retry's base is gone, but a failed condition would make the writer run its command again.
+    for (command, is_repeated) in [(early, true), (late.clone(), false), (late, true)] {
+        let outcome = apply_one(&high, replica.time_ms, command.into());
+        let Outcome::Txn(outcome) = outcome else { panic!("{outcome:?}") };
+        assert!(matches!(*outcome, TxnOutcome::Finished(it) if it.repeated == is_repeated && it.verdict.is_ok()));
+    }
+    settle(&high, replica.time_ms);
+    assert_eq!(ids_of(&stored_rows(&high)[0].entry), Vec::from_iter(2..102_u64));
+    assert_eq!(high.state().pages, PageCounts { pages: 100, marks: 0 });
 }
 
 fn inherited_history_is_kept_and_then_swept(fixture: &mut dyn Fixture) {
