@@ -21,6 +21,17 @@ impl Expiry {
     /// kept by backups and exports, and means nothing to a client that does not know the flag.
     pub const LOCK_ROW_MS: u64 = 253_402_214_407_101;
 
+    /// The time that replies and exports show for an expiry that only a bound gave. A row that is written with it is
+    /// evictable like the original, also if its keyspace gets a bound only later.
+    pub const IMPLIED_MS: u64 = Self::LOCK_ROW_MS + 1;
+
+    /// The time of expiry in a reply, unless only a bound gave it.
+    #[inline]
+    #[must_use]
+    pub fn own_ms(expires_ms: Option<u64>) -> Option<u64> {
+        expires_ms.filter(|expires_ms| *expires_ms != Self::IMPLIED_MS)
+    }
+
     /// Reads the `ttl_ms` of a put.
     #[must_use]
     pub const fn from_ttl_ms(ttl_ms: u64) -> Self {

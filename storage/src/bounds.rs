@@ -21,8 +21,8 @@ pub const EXISTING_LOCK_MS_MAX: u64 = 300_000;
 pub const LOCK_TOKEN_BYTES_MAX: usize = 128;
 
 /// The flag of an expiry that only a bound gave: a shard's default time to live from feature version 6, unless its
-/// keyspace has one. Such an expiry is this bit and the time of the write. It makes a row evictable, never comes, and
-/// is not shown. As a part of the expiry, the flag is kept by everything that copies a row, in any release.
+/// keyspace has one. Such an expiry is this bit and the time of the write. It makes a row evictable and never comes.
+/// As a part of the expiry, the flag is kept by everything that copies a row, in any release.
 pub const IMPLIED_TTL_MS: u64 = 1 << 50;
 
 const _: () = assert!(kvorum_api::limits::EXPIRES_MS_MAX + kvorum_api::limits::TTL_MS_MAX < IMPLIED_TTL_MS);

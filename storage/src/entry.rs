@@ -19,7 +19,7 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::{
-    Dot, MergeRule, Version, VersionVector,
+    Dot, Expiry, MergeRule, Version, VersionVector,
     collection::{Descriptor, Paging},
 };
 use std::sync::Arc;
@@ -164,11 +164,18 @@ impl Entry {
         self.expires_ms.is_some_and(|expires_ms| expires_ms <= time_ms)
     }
 
-    /// The expiry that callers see: `None` if only a bound gave it ([`IMPLIED_TTL_MS`]).
+    /// The expiry for a reply. An implied one ([`IMPLIED_TTL_MS`]) becomes a time that a write can name.
+    #[inline]
+    #[must_use]
+    pub fn shown_expires_ms(&self) -> Option<u64> {
+        self.expires_ms.map(|expires_ms| if expires_ms < IMPLIED_TTL_MS { expires_ms } else { Expiry::IMPLIED_MS })
+    }
+
+    /// The expiry, unless only a bound gave it, to this row or to the one that it was copied from.
     #[inline]
     #[must_use]
     pub fn own_expires_ms(&self) -> Option<u64> {
-        self.expires_ms.filter(|expires_ms| *expires_ms < IMPLIED_TTL_MS)
+        Expiry::own_ms(self.shown_expires_ms())
     }
 
     /// Where the elements are, if it is a large collection.

@@ -48,7 +48,7 @@ pub(super) fn to_batch(consumer: ConsumerId, keyspace: &KeyspaceRow, shard: Shar
 }
 
 fn to_image(entry: Entry) -> Option<Image> {
-    let expires_ms = entry.own_expires_ms();
+    let expires_ms = entry.shown_expires_ms();
     let mut image = Image::new(entry.value?, entry.version);
     image.expires_ms = expires_ms;
     image.collection = entry.collection.as_deref().map(CollectionSummary::from);

@@ -76,7 +76,7 @@ pub fn needs_time(Command { spec, args }: &Command, has_expiry: bool) -> bool {
 }
 
 pub fn has_expiry(entries: &Entries) -> bool {
-    entries.values().flatten().any(|entry| entry.expires_ms.is_some())
+    entries.values().flatten().any(|entry| Expiry::own_ms(entry.expires_ms).is_some())
 }
 
 pub fn version_of(stored: &Entries, key: &Key) -> Option<Version> {

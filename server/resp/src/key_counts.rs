@@ -3,6 +3,7 @@
 //! **Invariant.** However often `INFO` is sent, a node runs one count of a database at a time, and spends about a
 //! twentieth of its time on long ones.
 
+use kvorum_api::Expiry;
 use kvorum_client::ClientError;
 use kvorum_server_core::frontend::Frontend;
 use parking_lot::Mutex;
@@ -120,7 +121,7 @@ async fn count_keys(
     let mut count = KeyCount::default();
     while let Some(entry) = entries.next().await? {
         consume_budget().await;
-        if let Some(expires_ms) = entry.expires_ms {
+        if let Some(expires_ms) = Expiry::own_ms(entry.expires_ms) {
             count.expires += 1;
             count.ttl_ms_sum += u128::from(expires_ms.saturating_sub(frontend.access.now_ms()));
         }

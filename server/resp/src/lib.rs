@@ -40,7 +40,7 @@ mod view;
 use cursors::Cursors;
 use futures::{Stream, StreamExt as _};
 use key_counts::KeyCounts;
-use kvorum_api::{EvictionPolicy, Feature, Mode};
+use kvorum_api::{EvictionPolicy, Mode};
 use kvorum_server_core::{
     access::Caller,
     connection::Connection,
@@ -116,9 +116,8 @@ impl Server {
         let keyspace = table.keyspace(&self.databases[db]).ok().filter(|keyspace| keyspace.is_bounded());
         let policy = match keyspace.map(|keyspace| keyspace.row.options.bound.eviction) {
             None => EvictionPolicy::NoEviction,
-            Some(_) if !table.map.has(Feature::EvictionByUse) => EvictionPolicy::VolatileTtl,
-            // It evicts strings without a time to live, so every other name would promise too much.
-            Some(EvictionPolicy::Safe) => EvictionPolicy::AllKeysLru,
+            // Redis has no such policy, and this is the released reply.
+            Some(EvictionPolicy::Safe) => EvictionPolicy::VolatileTtl,
             Some(policy) => policy,
         };
         policy.as_str()

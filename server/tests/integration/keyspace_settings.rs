@@ -10,6 +10,7 @@ use crate::{
     compatibility::{THIRD, read_with, start_on_released_data},
 };
 use kvorum_api::{
+    Expiry,
     live::{self, keyspaces_client::KeyspacesClient},
     proto,
 };
@@ -112,10 +113,10 @@ async fn settings_are_applied_in_steps_before_feature_version_6() {
     assert_eq!((created.history.unwrap().keep_ms, created.bound.unwrap().max_bytes), (3_600_000, 1 << 20));
     assert_eq!(created.protected, Some(true));
     assert_all_settings_or_none(&cluster).await;
-    Box::pin(assert_bounds_are_as_released(&cluster)).await;
+    Box::pin(assert_bounds_change_at_finalizing(&cluster)).await;
 }
 
-async fn assert_bounds_are_as_released(cluster: &Cluster) {
+async fn assert_bounds_change_at_finalizing(cluster: &Cluster) {
     let create = ["keyspace", "create", "lru", "--timeout", "60s", "--max-bytes", "1MiB", "--eviction"];
     let refused = kvctl(cluster, &[&create[..], &["allkeys-lru"]].concat()).await;
     assert!(refused.err.contains("feature version 6"), "{refused:?}");
@@ -127,6 +128,25 @@ async fn assert_bounds_are_as_released(cluster: &Cluster) {
 
     kvctl(cluster, &[&create[..], &["safe"]].concat()).await.ok();
     node.kv().put(request(cluster, put_in("lru", "k", "v"))).await.unwrap();
-    let found = node.kv().get(request(cluster, get_from("lru", "k"))).await.unwrap().into_inner();
-    assert!(found.entry.unwrap().expires_ms.is_some());
+    let released = wait_until("the row", || expiry_of(cluster, "k")).await;
+    assert!(released < Expiry::IMPLIED_MS);
+
+    // The shard gets new settings, although the keyspace's own have not changed.
+    let gives_implied_expiry = || async {
+        kvctl(cluster, &["cluster", "upgrade", "finalize"]).await;
+        node.kv().put(request(cluster, put_in("lru", "new", "v"))).await.ok()?;
+        expiry_of(cluster, "new").await.filter(|expires_ms| *expires_ms == Expiry::IMPLIED_MS)
+    };
+    wait_until("an implied expiry", gives_implied_expiry).await;
+    assert_eq!(wait_until("the older row", || expiry_of(cluster, "k")).await, released);
+    let takes_policy = || async {
+        let run = kvctl(cluster, &["keyspace", "alter", "lru", "--eviction", "allkeys-lru"]).await;
+        (run.code == 0).then_some(())
+    };
+    wait_until("a policy", takes_policy).await;
+}
+
+async fn expiry_of(cluster: &Cluster, key: &'static str) -> Option<u64> {
+    let found = cluster.nodes[0].kv().get(request(cluster, get_from("lru", key))).await.ok()?;
+    found.into_inner().entry?.expires_ms
 }

@@ -39,7 +39,7 @@ pub struct Item {
 impl Head {
     pub fn of(entry: &Entry) -> Head {
         // Another protocol's time to live can end later than any time that a write may name.
-        let expiry = entry.expires_ms.map(|expires_ms| Expiry::At(expires_ms.min(EXPIRES_MS_MAX)));
+        let expiry = Expiry::own_ms(entry.expires_ms).map(|expires_ms| Expiry::At(expires_ms.min(EXPIRES_MS_MAX)));
         Head { kind: entry.descriptor().map(|descriptor| descriptor.kind), expiry }
     }
 }

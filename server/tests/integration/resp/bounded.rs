@@ -157,9 +157,9 @@ async fn cache_keeps_its_size_its_locks_and_its_queues_across_a_kill() {
         redis.wait_for("EXISTS hits", ":1");
         redis.wait_for("LINDEX jobs 0", "$5 first");
         redis.wait_for("STRLEN c499", ":1024");
-        redis.expect("CONFIG GET maxmemory*", "*4 $9 maxmemory $6 262144 $16 maxmemory-policy $11 allkeys-lru");
+        redis.expect("CONFIG GET maxmemory*", "*4 $9 maxmemory $6 262144 $16 maxmemory-policy $12 volatile-ttl");
         assert_eq!(info(&mut redis, "maxmemory"), "262144");
-        assert_eq!(info(&mut redis, "maxmemory_policy"), "allkeys-lru");
+        assert_eq!(info(&mut redis, "maxmemory_policy"), "volatile-ttl");
         assert_eq!(info(&mut redis, "kvorum_eviction"), "safe");
         assert_eq!(info(&mut redis, "evicted_keys"), evictions.to_string());
         assert_eq!(info(&mut redis, "used_memory"), metric(node, "kv_keyspace_used_bytes").to_string());

@@ -8,6 +8,7 @@ use crate::{
     backup::destination,
     cluster::{Cluster, calls},
 };
+use kvorum_api::Expiry;
 use std::fs;
 
 /// Sets a limiter's window only if it has none. Tabs, because a space would end the word.
@@ -50,7 +51,7 @@ async fn every_node_shows_no_time_to_live_and_the_hits_of_all_protocols() {
     let client = connect(&cluster);
     let cache = client.keyspace("cache");
     cache.put("k", "v").await.unwrap();
-    assert_eq!(cache.get("k").await.unwrap().entry.unwrap().expires_ms, None);
+    assert_eq!(cache.get("k").await.unwrap().entry.unwrap().expires_ms, Some(Expiry::IMPLIED_MS));
     assert!(cache.get("absent").await.unwrap().entry.is_none());
     client.keyspace("default").get("absent").await.unwrap();
     for node in &cluster.nodes {
@@ -114,7 +115,33 @@ async fn policy_and_implied_expiry_survive_files_backups_and_exports() {
 
     let export = cluster.root().join("rows.jsonl").display().to_string();
     run(&cluster, &format!("-k default export {export}")).await.ok();
-    run(&cluster, "keyspace create cache --max-bytes 1MiB --eviction volatile-lru").await.ok();
+    // Without a bound, only the file can make the rows evictable.
+    run(&cluster, "keyspace create cache").await.ok();
     run(&cluster, &format!("-k cache import {export}")).await.ok();
     assert_copies_are_evictable(&cluster).await;
+}
+
+#[tokio::test]
+async fn policy_and_implied_expiry_survive_a_split_and_a_removed_bound() {
+    let cluster = start(1).await;
+    run(&cluster, "keyspace create cache --max-bytes 1MiB --eviction noeviction").await.ok();
+    let mut redis = Redis::connect(&cluster.nodes[0], 1);
+    set_all(&mut redis, "a", 0..100);
+    set_all(&mut redis, "z", 0..100);
+    let parent = described(&cluster, "cache").await["shards"][0]["id"].as_u64().unwrap();
+    run(&cluster, &format!("shard split cache/{parent} --at m")).await.ok();
+    assert_eq!(described(&cluster, "cache").await["eviction"], "noeviction");
+    set_all(&mut redis, "a", 100..101);
+    set_all(&mut redis, "z", 100..101);
+
+    run(&cluster, "keyspace alter cache --max-bytes off").await.ok();
+    let client = connect(&cluster);
+    let cache = client.keyspace("cache");
+    for key in ["a0", "a100", "z0", "z100"] {
+        redis.wait_for(&format!("TTL {key}"), ":-1");
+        assert_eq!(cache.get(key).await.unwrap().entry.unwrap().expires_ms, Some(Expiry::IMPLIED_MS), "{key}");
+    }
+    redis.wait_until("INFO keyspace", |text| text.contains("db1:keys=202,expires=0"));
+    run(&cluster, "keyspace alter cache --max-bytes 128KiB").await.ok();
+    redis.wait_until("DBSIZE", |reply| reply[1..].parse::<u64>().is_ok_and(|keys| keys < 128));
 }
