@@ -1,7 +1,8 @@
-//! The description of a stored hash, set, sorted set or list, and how it travels with an entry.
+//! The description of a stored hash, set, sorted set, list or stream, and how it travels with an entry.
 //!
 //! A collection's entry has JSON as its value: all elements if it is small, otherwise a summary. In a reply, its
-//! `values` hold one encoded [`Descriptor`]. A server sends such an entry only to a caller that sets [`HEADER`].
+//! `values` hold one encoded [`Descriptor`]. A server sends such an entry only to a caller that sets [`HEADER`], and
+//! a stream only to one that also sets [`STREAMS_HEADER`].
 //!
 //! ```text
 //!   descriptor │ 0 │ 1 │ kind │ count (8) │ and if it is paged: generation (8) │ page bytes (8) │ root … │
@@ -17,10 +18,13 @@ pub const FEATURE_VERSION: u32 = crate::Feature::Collections.version();
 /// The gRPC metadata key with which a caller accepts collections in replies. Its value is `1`.
 pub const HEADER: &str = "kv-collections";
 
+/// The gRPC metadata key with which a caller that sets [`HEADER`] also accepts streams. Its value is `1`.
+pub const STREAMS_HEADER: &str = "kv-streams";
+
 /// No JSON starts with a zero, so a descriptor never equals its entry's value, as a lone sibling does.
 const PREFIX: [u8; 2] = [0, 1];
 
-/// The type of a collection. The numbers are stored on disk.
+/// The type of a collection that is not a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Kind {
@@ -58,6 +62,56 @@ impl fmt::Display for Kind {
     }
 }
 
+/// The type of any collection. [`Kind`] is released, so it cannot gain streams. The numbers are stored on disk.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[repr(u8)]
+pub enum StoredKind {
+    Hash = 1,
+    Set = 2,
+    SortedSet = 3,
+    List = 4,
+    Stream = 5,
+}
+
+impl StoredKind {
+    pub const ALL: [StoredKind; 5] = [Self::Hash, Self::Set, Self::SortedSet, Self::List, Self::Stream];
+
+    /// `None` for a stream.
+    #[must_use]
+    pub fn released(self) -> Option<Kind> {
+        Kind::ALL.into_iter().find(|kind| StoredKind::from(*kind) == self)
+    }
+
+    /// The name that Redis's `TYPE` gives it.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        self.released().map_or("stream", Kind::name)
+    }
+
+    #[must_use]
+    pub fn from_name(name: &str) -> Option<StoredKind> {
+        StoredKind::ALL.into_iter().find(|kind| kind.name() == name)
+    }
+}
+
+impl From<Kind> for StoredKind {
+    fn from(kind: Kind) -> StoredKind {
+        match kind {
+            Kind::Hash => StoredKind::Hash,
+            Kind::Set => StoredKind::Set,
+            Kind::SortedSet => StoredKind::SortedSet,
+            Kind::List => StoredKind::List,
+        }
+    }
+}
+
+impl fmt::Display for StoredKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
 /// Names a page within a generation. It is random, and a page never changes: an edit writes a page with a new id.
 #[doc(hidden)]
 pub type PageId = u64;
@@ -70,7 +124,7 @@ pub struct Paging {
     pub generation: u64,
     /// The size of all its pages.
     pub page_bytes: u64,
-    /// The top of its tree.
+    /// The top of its tree. A stream's starts with the number of entries that were ever added, in 8 bytes.
     pub root: Bytes,
 }
 
@@ -100,14 +154,29 @@ impl PageEdits {
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Descriptor {
-    pub kind: Kind,
-    /// The number of elements; at least 1.
+    pub kind: StoredKind,
+    /// The number of elements. Only a stream can have none.
     pub count: u64,
     /// `None` if the value holds every element.
     pub paging: Option<Paging>,
 }
 
 impl Descriptor {
+    #[must_use]
+    pub fn is_stream(&self) -> bool {
+        self.kind == StoredKind::Stream
+    }
+
+    /// Whether it is a later state of the stream `earlier`, to which no entry has been added.
+    #[must_use]
+    pub fn only_consumes(&self, earlier: &Descriptor) -> bool {
+        let (Some(new), Some(old)) = (&self.paging, &earlier.paging) else { return false };
+        self.is_stream()
+            && self.count <= earlier.count
+            && new.generation == old.generation
+            && new.root.first_chunk::<8>() == old.root.first_chunk::<8>()
+    }
+
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut bytes = Vec::with_capacity(self.encoded_bytes());
@@ -136,7 +205,7 @@ impl Descriptor {
         }
         bytes.advance(PREFIX.len());
         let number = bytes.try_get_u8().ok()?;
-        let kind = Kind::ALL.into_iter().find(|kind| *kind as u8 == number)?;
+        let kind = StoredKind::ALL.into_iter().find(|kind| *kind as u8 == number)?;
         let count = bytes.try_get_u64().ok()?;
         if bytes.is_empty() {
             return Some(Descriptor { kind, count, paging: None });
@@ -183,12 +252,12 @@ mod tests {
 
     fn paged() -> Descriptor {
         let paging = Paging { generation: 2, page_bytes: 3, root: Bytes::from_static(b"root") };
-        Descriptor { kind: Kind::List, count: 1, paging: Some(paging) }
+        Descriptor { kind: StoredKind::List, count: 1, paging: Some(paging) }
     }
 
     #[test]
     fn descriptors_have_golden_bytes() {
-        let small = Descriptor { kind: Kind::Hash, count: 7, paging: None };
+        let small = Descriptor { kind: StoredKind::Hash, count: 7, paging: None };
         let small_bytes = b"\0\x01\x01\0\0\0\0\0\0\0\x07";
         let paged_bytes = b"\0\x01\x04\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x03root";
         for (descriptor, bytes) in [(small, &small_bytes[..]), (paged(), &paged_bytes[..])] {

@@ -1,8 +1,8 @@
 //! A collection of any kind: opening its row, and finishing it for a write.
 
 use crate::{
-    Descriptor, Element, Hash, Kind, List, Pages, Result, Set, Sizes, SortedSet, Stored, edit::Write, small::Small,
-    store::Store,
+    Descriptor, Element, Error, Hash, Kind, List, Pages, Result, Set, Sizes, SortedSet, Stored, Stream, edit::Write,
+    small::Small, store::Store,
 };
 use bytes::Bytes;
 use std::ops::Range;
@@ -14,62 +14,86 @@ pub enum Collection {
     Set(Set),
     SortedSet(SortedSet),
     List(List),
+    Stream(Stream),
+}
+
+/// Evaluates one expression for the kinds that have a `Store`, and another for a stream.
+macro_rules! either {
+    ($collection:expr, $store:pat => $of_store:expr, $stream:pat => $of_stream:expr) => {
+        match $collection {
+            Collection::Hash(Hash($store))
+            | Collection::Set(Set($store))
+            | Collection::SortedSet(SortedSet($store))
+            | Collection::List(List($store)) => $of_store,
+            Collection::Stream($stream) => $of_stream,
+        }
+    };
 }
 
 impl Collection {
     /// An empty collection.
     #[must_use]
     pub fn new(kind: Kind) -> Collection {
-        Collection::of(Store::new(kind))
+        if kind == Kind::Stream { Stream::new().into() } else { Collection::of(Store::new(kind)) }
     }
 
     /// Opens a row. It reads no page, and ignores the `value` of a paged collection.
     pub fn open(value: &[u8], descriptor: &Descriptor) -> Result<Collection> {
+        if descriptor.kind == Kind::Stream {
+            return Stream::open(descriptor).map(Collection::Stream);
+        }
         Store::open(value, descriptor).map(Collection::of)
     }
 
     #[must_use]
     pub fn with_sizes(mut self, sizes: Sizes) -> Collection {
-        self.store_mut().sizes = sizes;
+        either!(&mut self, store => store.sizes = sizes, stream => stream.set_sizes(sizes));
         self
     }
 
     #[must_use]
     pub fn kind(&self) -> Kind {
-        self.store().kind
+        either!(self, store => store.kind, _ => Kind::Stream)
     }
 
     #[must_use]
     pub fn len(&self) -> u64 {
-        self.store().count()
+        either!(self, store => store.count(), stream => stream.len())
     }
 
+    /// The number of its [elements](Collection::elements): its length, or all records of a stream.
+    #[must_use]
+    pub fn element_count(&self) -> u64 {
+        either!(self, store => store.count(), stream => stream.record_count())
+    }
+
+    /// Whether it needs no row. A stream that has lost its entries still needs one.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.len() == 0
+        self.element_count() == 0
     }
 
     #[must_use]
     pub fn is_paged(&self) -> bool {
-        self.store().is_paged()
+        either!(self, store => store.is_paged(), _ => true)
     }
 
     /// The size of its JSON, or of its root and all pages. It reads no page.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.store().bytes()
+        either!(self, store => store.bytes(), stream => stream.bytes())
     }
 
     /// The generation of the stored pages that it reads; `None` if it reads none.
     #[must_use]
     pub fn generation(&self) -> Option<u64> {
-        self.store().generation
+        either!(self, store => store.generation, stream => stream.generation)
     }
 
     /// Whether it was edited since it was opened. Writing an equal value, or removing nothing, is no edit.
     #[must_use]
     pub fn is_changed(&self) -> bool {
-        self.store().changed
+        either!(self, store => store.changed, stream => stream.is_changed())
     }
 
     /// What to write in place of the row that was opened; `None` if it is empty, and the row must be deleted.
@@ -77,23 +101,28 @@ impl Collection {
     /// Page ids and a new generation are derived from `seed`, so it must be random for each call.
     #[must_use]
     pub fn finish(&self, seed: u64) -> Option<Stored> {
-        self.store().finish(seed)
+        either!(self, store => store.finish(seed), stream => stream.finish(seed))
     }
 
     /// A copy that refers to no stored page, and so can be written under any key. It loads every page, unless
     /// [`Collection::bytes`] is above `bytes_max`.
     pub fn detach(&self, pages: &mut dyn Pages, bytes_max: u64) -> Result<Collection> {
-        self.store().detach(pages, bytes_max).map(Collection::of)
+        let bytes = self.bytes();
+        if bytes > bytes_max {
+            return Err(Error::TooLarge { bytes, bytes_max });
+        }
+        either!(self, store => store.detach(pages).map(Collection::of), stream => Ok(stream.detach(pages)?.into()))
     }
 
     /// The elements at these ranks. Their pages stay in memory until the collection is dropped.
     pub fn elements(&self, pages: &mut dyn Pages, ranks: Range<u64>) -> Result<Vec<Element>> {
-        self.store().range(pages, ranks)
+        either!(self, store => store.range(pages, ranks), stream => stream.records(pages, ranks))
     }
 
     /// All elements in the JSON of a small collection; `None` if that exceeds `bytes_max`, or a field is not UTF-8.
+    /// A stream has no such JSON.
     pub fn json(&self, pages: &mut dyn Pages, bytes_max: usize) -> Result<Option<Bytes>> {
-        if self.bytes() > bytes_max as u64 {
+        if self.kind() == Kind::Stream || self.bytes() > bytes_max as u64 {
             return Ok(None);
         }
         let elements = self.elements(pages, 0..self.len())?;
@@ -102,7 +131,7 @@ impl Collection {
 
     /// Appends to a list, or adds and replaces by name, where the last duplicate wins. Returns how many are new.
     pub fn extend(&mut self, pages: &mut dyn Pages, mut elements: Vec<Element>) -> Result<u64> {
-        let store = self.store_mut();
+        let store = either!(self, store => store, stream => return stream.extend(pages, &elements));
         for element in &mut elements {
             if store.kind != Kind::Hash {
                 element.value = Bytes::new();
@@ -125,24 +154,7 @@ impl Collection {
             Kind::Set => Collection::Set(Set(store)),
             Kind::SortedSet => Collection::SortedSet(SortedSet(store)),
             Kind::List => Collection::List(List(store)),
-        }
-    }
-
-    fn store(&self) -> &Store {
-        match self {
-            Collection::Hash(Hash(store))
-            | Collection::Set(Set(store))
-            | Collection::SortedSet(SortedSet(store))
-            | Collection::List(List(store)) => store,
-        }
-    }
-
-    fn store_mut(&mut self) -> &mut Store {
-        match self {
-            Collection::Hash(Hash(store))
-            | Collection::Set(Set(store))
-            | Collection::SortedSet(SortedSet(store))
-            | Collection::List(List(store)) => store,
+            Kind::Stream => unreachable!("a stream has no store"),
         }
     }
 }

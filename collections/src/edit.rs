@@ -112,7 +112,7 @@ impl Editor<'_> {
     /// Keeps the root small by adding levels, and drops levels that it no longer needs.
     pub fn resize_root(&mut self, root: &mut Node) -> Result<()> {
         // A row's roots share the size of one page.
-        let roots = if matches!(self.layout, Layout::Scores | Layout::Members) { 2 } else { 1 };
+        let roots = if matches!(self.layout, Layout::Scores | Layout::Members | Layout::Stream) { 2 } else { 1 };
         let bytes_max = self.page_bytes / roots;
         if root.children.is_empty() {
             root.level = 0;

@@ -1,4 +1,4 @@
-//! Hashes, sets, sorted sets and lists, and how they are stored in a row and its pages. Pure.
+//! Hashes, sets, sorted sets, lists and streams, and how they are stored in a row and its pages. Pure.
 //!
 //! A small collection is JSON in its row. A large one is a counted B+ tree of immutable pages, whose root is in the
 //! row. The caller [opens](Collection::open) a row, edits it, and [finishes](Collection::finish) it for a write.
@@ -13,13 +13,17 @@ mod load;
 mod page;
 mod small;
 mod store;
+mod stream;
 #[cfg(test)]
 mod tests;
 mod tree;
 
 pub use collection::Collection;
 pub use kinds::{End, Hash, List, Set, SortedSet};
-pub use kvorum_api::collection::{Descriptor, Kind, PageEdits, PageId, Paging};
+pub use kvorum_api::collection::{Descriptor, PageEdits, PageId, Paging, StoredKind as Kind};
+pub use stream::{
+    Consumer, Group, GroupInfo, PendingEntry, Stream, StreamEntry, StreamHeader, StreamId, StreamRecord, Trim,
+};
 
 use bytes::Bytes;
 
@@ -56,6 +60,9 @@ pub enum Error {
     NotANumber,
     #[error("the collection has {bytes} bytes, and one command may copy {bytes_max}; copy its elements in parts")]
     TooLarge { bytes: u64, bytes_max: u64 },
+    /// A limit or a rule of streams.
+    #[error("{0}")]
+    Refused(&'static str),
 }
 
 pub type Result<T> = std::result::Result<T, Error>;
@@ -83,12 +90,12 @@ pub struct Stored {
     pub edits: PageEdits,
 }
 
-/// An element of any kind of collection.
+/// An element of any kind of collection. A stream's is an encoded [`StreamRecord`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Element {
     /// The field, member or list element.
     pub name: Bytes,
-    /// Empty except in a hash.
+    /// Empty except in a hash or a stream.
     pub value: Bytes,
     /// Zero except in a sorted set.
     pub score: f64,

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   page    │ version │ layout │ level │ elements if the level is 0, otherwise children … │
-//!   element │ length │ name │ in a hash: length │ value │ in a sorted set: score (8) │
+//!   element │ length │ name │ in a hash or stream: length │ value │ in a sorted set: score (8) │
 //!   child   │ id (8) │ count │ bytes │ bytes below │ except in a list: order (8) │ length │ name │
 //! ```
 
@@ -30,6 +30,8 @@ pub enum Layout {
     List = 4,
     /// A sorted set by name.
     Members = 5,
+    /// Both trees of a stream.
+    Stream = 6,
 }
 
 impl Layout {
@@ -40,6 +42,7 @@ impl Layout {
             Kind::Set => Layout::Set,
             Kind::SortedSet => Layout::Scores,
             Kind::List => Layout::List,
+            Kind::Stream => Layout::Stream,
         }
     }
 
@@ -48,6 +51,7 @@ impl Layout {
             Layout::Hash | Layout::Set | Layout::Members => Key::by_name(&element.name),
             Layout::Scores => Key::by_score(element.score, &element.name),
             Layout::List => Key::default(),
+            Layout::Stream => Key::by_bytes(&element.name),
         }
     }
 
@@ -66,7 +70,7 @@ impl Layout {
     pub fn element_bytes(self, element: &Element) -> usize {
         let name = string_bytes(&element.name);
         match self {
-            Layout::Hash => name + string_bytes(&element.value),
+            Layout::Hash | Layout::Stream => name + string_bytes(&element.value),
             Layout::Scores | Layout::Members => name + size_of::<f64>(),
             Layout::Set | Layout::List => name,
         }
@@ -90,6 +94,14 @@ impl<'a> Key<'a> {
     /// The hash is a scan's cursor. It has 48 bits, because some clients keep a cursor in a double.
     pub fn by_name(name: &'a [u8]) -> Key<'a> {
         Key { order: xxh3_64(name) >> 16, name }
+    }
+
+    /// Orders names as byte strings.
+    pub fn by_bytes(name: &'a [u8]) -> Key<'a> {
+        let mut first = [0; size_of::<u64>()];
+        let length = name.len().min(first.len());
+        first[..length].copy_from_slice(&name[..length]);
+        Key { order: u64::from_be_bytes(first), name }
     }
 
     pub fn by_score(score: f64, name: &'a [u8]) -> Key<'a> {
@@ -207,7 +219,7 @@ impl Node {
         for element in &self.elements {
             put_string(&mut page, &element.name);
             match layout {
-                Layout::Hash => put_string(&mut page, &element.value),
+                Layout::Hash | Layout::Stream => put_string(&mut page, &element.value),
                 Layout::Scores | Layout::Members => page.put_f64(element.score),
                 Layout::Set | Layout::List => {}
             }
@@ -265,7 +277,7 @@ pub fn count_of(children: &[Child]) -> u64 {
 fn take_element(layout: Layout, page: &mut Bytes) -> Result<Element> {
     let mut element = Element::named(take_string(page)?);
     match layout {
-        Layout::Hash => element.value = take_string(page)?,
+        Layout::Hash | Layout::Stream => element.value = take_string(page)?,
         Layout::Scores | Layout::Members => element.score = page.try_get_f64().map_err(|_| TRUNCATED)?,
         Layout::Set | Layout::List => {}
     }

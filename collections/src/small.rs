@@ -261,6 +261,7 @@ fn put_element(text: &mut Vec<u8>, kind: Kind, element: &Element) {
             text.push(b']');
         }
         Kind::Set | Kind::List => put_bytes(text, &element.name),
+        Kind::Stream => unreachable!("a stream is always paged"),
     }
     text.push(b',');
 }

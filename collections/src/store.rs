@@ -1,4 +1,4 @@
-//! The elements of a collection of any kind, small or paged, and the change from one form to the other.
+//! The elements of any collection but a stream, small or paged, and the change from one form to the other.
 //!
 //! An operation loads every page that it needs before its first edit, so a missing page changes nothing.
 
@@ -13,6 +13,7 @@ use crate::{
 use bytes::Bytes;
 use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
+pub const MISMATCH: Error = Error::Corrupt("its row contradicts its descriptor");
 const ALL: Range<u64> = 0..u64::MAX;
 /// More distinct names than this never fit in a small collection, where each of them would cost a scan.
 const SMALL_PUTS_MAX: usize = 4_096;
@@ -164,7 +165,6 @@ impl Store {
     }
 
     pub fn open(value: &[u8], descriptor: &Descriptor) -> Result<Store> {
-        const MISMATCH: Error = Error::Corrupt("its row contradicts its descriptor");
         let kind = descriptor.kind;
         let Some(paging) = &descriptor.paging else {
             let small = Small::open(kind, value)?;
@@ -210,15 +210,10 @@ impl Store {
             put_string(&mut root, &tree.finish(&mut ids, &mut edits));
         }
         descriptor.paging = Some(Paging { generation, page_bytes: trees.page_bytes(), root: root.into() });
-        let value = format!(r#"{{"$collection":"{}","count":{count}}}"#, self.kind).into();
-        Some(Stored { value, descriptor, edits })
+        Some(Stored { value: summary(&descriptor), descriptor, edits })
     }
 
-    pub fn detach(&self, pages: &mut dyn Pages, bytes_max: u64) -> Result<Store> {
-        let bytes = self.bytes();
-        if bytes > bytes_max {
-            return Err(Error::TooLarge { bytes, bytes_max });
-        }
+    pub fn detach(&self, pages: &mut dyn Pages) -> Result<Store> {
         let mut copy = Store { generation: None, changed: true, ..self.clone() };
         if let Form::Paged(trees) = &self.form {
             let mut loader = self.loader(pages);
@@ -481,6 +476,11 @@ impl Store {
         }
         before - count
     }
+}
+
+/// The value of a paged collection's row.
+pub fn summary(Descriptor { kind, count, .. }: &Descriptor) -> Bytes {
+    format!(r#"{{"$collection":"{kind}","count":{count}}}"#).into()
 }
 
 /// Sorts by the names' keys, and keeps the last element of each name.

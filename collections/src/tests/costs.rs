@@ -1,6 +1,6 @@
 //! Counts the rounds, pages and bytes of operations, each on a freshly opened row with nothing cached.
 
-use super::{Cost, Database, text, with};
+use super::{Cost, Database, ELEMENT_KINDS, text, with};
 use crate::{Collection, Element, End, Error, Kind, NoPages, Pages, Result, Set, Sizes};
 use bytes::Bytes;
 
@@ -138,7 +138,7 @@ fn scattered_removals_merge_pages() {
 
 #[test]
 fn neighbours_do_not_rewrite_an_oversized_element() {
-    for kind in Kind::ALL {
+    for kind in ELEMENT_KINDS {
         let mut database = Database::new(kind, Sizes::default(), 1);
         database.extend(&[Element { score: 5e5, ..Element::named(vec![b'x'; 100_000].into()) }]);
         for number in 0..300 {

@@ -1,6 +1,6 @@
 //! Golden bytes of rows and pages, and decoding of corrupt ones.
 
-use super::{Database, TINY, text, with};
+use super::{Database, ELEMENT_KINDS, TINY, text, with};
 use crate::{
     Collection, Descriptor, Element, Error, Kind, NoPages, Pages, Result, Sizes,
     page::{Child, Key, Layout, Node, Separator},
@@ -108,7 +108,7 @@ fn exercise(value: &[u8], descriptor: &Descriptor, pages: &mut dyn Pages) -> Res
 #[test]
 fn fuzz_corrupt_rows_and_pages() {
     let mut databases = Vec::new();
-    for kind in Kind::ALL {
+    for kind in ELEMENT_KINDS {
         for count in [8, 120] {
             let mut database = Database::new(kind, TINY, 1);
             let elements: Vec<Element> = (0..count).map(|at| element(&text(at), b"\xff", f64::from(at))).collect();

@@ -3,6 +3,7 @@
 mod costs;
 mod format;
 mod model;
+mod stream;
 
 use crate::{
     Collection, Element, Error, Kind, PageId, Pages, Result, Sizes, Stored,
@@ -14,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Makes trees of several levels from a few hundred elements.
 const TINY: Sizes = Sizes { small_bytes_max: 400, page_bytes: 160 };
+const ELEMENT_KINDS: [Kind; 4] = [Kind::Hash, Kind::Set, Kind::SortedSet, Kind::List];
 
 fn text(text: impl ToString) -> Bytes {
     text.to_string().into()
@@ -148,13 +150,18 @@ impl Database {
         let mut level = 0;
         if let Some(paging) = self.row.as_ref().and_then(|row| row.descriptor.paging.as_ref()) {
             assert_eq!(paging.page_bytes, self.page_bytes() as u64);
-            assert!(paging.root.len() <= self.sizes.page_bytes + 4);
-            let mut roots = paging.root.clone();
+            let header_bytes = if self.kind == Kind::Stream { 48 } else { 0 };
+            let mut roots = paging.root.slice(header_bytes..);
+            assert!(roots.len() <= self.sizes.page_bytes + 4);
             let mut layout = Layout::of(self.kind);
             while !roots.is_empty() {
                 let root = take_string(&mut roots).expect("a root");
-                level = level.max(self.walk(layout, root, &mut reachable));
-                layout = Layout::Members;
+                if !root.is_empty() {
+                    level = level.max(self.walk(layout, root, &mut reachable));
+                }
+                if layout == Layout::Scores {
+                    layout = Layout::Members;
+                }
             }
         } else if let Some(row) = &self.row {
             assert!(row.value.len() <= self.sizes.small_bytes_max);

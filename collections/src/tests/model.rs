@@ -1,6 +1,6 @@
 //! Compares every kind with a plain vector, as it grows into pages and shrinks again.
 
-use super::{Database, TINY, text, with};
+use super::{Database, ELEMENT_KINDS, TINY, text, with};
 use crate::{Collection, Element, End, Kind, NoPages, Sizes, tree::Ids};
 use bytes::Bytes;
 use std::{
@@ -189,6 +189,7 @@ impl Run {
                 let within = (0..self.model.len()).filter(|rank| (min, max).contains(&self.model[*rank].score));
                 assert!(within.map(|rank| rank as u64).eq(ranks));
             }
+            Collection::Stream(_) => unreachable!("streams have their own model"),
             Collection::List(list) => {
                 let ranks: Vec<u64> = wide(&span).rev().chain([u64::MAX]).collect();
                 let picked = self.database.run(|pages| list.pick(pages, &ranks));
@@ -237,7 +238,7 @@ fn wide(span: &Range<usize>) -> Range<u64> {
 }
 
 fn compare_with_model(seeds: Range<u64>) {
-    for kind in Kind::ALL {
+    for kind in ELEMENT_KINDS {
         let mut level_max = 0;
         let mut became_small = false;
         for seed in seeds.clone() {
@@ -331,7 +332,7 @@ fn member_bounds_select_ranks() {
 
 #[test]
 fn writing_what_is_there_changes_nothing() {
-    for kind in Kind::ALL {
+    for kind in ELEMENT_KINDS {
         for count in [3, 300] {
             let mut database = Database::new(kind, TINY, 1);
             let elements: Vec<Element> = (0..count).map(|number| Element::named(text(number))).collect();
