@@ -77,16 +77,21 @@ pub enum StoredKind {
 impl StoredKind {
     pub const ALL: [StoredKind; 5] = [Self::Hash, Self::Set, Self::SortedSet, Self::List, Self::Stream];
 
-    /// `None` for a stream.
+    /// To a program that knows no streams, a stream is a list that is too large to show.
     #[must_use]
-    pub fn released(self) -> Option<Kind> {
-        Kind::ALL.into_iter().find(|kind| StoredKind::from(*kind) == self)
+    pub fn released(self) -> Kind {
+        match self {
+            StoredKind::Hash => Kind::Hash,
+            StoredKind::Set => Kind::Set,
+            StoredKind::SortedSet => Kind::SortedSet,
+            StoredKind::List | StoredKind::Stream => Kind::List,
+        }
     }
 
     /// The name that Redis's `TYPE` gives it.
     #[must_use]
     pub fn name(self) -> &'static str {
-        self.released().map_or("stream", Kind::name)
+        if self == StoredKind::Stream { "stream" } else { self.released().name() }
     }
 
     #[must_use]

@@ -39,8 +39,8 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::{
-    Effect, Expiry, ReadAt, ReadLevel, SessionToken, Stamp, Version,
-    collection::Kind,
+    Effect, Expiry, ReadAt, ReadLevel, Refused, SessionToken, Stamp, Version,
+    collection::{Kind, StoredKind},
     proto::{self, collections_client::CollectionsClient},
 };
 use parking_lot::Mutex;
@@ -81,6 +81,12 @@ pub struct Part(proto::CollectionPart);
 impl Part {
     /// At least one element. A list gets them at its end; elsewhere the last element with a name wins.
     pub fn new(key: impl IntoBytes, kind: Kind, elements: Vec<Element>) -> Self {
+        Part::of_stored_kind(key, kind.into(), elements)
+    }
+
+    /// For `kvctl` only.
+    #[doc(hidden)]
+    pub fn of_stored_kind(key: impl IntoBytes, kind: StoredKind, elements: Vec<Element>) -> Self {
         let key = key.into_bytes();
         Part(proto::CollectionPart { key, r#type: kind.name().to_owned(), elements, ..Default::default() })
     }
@@ -121,8 +127,22 @@ impl Keyspace<Cp> {
     /// In the present, a write to the key ends the reading with [`CollectionError::Changed`].
     ///
     /// # Errors
-    /// The request was refused, the moment is not kept, or no node served it in time.
+    /// The request was refused, the key holds a stream, the moment is not kept, or no node served it in time.
     pub async fn read_collection(
+        &self,
+        key: impl IntoBytes,
+        at: Option<ReadAt>,
+    ) -> Result<Option<CollectionReader>, ClientError> {
+        let reader = self.read_collection_or_stream(key, at).await?;
+        if reader.as_ref().is_some_and(|reader| reader.kind == StoredKind::Stream) {
+            return Err(Refused::wrong_type("the key holds a stream: use Redis commands, or `kvctl export`").into());
+        }
+        Ok(reader)
+    }
+
+    /// For `kvctl` only. The elements of a stream are its encoded records.
+    #[doc(hidden)]
+    pub async fn read_collection_or_stream(
         &self,
         key: impl IntoBytes,
         at: Option<ReadAt>,
@@ -137,7 +157,7 @@ impl Keyspace<Cp> {
         if moment.is_unresolved() {
             moment.resolve(&context.inner, ReadScope::of_moment(reply.scope, &node)?);
         }
-        let kind = Kind::from_name(&stored.r#type).ok_or_else(|| unexpected_response(&node).without_effect())?;
+        let kind = StoredKind::from_name(&stored.r#type).ok_or_else(|| unexpected_response(&node).without_effect())?;
         Ok(Some(CollectionReader { context, key, moment, kind, stored, ready: reply.elements, offset: 0 }))
     }
 
@@ -187,7 +207,7 @@ pub struct CollectionReader {
     context: ReadContext,
     key: Bytes,
     moment: ReadMoment,
-    kind: Kind,
+    kind: StoredKind,
     stored: proto::StoredCollection,
     /// The first part, until it is returned.
     ready: Vec<Element>,
@@ -199,6 +219,13 @@ impl CollectionReader {
     /// The collection's type.
     #[must_use]
     pub fn kind(&self) -> Kind {
+        self.kind.released()
+    }
+
+    /// For `kvctl` only.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stored_kind(&self) -> StoredKind {
         self.kind
     }
 

@@ -3,7 +3,7 @@
 use super::{BatchToken, named_enum};
 use crate::{
     Refused, ShardId, Version,
-    collection::{self, Descriptor},
+    collection::{self, Descriptor, StoredKind},
     limits::{CONSUMER_BATCH_EVENTS_MAX, CONSUMER_LEASE_MS_MAX, CONSUMER_WAIT_MS_MAX},
 };
 use bytes::Bytes;
@@ -93,7 +93,7 @@ pub struct Image {
     pub version: Version,
     /// When it expires, in Unix milliseconds.
     pub expires_ms: Option<u64>,
-    /// Set if it is a hash, set, sorted set or list.
+    /// Set if it is a hash, set, sorted set, list or stream.
     pub collection: Option<CollectionSummary>,
 }
 
@@ -109,17 +109,37 @@ impl Image {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CollectionSummary {
-    /// Its type.
+    /// Its type, unless it [is a stream](Self::is_stream).
     pub kind: collection::Kind,
     /// The number of its elements.
     pub count: u64,
     /// Whether it is so large that the value is a summary instead of its elements.
     pub is_summary: bool,
+    pub(super) stored_kind: StoredKind,
+}
+
+impl CollectionSummary {
+    /// Whether it is a stream. Its `kind` is then `List`, and its value always a summary.
+    #[must_use]
+    pub fn is_stream(&self) -> bool {
+        self.stored_kind == StoredKind::Stream
+    }
+
+    /// The name that Redis's `TYPE` gives it, also for a stream.
+    #[must_use]
+    pub fn type_name(&self) -> &'static str {
+        if self.is_stream() { self.stored_kind.name() } else { self.kind.name() }
+    }
 }
 
 impl From<&Descriptor> for CollectionSummary {
     fn from(descriptor: &Descriptor) -> Self {
-        CollectionSummary { kind: descriptor.kind, count: descriptor.count, is_summary: descriptor.paging.is_some() }
+        CollectionSummary {
+            kind: descriptor.kind.released(),
+            stored_kind: descriptor.kind,
+            count: descriptor.count,
+            is_summary: descriptor.paging.is_some(),
+        }
     }
 }
 

@@ -164,7 +164,10 @@ impl From<proto::ConsumerImage> for Image {
     fn from(image: proto::ConsumerImage) -> Self {
         let collection = image.collection.and_then(|collection| {
             let kind = collection::Kind::from_name(&collection.kind)?;
-            Some(CollectionSummary { kind, count: collection.count, is_summary: collection.summary })
+            // A released client takes an unknown kind for a string, so only its summary names a stream.
+            let is_stream = collection.summary && image.value.starts_with(br#"{"$collection":"stream""#);
+            let stored_kind = if is_stream { collection::StoredKind::Stream } else { kind.into() };
+            Some(CollectionSummary { kind, stored_kind, count: collection.count, is_summary: collection.summary })
         });
         let version = version_from_proto(image.version);
         Image { value: image.value, version, expires_ms: image.expires_ms, collection }

@@ -68,6 +68,20 @@ impl Refused {
         Refused::Malformed { field: COLLECTION_NOT_ACCEPTED, problem }
     }
 
+    /// A caller that did not set [`collection::STREAMS_HEADER`] read a stream.
+    #[must_use]
+    pub fn stream_not_accepted(key: &[u8]) -> Self {
+        let shown = key[..key.len().min(KEY_BYTES_SHOWN)].escape_ascii();
+        let problem = format!(
+            "key \"{shown}\" holds a stream, which this client would take for a string: upgrade kvctl or the client \
+             library, and opt in to collections (Rust: with_collections(); Python: collections=True; HTTP: \
+             ?collections=true; gRPC: the metadata {} and {} set to 1)",
+            collection::HEADER,
+            collection::STREAMS_HEADER
+        );
+        Refused::Malformed { field: COLLECTION_NOT_ACCEPTED, problem }
+    }
+
     /// A lease was asked for in a keyspace with a bound or a default time to live.
     #[must_use]
     pub fn lease_in_bounded_keyspace() -> Self {

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use kvorum_api::{
     Actor, Effect, KeyspaceId, LogPosition, Mode, NodeId, ReadLevel, Receipt, Refused, SessionToken, ShardId, Stamp,
     StartCount, Version, VersionVector, WriteAck,
-    collection::{Descriptor, Kind},
+    collection::{Descriptor, Kind, StoredKind},
     frame, proto,
 };
 use std::time::Duration;
@@ -31,7 +31,7 @@ impl Entry {
     #[must_use]
     pub fn collection(&self) -> Option<Collection> {
         let Descriptor { kind, count, paging } = self.descriptor()?;
-        Some(Collection { kind, count, is_summary: paging.is_some() })
+        Some(Collection { kind: kind.released(), count, is_summary: paging.is_some(), stored_kind: kind })
     }
 
     /// Its value, for a caller that would not see [`Entry::collection`].
@@ -40,7 +40,7 @@ impl Entry {
     /// The value is only the summary of a large collection.
     pub fn whole_value(&self) -> Result<&Bytes, Refused> {
         match self.collection() {
-            Some(Collection { kind, count, is_summary: true }) => Err(Refused::wrong_type(format!(
+            Some(Collection { stored_kind: kind, count, is_summary: true, .. }) => Err(Refused::wrong_type(format!(
                 "key \"{}\" holds a {kind} of {count} elements, too large to read as a value: use Redis commands",
                 self.key.escape_ascii()
             ))),
@@ -61,12 +61,27 @@ impl Entry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Collection {
-    /// Its type.
+    /// Its type, unless it [is a stream](Self::is_stream).
     pub kind: Kind,
     /// The number of its elements.
     pub count: u64,
     /// It is large, so the value has none of the elements.
     pub is_summary: bool,
+    stored_kind: StoredKind,
+}
+
+impl Collection {
+    /// Whether it is a stream. Its `kind` is then `List`, and its value always a summary.
+    #[must_use]
+    pub fn is_stream(&self) -> bool {
+        self.stored_kind == StoredKind::Stream
+    }
+
+    /// The name that Redis's `TYPE` gives it, also for a stream.
+    #[must_use]
+    pub fn type_name(&self) -> &'static str {
+        if self.is_stream() { self.stored_kind.name() } else { self.kind.name() }
+    }
 }
 
 /// The response to a get.

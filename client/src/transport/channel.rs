@@ -43,6 +43,7 @@ impl Interceptor for CommonMetadata {
         }
         if self.accepts_collections {
             request.metadata_mut().insert(collection::HEADER, AsciiMetadataValue::from_static("1"));
+            request.metadata_mut().insert(collection::STREAMS_HEADER, AsciiMetadataValue::from_static("1"));
         }
         Ok(request)
     }

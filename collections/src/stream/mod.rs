@@ -426,8 +426,10 @@ impl Stream {
         let mut entries = Vec::new();
         let mut pending: BTreeMap<Bytes, Vec<PendingEntry>> = BTreeMap::new();
         for element in elements {
-            let record =
-                StreamRecord::decode(element).map_err(|_| Error::Refused("an element is no record of a stream"))?;
+            let record = match StreamRecord::decode(element) {
+                Err(Error::Corrupt(_)) => return Err(Error::Refused("an element is no record of a stream")),
+                other => other?,
+            };
             if matches!(record, StreamRecord::Header(_)) == stream.exists() {
                 return Err(Error::Refused("a stream has one header, which is its first record"));
             }

@@ -12,6 +12,7 @@
 //!
 //! A name that other fields follow has its length in front. Owner records index the pending entries by consumer.
 
+use super::{ENTRY_BYTES_MAX, LARGE_ENTRY};
 use crate::{
     Element, Error, Result,
     page::{put_string, take_string},
@@ -140,6 +141,10 @@ impl StreamRecord {
 
     /// Accepts only what [`StreamRecord::encode`] can produce.
     pub fn decode(element: &Element) -> Result<StreamRecord> {
+        // Each empty field would take 32 bytes once it is decoded.
+        if element.value.len() > ENTRY_BYTES_MAX {
+            return Err(LARGE_ENTRY);
+        }
         let mut name = element.name.clone();
         let record = match name.try_get_u8().map_err(|_| MALFORMED)? {
             HEADER => StreamRecord::Header(StreamHeader::take(&mut element.value.clone())?),

@@ -303,6 +303,10 @@ fn check_collections_supported(map: &ClusterMap, request: &Request) -> Result<()
     if !map.has(Feature::Collections) && request.actions.iter().any(|(_, action)| is_new(action)) {
         return Err(Refused::collections_not_finalized(map.feature_version.0));
     }
+    let is_stream = |action: &Action| matches!(action, Action::PutCollection(put) if put.descriptor.is_stream());
+    if request.actions.iter().any(|(_, action)| is_stream(action)) {
+        map.require(Feature::Streams).map_err(|it| it.malformed("collection"))?;
+    }
     Ok(())
 }
 

@@ -9,6 +9,9 @@ use serde_json::{Value, json};
 
 /// Such as `hash of 2 elements`.
 pub fn description(collection: Collection) -> String {
+    if collection.is_stream() {
+        return format!("stream of {} {}", collection.count, if collection.count == 1 { "entry" } else { "entries" });
+    }
     let plural = if collection.count == 1 { "" } else { "s" };
     let omission = if collection.is_summary { ", too large to show" } else { "" };
     format!("{} of {} element{plural}{omission}", collection.kind, collection.count)
@@ -36,8 +39,8 @@ pub fn whole_value(entry: &Entry) -> Option<&[u8]> {
 /// Sets the second member to the value, or to null for a summary. For a collection, the first describes it.
 pub fn add_value(document: &mut Value, [about, content]: [&str; 2], entry: &Entry) {
     document[content] = bytes_json(&entry.value);
-    if let Some(Collection { kind, count, is_summary, .. }) = entry.collection() {
-        document[about] = json!({ "type": kind.name(), "count": count, "summary": is_summary });
+    if let Some(collection @ Collection { count, is_summary, .. }) = entry.collection() {
+        document[about] = json!({ "type": collection.type_name(), "count": count, "summary": is_summary });
         if is_summary {
             document[content] = Value::Null;
         }

@@ -12,7 +12,7 @@ use super::{
 use bytes::Bytes;
 use kvorum_api::{
     Expiry, Feature, Version,
-    collection::{Descriptor, Kind},
+    collection::{Descriptor, StoredKind as Kind},
     frame::{Condition, Entry},
 };
 use kvorum_server_core::{

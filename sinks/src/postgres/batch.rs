@@ -80,8 +80,8 @@ impl BatchWriter<'_> {
             CurrentRow::Changing => return Ok(Outcome::Done),
             CurrentRow::Absent => TableRow { key, version: old.version, value: None },
             CurrentRow::Present(image) if is_summary(&image) => {
-                let reason = "the key holds a collection that is too large for a row, or has a field that is not \
-                              UTF-8: keep it under another prefix";
+                let reason = "the key holds a stream, or a collection that is too large for a row, or has a field \
+                              that is not UTF-8: keep it under another prefix";
                 return Ok(Outcome::Rejected(reason.to_owned()));
             }
             CurrentRow::Present(image) => TableRow { key, version: image.version, value: Some(image.value) },

@@ -95,7 +95,7 @@ mod tests {
     };
     use kvorum_api::{
         Stamp, Version,
-        collection::{Kind, Paging},
+        collection::{Paging, StoredKind as Kind},
     };
     use std::fmt::Debug;
 

@@ -15,7 +15,10 @@ use super::{
     progress::Progress,
 };
 use bytes::Bytes;
-use kvorum_api::proto::{self, BackupPageFlag, backup_page::Kind};
+use kvorum_api::{
+    live::BackupPageFlag,
+    proto::{self, backup_page::Kind},
+};
 use kvorum_client::{ClientError, Failure, FailureKind, admin::BackupPages};
 use std::{
     sync::{
@@ -128,6 +131,7 @@ struct Buffer {
     after_ms: u64,
     rows: u64,
     has_collections: bool,
+    has_streams: bool,
     /// Protobuf messages that follow each other are one message with all their rows.
     pages: Vec<Bytes>,
     bytes: usize,
@@ -274,7 +278,7 @@ impl ShardCopy {
                 match BackupPageFlag::try_from(page.kind) {
                     Ok(BackupPageFlag::Split) => continue,
                     Ok(BackupPageFlag::End) => return Ok(StreamEnd::Exhausted),
-                    Ok(BackupPageFlag::None | BackupPageFlag::Collections) | Err(_) => {}
+                    Ok(BackupPageFlag::None | BackupPageFlag::Collections | BackupPageFlag::Streams) | Err(_) => {}
                 }
                 let is_resolved = page.kind() == Kind::Resolved;
                 has_changed |= !is_resolved;
@@ -333,9 +337,11 @@ async fn read_ahead<'a>(
 
 impl State {
     async fn add(&mut self, mut page: proto::BackupPage, shared: &CopyContext) -> anyhow::Result<()> {
-        let flag = i32::from(BackupPageFlag::Collections);
-        let has_collections = page.kind & flag != 0;
-        page.kind &= !flag;
+        let collections_flag = i32::from(BackupPageFlag::Collections);
+        let streams_flag = i32::from(BackupPageFlag::Streams);
+        let has_collections = page.kind & collections_flag != 0;
+        let has_streams = page.kind & streams_flag != 0;
+        page.kind &= !(collections_flag | streams_flag);
         let kind = match Kind::try_from(page.kind) {
             Ok(Kind::ScanStart) => FileKind::ScanStart,
             Ok(Kind::Scan) => FileKind::Scan,
@@ -358,9 +364,10 @@ impl State {
         // A scan without rows has a file too: it says that the earlier rows are gone.
         if kind == FileKind::ScanStart || !page.rows.is_empty() {
             let after_ms = self.backup.resolved_ms();
-            let empty = Buffer { kind, after_ms, rows: 0, has_collections: false, pages: Vec::new(), bytes: 0 };
+            let empty = Buffer { kind, after_ms, rows: 0, has_collections, has_streams, pages: Vec::new(), bytes: 0 };
             let buffer = self.buffer.get_or_insert(empty);
             buffer.has_collections |= has_collections;
+            buffer.has_streams |= has_streams;
             buffer.bytes += page.rows.len();
             buffer.pages.push(page.rows.clone());
             buffer.rows += u64::from(page.row_count);
@@ -385,12 +392,13 @@ impl State {
     async fn flush(&mut self, shared: &CopyContext) -> anyhow::Result<()> {
         let (Some(directory), Some(buffer)) = (&self.directory, &self.buffer) else { return Ok(()) };
         let path = format!("{directory}/{}-{}-{:08x}.rows", self.backup.id, self.backup.files.len(), shared.token);
-        let Buffer { kind, after_ms, rows, has_collections, .. } = *buffer;
+        let Buffer { kind, after_ms, rows, has_collections, has_streams, .. } = *buffer;
+        let format = Format::of(has_collections, has_streams);
         // The buffer stays until it is stored, in case this fails or is cancelled.
-        let stored = shared.destination.put_as(&path, Format::of(has_collections), buffer.pages.clone());
+        let stored = shared.destination.put_as(&path, format, buffer.pages.clone());
         let FileSummary { bytes, checksum, tag } = stored.await?;
         shared.files.add_written(path.clone(), tag);
-        self.backup.files.push(DataFile { path, kind, after_ms, rows, bytes, checksum, has_collections });
+        self.backup.files.push(DataFile { path, kind, after_ms, rows, bytes, checksum, has_collections, has_streams });
         self.buffer = None;
         Ok(())
     }

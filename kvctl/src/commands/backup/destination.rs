@@ -209,7 +209,8 @@ impl Destination {
     }
 
     pub async fn put_manifest(&self, path: &str, manifest: &Manifest) -> anyhow::Result<()> {
-        let format = Format::of(manifest.has_collections() || manifest.has_splits());
+        let has_streams = manifest.files().any(|file| file.has_streams);
+        let format = Format::of(manifest.has_collections() || manifest.has_splits(), has_streams);
         self.put_as(path, format, vec![serde_json::to_vec(manifest)?.into()]).await.map(drop)
     }
 

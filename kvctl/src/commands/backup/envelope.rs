@@ -29,16 +29,24 @@ const COMPRESSION_LEVEL: i32 = 1;
 /// Of a file, packed or not. The largest is a manifest, or a data file that ends with rows of the largest size.
 pub const FILE_BYTES_MAX: usize = 512 << 20;
 
-/// The formats differ only in their content, so that an older kvctl opens no file about collections or splits.
+/// The formats differ only in their content, so that an older kvctl opens no file that it would misread.
 #[derive(Clone, Copy)]
 pub enum Format {
     Rows = 1,
+    /// With collections or splits.
     Extended = 2,
+    Streams = 3,
 }
 
 impl Format {
-    pub fn of(is_extended: bool) -> Format {
-        if is_extended { Format::Extended } else { Format::Rows }
+    pub fn of(is_extended: bool, has_streams: bool) -> Format {
+        if has_streams {
+            Format::Streams
+        } else if is_extended {
+            Format::Extended
+        } else {
+            Format::Rows
+        }
     }
 }
 
@@ -47,7 +55,7 @@ impl Format {
 pub enum EnvelopeError {
     #[error("is damaged: its checksum does not match")]
     Damaged,
-    #[error("has format {0}, and this kvctl knows formats 1 and 2: use a newer kvctl")]
+    #[error("has format {0}, and this kvctl knows formats 1 to 3: use a newer kvctl")]
     Format(u8),
     #[error("is encrypted: pass its key with --backup-key-file")]
     NoKey,
@@ -107,17 +115,17 @@ impl Envelope {
     pub fn open(&self, path: &str, file: &[u8]) -> Result<Vec<u8>, EnvelopeError> {
         let mut decrypted;
         let body = match (checked(file).ok_or(EnvelopeError::Damaged)?, &self.0) {
-            ([1 | 2, 0, body @ ..], None) => body,
-            ([1 | 2, 0, ..], Some(_)) => return Err(EnvelopeError::NotEncrypted),
-            ([1 | 2, 1, ..], None) => return Err(EnvelopeError::NoKey),
-            ([1 | 2, 1, rest @ ..], Some(cipher)) => {
+            ([1..=3, 0, body @ ..], None) => body,
+            ([1..=3, 0, ..], Some(_)) => return Err(EnvelopeError::NotEncrypted),
+            ([1..=3, 1, ..], None) => return Err(EnvelopeError::NoKey),
+            ([1..=3, 1, rest @ ..], Some(cipher)) => {
                 let (nonce, body) = rest.split_first_chunk::<NONCE_BYTES>().ok_or(EnvelopeError::Damaged)?;
                 decrypted = body.to_vec();
                 let opened = cipher.decrypt_in_place(&XNonce::from(*nonce), path.as_bytes(), &mut decrypted);
                 opened.map_err(|_| EnvelopeError::WrongKey)?;
                 &decrypted[..]
             }
-            ([] | [1 | 2, ..], _) => return Err(EnvelopeError::Damaged),
+            ([] | [1..=3, ..], _) => return Err(EnvelopeError::Damaged),
             ([format, ..], _) => return Err(EnvelopeError::Format(*format)),
         };
         let size = zstd::zstd_safe::get_frame_content_size(body).ok().flatten();

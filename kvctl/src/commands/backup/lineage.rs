@@ -83,7 +83,16 @@ mod tests {
     fn file(path: &str) -> DataFile {
         let checksum = String::new();
         let path = path.to_owned();
-        DataFile { path, kind: FileKind::Scan, after_ms: 0, rows: 0, bytes: 0, checksum, has_collections: false }
+        DataFile {
+            path,
+            kind: FileKind::Scan,
+            after_ms: 0,
+            rows: 0,
+            bytes: 0,
+            checksum,
+            has_collections: false,
+            has_streams: false,
+        }
     }
 
     fn ids(keyspace: &KeyspaceBackup) -> Vec<u64> {

@@ -167,6 +167,8 @@ pub struct DataFile {
     pub checksum: String,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_collections: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_streams: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]

@@ -165,7 +165,7 @@ mod tests {
             key: text[..1].to_owned().into(),
             version: version.to_bytes().to_vec().into(),
             values: vec![text.to_owned().into()],
-            collection: Descriptor { kind: collection::Kind::List, count: 1, paging: Some(paging) }.encode(),
+            collection: Descriptor { kind: collection::StoredKind::List, count: 1, paging: Some(paging) }.encode(),
             generation: number(1),
             page: number(2),
             removed: vec![number(2)],
@@ -179,7 +179,16 @@ mod tests {
         for &(kind, after_ms, text) in files.iter().rev() {
             let path = String::new();
             let has_collections = text.contains(['*', '>', '<']);
-            let file = DataFile { path, kind, after_ms, rows: 0, bytes: 0, checksum: String::new(), has_collections };
+            let file = DataFile {
+                path,
+                kind,
+                after_ms,
+                rows: 0,
+                bytes: 0,
+                checksum: String::new(),
+                has_collections,
+                has_streams: false,
+            };
             let records = replay.records_of(&file, text.split_whitespace().map(record).collect())?;
             values.extend(records.iter().map(|record| String::from_utf8_lossy(&record.values[0]).into_owned()));
         }

@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** A collection's elements and expiry are of one version: that at the export's snapshot, if it has one.
 
-use super::spool::Spool;
+use super::{elements::to_record, spool::Spool};
 use crate::{args::Globals, commands::snapshot, output::escaped};
 use anyhow::Context as _;
 use bytes::Bytes;
@@ -11,7 +11,7 @@ use kvorum_client::{
     Client, Entry, ReadAt, SnapshotId,
     collections::{CollectionError, Element},
 };
-use kvorum_collections::{Collection, NoPages};
+use kvorum_collections::{Collection, Kind, NoPages};
 
 /// What an export has of one key.
 pub enum ExportRow {
@@ -70,14 +70,21 @@ impl RowReader<'_> {
             return Ok(Some(ExportRow::Collection(whole)));
         }
         let keyspace = self.client.keyspace(&self.globals.keyspace);
-        let opened = keyspace.read_collection(entry.key, at.cloned().map(ReadAt::Snapshot)).await?;
+        let opened = keyspace.read_collection_or_stream(entry.key, at.cloned().map(ReadAt::Snapshot)).await?;
         let Some(mut reader) = opened else { return Ok(None) };
         // In the present, this version may be newer than the scan's.
         whole.expires_ms = reader.expires_ms();
-        whole.elements = Spool::new(reader.kind());
+        whole.elements = Spool::new(reader.stored_kind());
         loop {
             match reader.next().await {
-                Ok(Some(elements)) => whole.elements.extend(elements)?,
+                Ok(Some(elements)) => {
+                    if reader.stored_kind() == Kind::Stream {
+                        for element in &elements {
+                            to_record(element)?;
+                        }
+                    }
+                    whole.elements.extend(elements)?;
+                }
                 Ok(None) => return Ok(Some(ExportRow::Collection(whole))),
                 Err(CollectionError::Changed) => return Ok(None),
                 Err(CollectionError::Client(error)) => return Err(error.into()),

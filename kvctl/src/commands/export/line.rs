@@ -19,7 +19,7 @@
 use super::elements;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use kvorum_api::{collection::Kind, limits};
+use kvorum_api::{collection::StoredKind as Kind, limits};
 use kvorum_client::collections::Element;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -46,7 +46,7 @@ pub enum Values {
     Part(CollectionPart),
 }
 
-/// Some elements of a hash, set, sorted set or list.
+/// Some elements of a hash, set, sorted set, list or stream.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CollectionPart {
     pub kind: Kind,
@@ -148,7 +148,8 @@ fn part_of(line: &Line<'_>) -> Result<Option<CollectionPart>, String> {
                        need --key";
         return Err(problem.to_owned());
     };
-    let kind = Kind::from_name(name).ok_or_else(|| format!("type: {name:.40} is not hash, set, zset or list"))?;
+    let kind =
+        Kind::from_name(name).ok_or_else(|| format!("type: {name:.40} is not hash, set, zset, list or stream"))?;
     if number == 0 {
         return Err("part: the first part is 1, not 0".to_owned());
     }

@@ -7,7 +7,7 @@
 //! checkpointed row. The result equals an uninterrupted export if its snapshot lasted until then.
 
 mod collection;
-mod elements;
+pub mod elements;
 pub mod line;
 pub mod sidecar;
 mod sink;

@@ -13,6 +13,7 @@ use kvorum_client::{
     ClientError, Condition, Delete, ReadLevel, Version,
     collections::{CollectionError, Element, Part},
 };
+use kvorum_collections::Collection;
 use std::{slice, time::Duration};
 
 /// What became of a collection.
@@ -34,7 +35,7 @@ pub fn first_part(row: &Row, collection: &RowCollection, expiry: Option<Expiry>)
 }
 
 fn part_of(row: &Row, collection: &RowCollection, index: usize, elements: Vec<Element>) -> Part {
-    let part = Part::new(row.key.clone(), collection.elements.kind, elements);
+    let part = Part::of_stored_kind(row.key.clone(), collection.elements.kind, elements);
     match collection.total {
         Some(total) if index + 1 == collection.elements.part_count() => part.total(total),
         Some(_) | None => part,
@@ -132,7 +133,8 @@ impl Writer<'_> {
             return Ok(false);
         };
         let total = self.collection.total.unwrap_or(elements.count());
-        let Some(shorter) = entry.collection().filter(|it| it.kind == elements.kind && it.count < total) else {
+        let found = entry.descriptor().and_then(|descriptor| Collection::open(&entry.value, &descriptor).ok());
+        let Some(shorter) = found.filter(|it| it.kind() == elements.kind && it.element_count() < total) else {
             return Ok(false);
         };
         if checkpointer.is_unfinished(key) {
@@ -141,9 +143,9 @@ impl Writer<'_> {
         self.context.report.warn(&format!(
             "the {} {} exists with {} elements, not {total}: if an interrupted import left it, delete it and import \
              again",
-            shorter.kind,
+            shorter.kind(),
             escaped(key),
-            shorter.count
+            shorter.element_count()
         ));
         Ok(false)
     }

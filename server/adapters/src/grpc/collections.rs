@@ -1,7 +1,7 @@
 //! The `kv.v1.Collections` service.
 
 use super::call::Call;
-use kvorum_api::{Refused, Stamp, collection::Kind, frame::Condition, proto};
+use kvorum_api::{Refused, Stamp, collection::StoredKind as Kind, frame::Condition, proto};
 use kvorum_collections::Element;
 use kvorum_server_core::{
     error::Error,
@@ -15,7 +15,13 @@ use kvorum_server_core::{
 
 pub async fn read(call: &Call, request: proto::ReadCollectionRequest) -> Result<proto::ReadCollectionReply, Error> {
     let request = call.parsed(Op::Txn, read_request(request))?;
-    Box::pin(collections::read(&call.txn()?, request)).await
+    let key = request.key.clone();
+    let reply = Box::pin(collections::read(&call.txn()?, request)).await?;
+    let is_stream = reply.collection.as_ref().is_some_and(|stored| stored.r#type == Kind::Stream.name());
+    if is_stream && !call.read_options().accepts_all() {
+        return Err(Refused::stream_not_accepted(&key).into());
+    }
+    Ok(reply)
 }
 
 pub async fn write(
@@ -52,7 +58,7 @@ fn write_request(request: proto::WriteCollectionsRequest) -> Result<WriteRequest
 
 fn part(part: proto::CollectionPart) -> Result<Part, Refused> {
     let Some(kind) = Kind::from_name(&part.r#type) else {
-        return Err(malformed("type", "is not the name of a collection: use hash, set, zset or list"));
+        return Err(malformed("type", "is not the name of a collection: use hash, set, zset, list or stream"));
     };
     let condition = match &part.after {
         Some(_) if part.if_absent || part.ttl_ms.is_some() => {

@@ -70,9 +70,7 @@ fn entity_tag(version: Option<proto::Version>, rule: MergeRule) -> Option<(Heade
 }
 
 pub async fn get(request: &Request<'_>) -> Result<Response, Problem> {
-    let mut options = request.read_options()?;
-    // HEAD shows no value.
-    options.accepts_collections |= request.route.method == "HEAD";
+    let options = request.read_options()?;
     let get = GetRequest { header: request.header()?, key: key(request)?, level: request.level()? };
     let (reply, scope) = match request.at()? {
         None => (request.frontend().get(&request.caller, get).await?, None),
@@ -81,7 +79,10 @@ pub async fn get(request: &Request<'_>) -> Result<Response, Problem> {
             (reply.get.unwrap_or_default(), reply.scope)
         }
     };
-    options.check_entries(&reply.entry)?;
+    // HEAD shows no value.
+    if request.route.method != "HEAD" {
+        options.check_entries(&reply.entry)?;
+    }
     let receipt = reply.receipt.unwrap_or_default();
     let rule = merge_rule(request, &receipt)?;
     let mut headers = receipt::headers(request, &receipt);

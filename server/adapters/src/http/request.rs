@@ -225,7 +225,7 @@ impl<'a> Request<'a> {
     }
 
     pub fn read_options(&self) -> Result<ReadOptions, Problem> {
-        Ok(ReadOptions { accepts_collections: self.flag("collections")?, ..ReadOptions::default() })
+        Ok(ReadOptions::with_any_collection(self.flag("collections")?))
     }
 
     pub fn timeout(&self) -> Result<Option<Duration>, Problem> {

@@ -52,6 +52,7 @@ pub fn read_options(metadata: &MetadataMap) -> ReadOptions {
 pub fn read_options_in(headers: &http::HeaderMap) -> ReadOptions {
     ReadOptions {
         accepts_collections: headers.get(collection::HEADER).is_some_and(|value| value.as_bytes() == b"1"),
+        accepts_streams: headers.get(collection::STREAMS_HEADER).is_some_and(|value| value.as_bytes() == b"1"),
         skips_leased: headers.contains_key(SKIP_LEASED),
     }
 }

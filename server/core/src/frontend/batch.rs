@@ -546,9 +546,9 @@ impl Completion {
                 let mut response = Response { id: 0, outcome };
                 for (call, stored) in unanswered(&self.calls, entries.into_iter()) {
                     if let Some(Entry { collection: Some(descriptor), .. }) = &stored
-                        && !options.accepts_collections
+                        && let Err(refused) = options.check_collection(call.key(), descriptor)
                     {
-                        let error = Error::from(Refused::collection_not_accepted(call.key(), descriptor.kind));
+                        let error = Error::from(refused);
                         record_failure(call, &error);
                         respond(call, Err(error));
                         continue;

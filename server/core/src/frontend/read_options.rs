@@ -7,6 +7,7 @@
 
 use kvorum_api::{
     Refused,
+    collection::Descriptor,
     frame::{Outcome, Previous},
     proto,
 };
@@ -14,24 +15,52 @@ use kvorum_api::{
 /// The options that a caller sends beside its request. By default it has opted in to nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReadOptions {
-    /// Whether the caller can tell a collection from a string. If so, no method here changes or refuses anything.
+    /// Whether the caller can tell a collection from a string.
     pub accepts_collections: bool,
+    /// Whether that includes streams. A released client takes a kind that it does not know for a string.
+    pub accepts_streams: bool,
     /// Whether a scan leaves out the keys that are attached to a lease.
     pub skips_leased: bool,
 }
 
 impl ReadOptions {
+    /// For a protocol in which the server names a collection's type and marks its summary, so that any type is safe.
+    #[must_use]
+    pub fn with_any_collection(accepts: bool) -> Self {
+        ReadOptions { accepts_collections: accepts, accepts_streams: accepts, ..ReadOptions::default() }
+    }
+
+    /// Whether no method here changes or refuses anything.
+    #[must_use]
+    pub fn accepts_all(self) -> bool {
+        self.accepts_collections && self.accepts_streams
+    }
+
+    fn accepts(self, descriptor: &Descriptor) -> bool {
+        self.accepts_collections && (self.accepts_streams || !descriptor.is_stream())
+    }
+
+    pub(super) fn check_collection(self, key: &[u8], descriptor: &Descriptor) -> Result<(), Refused> {
+        if self.accepts(descriptor) {
+            Ok(())
+        } else if descriptor.is_stream() {
+            Err(Refused::stream_not_accepted(key))
+        } else {
+            Err(Refused::collection_not_accepted(key, descriptor.kind.released()))
+        }
+    }
+
     /// Checks the entries of a read.
     ///
     /// # Errors
     /// One is a collection.
     pub fn check_entries<'a>(self, entries: impl IntoIterator<Item = &'a proto::Entry>) -> Result<(), Refused> {
-        if self.accepts_collections {
+        if self.accepts_all() {
             return Ok(());
         }
         for entry in entries {
             if let Some(descriptor) = entry.descriptor() {
-                return Err(Refused::collection_not_accepted(&entry.key, descriptor.kind));
+                self.check_collection(&entry.key, &descriptor)?;
             }
         }
         Ok(())
@@ -80,16 +109,16 @@ impl ReadOptions {
     #[inline]
     pub(super) fn screen_outcome(self, outcome: &mut Outcome, key: &[u8]) -> Result<(), Refused> {
         match outcome {
-            _ if self.accepts_collections => {}
+            _ if self.accepts_all() => {}
             Outcome::Found { entry: Some(entry), .. } => {
                 if let Some(descriptor) = entry.descriptor() {
-                    return Err(Refused::collection_not_accepted(key, descriptor.kind));
+                    self.check_collection(key, &descriptor)?;
                 }
             }
             Outcome::Written { results, .. } => {
                 for result in results {
                     if let Previous::Found(entry) = &result.previous
-                        && entry.descriptor().is_some()
+                        && entry.descriptor().is_some_and(|it| !self.accepts(&it))
                     {
                         result.previous = Previous::Forgotten(entry.version);
                     }
@@ -102,7 +131,7 @@ impl ReadOptions {
 
     /// Leaves only the key and the version of a collection. Returns whether it did.
     fn omit(self, entry: &mut Option<proto::Entry>) -> bool {
-        let is_hidden = |entry: &mut proto::Entry| !self.accepts_collections && entry.descriptor().is_some();
+        let is_hidden = |entry: &mut proto::Entry| entry.descriptor().is_some_and(|it| !self.accepts(&it));
         let Some(found) = entry.take_if(is_hidden) else { return false };
         *entry = Some(proto::Entry { key: found.key, version: found.version, ..proto::Entry::default() });
         true

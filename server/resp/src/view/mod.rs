@@ -19,7 +19,7 @@ use bytes::Bytes;
 use fetched::PageSource;
 use kvorum_api::{
     Expiry,
-    collection::Kind,
+    collection::StoredKind as Kind,
     frame::{Condition, Entry, Operation},
     limits::{KEY_BYTES_MAX, TXN_BYTES_MAX},
 };

@@ -28,7 +28,7 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{
     PlacementRange, ShardId, Stamp, Version,
-    collection::{Descriptor, Kind},
+    collection::{Descriptor, StoredKind as Kind},
 };
 use std::{sync::Arc, time::Duration};
 

@@ -26,7 +26,7 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{
     PlacementRange, Stamp,
-    collection::{Descriptor, Kind, PageEdits, PageId, Paging},
+    collection::{Descriptor, PageEdits, PageId, Paging, StoredKind as Kind},
 };
 use std::{collections::BTreeSet, sync::Arc};
 

@@ -5,6 +5,7 @@
 use super::{
     connection::{Connection, Server, command},
     keys::{self, Key, SizedKey, Skip},
+    stream,
 };
 use crate::{
     commands::{
@@ -17,14 +18,14 @@ use crate::{
     output::escaped,
 };
 use bytes::Bytes;
-use kvorum_api::{collection::Kind, limits::KEY_BYTES_MAX};
+use kvorum_api::{collection::StoredKind as Kind, limits::KEY_BYTES_MAX};
 use kvorum_client::collections::Element;
 use redis::{Cmd, Pipeline, Value};
 use std::{mem, sync::Arc, time::Duration};
 use tokio::{sync::mpsc, time::timeout};
 
 /// Keys in a page of the scan, and elements in a part of a large collection.
-const PAGE_ITEMS: u64 = 1_000;
+pub const PAGE_ITEMS: u64 = 1_000;
 
 /// The estimated size of one pipeline's replies. A collection above it is read in parts.
 const PIPELINE_BYTES_MAX: u64 = 1 << 20;
@@ -93,6 +94,11 @@ impl Copier {
             let mut group = Vec::new();
             let mut group_bytes = 0;
             for sized in self.look_up(connection, page).await? {
+                if sized.kind == Some(Kind::Stream) {
+                    let row = Box::pin(self.read_stream(connection, &sized)).await?;
+                    self.record(connection, &sized.key, row).await?;
+                    continue;
+                }
                 let at_once_bytes_max = if attempt == 0 { PIPELINE_BYTES_MAX } else { AT_ONCE_BYTES_MAX };
                 if let Some(kind) = sized.kind.filter(|_| sized.bytes > at_once_bytes_max) {
                     let row = Box::pin(self.read_in_parts(connection, &sized, kind, attempt > 0)).await?;
@@ -294,8 +300,7 @@ impl Copier {
     ) -> anyhow::Result<Result<(), Skip>> {
         let key = &sized.key;
         let kind = read.elements.kind;
-        let mean_bytes = sized.bytes / sized.length.max(1);
-        let count = (PIPELINE_BYTES_MAX / mean_bytes.max(1)).clamp(1, PAGE_ITEMS);
+        let count = part_count(sized);
         loop {
             let rank = read.elements.count();
             let part_command = match &read.cursor {
@@ -328,6 +333,14 @@ impl Copier {
                 return Ok(Ok(()));
             }
         }
+    }
+
+    async fn read_stream(&self, connection: &mut Connection, sized: &SizedKey) -> anyhow::Result<Result<Row, Skip>> {
+        let now_ms = self.context.clock.now_ms().await?;
+        let read = stream::read(connection, &sized.key, part_count(sized), now_ms).await?;
+        Ok(read.map(|(elements, expires_ms)| {
+            collection_row(&sized.key, RowCollection { total: Some(elements.count()), elements }, expires_ms)
+        }))
     }
 
     async fn record(&mut self, connection: &mut Connection, key: &Key, row: Result<Row, Skip>) -> anyhow::Result<()> {
@@ -371,6 +384,12 @@ impl Copier {
     }
 }
 
+/// How many elements to read at once.
+fn part_count(sized: &SizedKey) -> u64 {
+    let mean_bytes = sized.bytes / sized.length.max(1);
+    (PIPELINE_BYTES_MAX / mean_bytes.max(1)).clamp(1, PAGE_ITEMS)
+}
+
 fn check_name(key: &Key) -> Result<(), Skip> {
     let bytes = key.name.len();
     if bytes == 0 || bytes > KEY_BYTES_MAX {
@@ -381,7 +400,7 @@ fn check_name(key: &Key) -> Result<(), Skip> {
 }
 
 /// The reply to one command, which may be its error.
-async fn one_reply(connection: &mut Connection, command: Cmd) -> anyhow::Result<Value> {
+pub async fn one_reply(connection: &mut Connection, command: Cmd) -> anyhow::Result<Value> {
     let mut pipeline = Pipeline::new();
     pipeline.add_command(command);
     Ok(connection.pipeline(&pipeline).await?.pop().unwrap_or_default())

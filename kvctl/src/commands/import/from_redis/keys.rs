@@ -2,7 +2,7 @@
 
 use super::connection::error_text;
 use bytes::Bytes;
-use kvorum_api::collection::Kind;
+use kvorum_api::collection::StoredKind as Kind;
 use kvorum_client::collections::Element;
 use redis::{Cmd, Value};
 
@@ -61,7 +61,7 @@ pub fn kind_of(reply: Value) -> Result<Option<Kind>, Skip> {
         ("string", _) => Ok(None),
         (_, Some(kind)) => Ok(Some(kind)),
         (_, None) => Err(Skip::Rejected(format!(
-            "its type is {name:.40}, and Kvorum has only strings, hashes, sets, sorted sets and lists"
+            "its type is {name:.40}, and Kvorum has only strings, hashes, sets, sorted sets, lists and streams"
         ))),
     }
 }
@@ -73,6 +73,7 @@ pub fn length_command(key: &Key, kind: Option<Kind>) -> Cmd {
         Some(Kind::Set) => "SCARD",
         Some(Kind::SortedSet) => "ZCARD",
         Some(Kind::List) => "LLEN",
+        Some(Kind::Stream) => "XLEN",
     })
 }
 
@@ -102,6 +103,7 @@ pub fn scan_command(key: &Key, kind: Kind, cursor: &[u8], count: u64) -> Cmd {
         Kind::Hash => "HSCAN",
         Kind::SortedSet => "ZSCAN",
         Kind::Set | Kind::List => "SSCAN",
+        Kind::Stream => unreachable!("a stream has its own reader"),
     });
     command.arg(cursor).arg("COUNT").arg(count);
     command
@@ -133,6 +135,7 @@ pub fn elements(kind: Kind, reply: Value) -> Result<Vec<Element>, Skip> {
         let mut element = Element { name, ..Element::default() };
         match kind {
             Kind::Set | Kind::List => {}
+            Kind::Stream => unreachable!("a stream has its own reader"),
             Kind::Hash => element.value = strings.next().ok_or_else(|| Skip::of(&Value::Nil))?,
             Kind::SortedSet => {
                 let score = strings.next().and_then(|text| std::str::from_utf8(&text).ok()?.parse().ok());

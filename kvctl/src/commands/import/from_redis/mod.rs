@@ -12,6 +12,7 @@ mod cluster;
 mod connection;
 mod copier;
 mod keys;
+mod stream;
 
 use super::{
     CHUNKS_WAITING_MAX, Target,

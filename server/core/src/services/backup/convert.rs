@@ -6,7 +6,8 @@ use kvorum_api::{
     MergeRule, Mode, Refused, ShardId, Sharding, Stamp, Version, VersionVector,
     collection::Descriptor,
     limits::{KEY_BYTES_MAX, VALUE_BYTES_CEILING},
-    proto::{self, BackupPageFlag, BackupRecord, backup_page, backup_record::Kind},
+    live::BackupPageFlag,
+    proto::{self, BackupRecord, backup_page, backup_record::Kind},
 };
 use kvorum_collections::Collection;
 use kvorum_consensus::backup::{Coverage, Page, Position, Record, RestoredRow, ScanPosition};
@@ -135,6 +136,9 @@ pub fn page(page: Page, position: &Position, origin: Origin) -> proto::BackupPag
         if matches!(record.kind(), Kind::Collection | Kind::Page | Kind::RemovedPages) {
             kind |= i32::from(BackupPageFlag::Collections);
         }
+        if is_stream(&record) {
+            kind |= i32::from(BackupPageFlag::Streams);
+        }
         if !matches!(record.kind(), Kind::Page | Kind::RemovedPages) {
             row_count += 1;
         }
@@ -142,6 +146,10 @@ pub fn page(page: Page, position: &Position, origin: Origin) -> proto::BackupPag
     }
     let rows = encoded.encode_to_vec().into();
     proto::BackupPage { kind, row_count, rows, resolved_ms, cursor: encode_cursor(position, origin) }
+}
+
+pub fn is_stream(record: &BackupRecord) -> bool {
+    Descriptor::decode(record.collection.clone()).is_some_and(|descriptor| descriptor.is_stream())
 }
 
 /// Its key is still the placement key.
@@ -246,7 +254,8 @@ fn descriptor_of(record: &BackupRecord) -> Result<Descriptor, Refused> {
     let invalid = || malformed("that is not a valid collection");
     let descriptor = Descriptor::decode(record.collection.clone()).ok_or_else(invalid)?;
     let page_bytes = descriptor.paging.as_ref().map_or(0, |paging| paging.page_bytes);
-    if descriptor.count == 0 || page_bytes > COLLECTION_BYTES_MAX || record.collection.len() > VALUE_BYTES_CEILING {
+    let is_empty = descriptor.count == 0 && !descriptor.is_stream();
+    if is_empty || page_bytes > COLLECTION_BYTES_MAX || record.collection.len() > VALUE_BYTES_CEILING {
         return Err(invalid());
     }
     match &record.values[..] {

@@ -259,8 +259,9 @@ pub async fn load(call: &AdminCall, request: proto::LoadRequest) -> Result<proto
 }
 
 pub async fn load_records(call: &AdminCall, request: proto::LoadRecordsRequest) -> Result<proto::RestoreReply, Error> {
-    if !call.frontend().node.map().has(Feature::Collections) {
-        newest_table(call).await?.map.require(Feature::Collections).map_err(|it| it.malformed("collection"))?;
+    let feature = if request.records.iter().any(convert::is_stream) { Feature::Streams } else { Feature::Collections };
+    if !call.frontend().node.map().has(feature) {
+        newest_table(call).await?.map.require(feature).map_err(|it| it.malformed("collection"))?;
     }
     store(call, request).await
 }

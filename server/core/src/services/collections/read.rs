@@ -48,7 +48,7 @@ pub async fn read(call: &TxnCall<'_>, request: ReadRequest) -> Result<proto::Rea
     }
     reply.collection = Some(proto::StoredCollection {
         r#type: row.collection.kind().name().to_owned(),
-        total: row.collection.len(),
+        total: row.collection.element_count(),
         version: Some(to_proto::version(row.version)),
         expires_ms: row.expires_ms,
     });
@@ -86,7 +86,7 @@ async fn elements_from(
     row: &mut StoredRow,
     offset: u64,
 ) -> Result<Option<Vec<Element>>, Error> {
-    let mean_bytes = row.collection.bytes() / row.collection.len().max(1);
+    let mean_bytes = row.collection.bytes() / row.collection.element_count().max(1);
     let mut count = (PART_BYTES_MAX as u64 / mean_bytes.max(1)).clamp(1, PART_ELEMENTS_MAX);
     loop {
         match row.collection.elements(&mut row.pages, offset..offset.saturating_add(count)) {

@@ -12,12 +12,12 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{
     Expiry, Refused, Stamp,
-    collection::Kind,
+    collection::StoredKind as Kind,
     frame::{Condition, Operation},
     limits::TXN_BYTES_MAX,
     proto,
 };
-use kvorum_collections::{Collection, Element, Error as CollectionError, NoPages};
+use kvorum_collections::{Collection, Element, Error as CollectionError, NoPages, StreamRecord};
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use std::collections::BTreeSet;
 
@@ -113,12 +113,30 @@ fn check(parts: &[Part]) -> Result<(), Refused> {
             if element.score != 0.0 && part.kind != Kind::SortedSet {
                 return Err(malformed("score", format!("is set in a {}: only a zset has scores", part.kind)));
             }
-            if !element.value.is_empty() && part.kind != Kind::Hash {
+            if !element.value.is_empty() && !matches!(part.kind, Kind::Hash | Kind::Stream) {
                 return Err(malformed("value", format!("is set in a {}: put the element in `name`", part.kind)));
             }
         }
     }
     Ok(())
+}
+
+/// What the keyspace's limit on values applies to.
+fn longest_string(kind: Kind, element: &Element) -> usize {
+    if kind != Kind::Stream {
+        return element.name.len().max(element.value.len());
+    }
+    match StreamRecord::decode(element) {
+        Ok(StreamRecord::Entry(entry)) => entry.fields.iter().map(Bytes::len).max().unwrap_or(0),
+        _ => 0,
+    }
+}
+
+fn not_extended(error: CollectionError) -> Error {
+    match error {
+        CollectionError::Refused(rule) => malformed("elements", format!("is not valid: {rule}")).into(),
+        _ => damaged(error),
+    }
 }
 
 /// Makes the steps of one request.
@@ -133,7 +151,7 @@ struct StepBuilder<'a> {
 
 impl StepBuilder<'_> {
     async fn step(&mut self, mut part: Part) -> Result<Step, Error> {
-        let sizes = part.elements.iter().map(|element| element.name.len().max(element.value.len()));
+        let sizes = part.elements.iter().map(|element| longest_string(part.kind, element));
         let element_bytes = sizes.max().unwrap_or(0);
         let mut collection = Collection::new(part.kind);
         if matches!(part.condition, Condition::Version(_)) {
@@ -145,10 +163,10 @@ impl StepBuilder<'_> {
             collection = extended;
             part.ttl_ms = expires_ms.map(|unix_ms| Expiry::At(unix_ms).ttl_ms());
         } else {
-            collection.extend(&mut NoPages, part.elements).map_err(Error::internal)?;
+            collection.extend(&mut NoPages, part.elements).map_err(not_extended)?;
         }
-        if let Some(total) = part.total.filter(|total| *total != collection.len()) {
-            let count = collection.len();
+        if let Some(total) = part.total.filter(|total| *total != collection.element_count()) {
+            let count = collection.element_count();
             let problem =
                 format!("is {total}, but the {} would have {count} elements: some are missing or repeated", part.kind);
             return Err(malformed("total", problem).into());
@@ -174,7 +192,7 @@ impl StepBuilder<'_> {
             match row.collection.extend(&mut row.pages, part.elements.clone()) {
                 Ok(_) => break,
                 Err(CollectionError::Missing) => {}
-                Err(error) => return Err(damaged(error)),
+                Err(error) => return Err(not_extended(error)),
             }
             let page_bytes = self.page_bytes + row.pages.bytes;
             if page_bytes > PAGE_BYTES_MAX {

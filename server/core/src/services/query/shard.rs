@@ -24,7 +24,7 @@ use kvorum_analytics::{
 };
 use kvorum_api::{
     Expiry, MergeRule, Mode, ReadError, ReadLevel, Receipt, Refused, ShardId, Sharding, SnapshotId,
-    collection::{Descriptor, Kind},
+    collection::{Descriptor, StoredKind as Kind},
     placement::HASH_BYTES,
     proto,
 };

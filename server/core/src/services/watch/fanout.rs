@@ -35,17 +35,18 @@ impl From<proto::ShardUpdate> for Outgoing {
 pub struct SharedUpdate {
     update: proto::ShardUpdate,
     encoded: OnceLock<Bytes>,
-    encoded_without_collections: OnceLock<Bytes>,
+    /// Without any collection, and without streams only.
+    screened: [OnceLock<Bytes>; 2],
 }
 
 impl SharedUpdate {
     /// Its fields in protobuf. The first stream that needs them encodes them.
     #[must_use]
     pub fn encoded(&self, options: ReadOptions) -> Bytes {
-        if options.accepts_collections {
+        if options.accepts_all() {
             return self.encoded.get_or_init(|| self.update.encode_to_vec().into()).clone();
         }
-        let screened = self.encoded_without_collections.get_or_init(|| {
+        let screened = self.screened[usize::from(options.accepts_collections)].get_or_init(|| {
             let mut update = self.update.clone();
             options.screen_events(&mut update.events);
             update.encode_to_vec().into()
@@ -116,7 +117,7 @@ fn build(sink: &Sink, changes: &[&Change], next_seq: u64) -> Arc<SharedUpdate> {
     }
     let position = proto::ShardPosition { next_seq, ..Default::default() };
     let update = update_of(events, position);
-    Arc::new(SharedUpdate { update, encoded: OnceLock::new(), encoded_without_collections: OnceLock::new() })
+    Arc::new(SharedUpdate { update, encoded: OnceLock::new(), screened: Default::default() })
 }
 
 #[cfg(test)]
@@ -129,7 +130,7 @@ mod tests {
         let entry = proto::Entry { value: "{}".into(), values: vec![descriptor], ..Default::default() };
         let event = proto::WatchEvent { entry: Some(entry), has_value: true, ..Default::default() };
         let update = update_of(vec![event], proto::ShardPosition::default());
-        let shared = SharedUpdate { update, encoded: OnceLock::new(), encoded_without_collections: OnceLock::new() };
+        let shared = SharedUpdate { update, encoded: OnceLock::new(), screened: Default::default() };
         for accepts_collections in [true, false, true] {
             let options = ReadOptions { accepts_collections, ..ReadOptions::default() };
             let event = proto::ShardUpdate::decode(shared.encoded(options)).unwrap().events.remove(0);
