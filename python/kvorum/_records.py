@@ -25,9 +25,9 @@ _WARNINGS_KEY = b"kvorum.warnings"
 
 
 class Collection(NamedTuple):
-    """A hash, set, sorted set or list of the Redis protocol. The value of its entry is JSON."""
+    """A hash, set, sorted set, list or stream of the Redis protocol. The value of its entry is JSON."""
 
-    type: Literal["hash", "set", "zset", "list"]
+    type: Literal["hash", "set", "zset", "list", "stream"]
     length: int
     """The number of its elements."""
     is_summary: bool

@@ -50,7 +50,7 @@ def settings(
     `timeout` bounds each call with all its retries; for scans, bulk reads and loads it bounds the wait for an answer.
     With `routing="endpoints"` no other address is used, as behind a load balancer. `ca` switches TLS on; it,
     `certificate` and `key` are paths of PEM files. With `collections`, reads return the hashes, sets, sorted sets and
-    lists of the Redis protocol as JSON (see `Entry.collection`); without it they fail.
+    lists of the Redis protocol as JSON, and streams as summaries (see `Entry.collection`); without it they fail.
     """
     if (certificate is None) != (key is None) or (user is None) != (password is None):
         raise ValueError("certificate goes with key, and user with password: give both or neither")

@@ -29,6 +29,9 @@ const LONG_NAME: Error = Error::Refused("the name of a group or consumer may hav
 /// An entry must fit in a line of an export, and in one write of an import.
 const ENTRY_BYTES_MAX: usize = 4 << 20;
 const LARGE_ENTRY: Error = Error::Refused("a stream's entry may have 4 MiB of fields and values: split it");
+/// Of one read. A decoded field takes 32 bytes, even if it is stored in one.
+const FIELDS_MAX: usize = 4 << 20;
+const MANY_FIELDS: Error = Error::Refused("one read of a stream may return 4194304 fields and values: use COUNT");
 /// The entries in one of Redis's nodes. A leaf can have more, so a trim with such a limit may have to cut it.
 const REDIS_NODE_ENTRIES: u64 = 100;
 
@@ -127,7 +130,7 @@ impl Stream {
             return Ok(Vec::new());
         }
         let span = Prefix::new(ENTRY, &[]).between(*ids.start(), *ids.end());
-        self.entries.scan(pages, &span, from, count)?.iter().map(StreamEntry::decode).collect()
+        self.entries.scan(pages, &span, from, count)?.iter().map(entry_decoder()).collect()
     }
 
     pub fn first_id(&self, pages: &mut dyn Pages) -> Result<Option<StreamId>> {
@@ -135,7 +138,7 @@ impl Stream {
     }
 
     pub fn get_many(&self, pages: &mut dyn Pages, ids: &[StreamId]) -> Result<Vec<Option<StreamEntry>>> {
-        self.entries.get_many(pages, &names_of(&Prefix::new(ENTRY, &[]), ids), StreamEntry::decode)
+        self.entries.get_many(pages, &names_of(&Prefix::new(ENTRY, &[]), ids), entry_decoder())
     }
 
     /// Returns how many of the entries were present. They stay pending in their groups.
@@ -467,6 +470,16 @@ impl Stream {
 
     fn page_bytes(&self) -> u64 {
         self.entries.tree.root.bytes_below() + self.groups.tree.root.bytes_below()
+    }
+}
+
+/// Decodes the entries of one read.
+fn entry_decoder() -> impl FnMut(&Element) -> Result<StreamEntry> {
+    let mut fields = 0;
+    move |element| {
+        let entry = StreamEntry::decode(element)?;
+        fields += entry.fields.len();
+        if fields > FIELDS_MAX { Err(MANY_FIELDS) } else { Ok(entry) }
     }
 }
 

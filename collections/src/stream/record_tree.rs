@@ -56,10 +56,10 @@ impl RecordTree {
         &self,
         pages: &mut dyn Pages,
         names: &[Bytes],
-        decode: fn(&Element) -> Result<T>,
+        mut decode: impl FnMut(&Element) -> Result<T>,
     ) -> Result<Vec<Option<T>>> {
         self.load_names(pages, names.iter(), Purpose::Read)?;
-        names.iter().map(|name| self.seek(name)?.1.map(decode).transpose()).collect()
+        names.iter().map(|name| self.seek(name)?.1.map(&mut decode).transpose()).collect()
     }
 
     /// The ranks of each span. They are never inverted.

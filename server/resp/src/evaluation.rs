@@ -15,12 +15,16 @@ use kvorum_api::{
     collection::{Descriptor, StoredKind as Kind},
     frame::{Condition, Entry},
 };
+use kvorum_collections::Collection;
 use kvorum_server_core::{
     frontend::KeyRange,
     services::txn::{CollectionWrite, Step},
 };
 use kvorum_storage::splice::SpliceBase;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// A stream's groups may grow to this size under a full quota, because deliveries precede the trim that frees room.
+const FREE_GROUP_BYTES_MAX: u64 = 1 << 20;
 
 /// What commands do, given the state that was fetched.
 pub struct Evaluation {
@@ -112,8 +116,11 @@ fn collection_write(
     {
         // Removals can add bytes, as when pages become JSON again.
         let only_removes = item.element_bytes == 0 && new.descriptor.count < descriptor.count;
-        is_shrinking =
-            only_removes || stored_bytes(&new.value, &new.descriptor) <= stored_bytes(&old.value, &descriptor);
+        let drains_stream = new.descriptor.only_consumes(&descriptor)
+            && matches!(item.collection(), Some(Collection::Stream(it)) if it.group_bytes() <= FREE_GROUP_BYTES_MAX);
+        is_shrinking = only_removes
+            || drains_stream
+            || stored_bytes(&new.value, &new.descriptor) <= stored_bytes(&old.value, &descriptor);
     }
     let write = CollectionWrite::new(key.clone(), new, item.expiry.map(Expiry::ttl_ms), condition);
     Some(CollectionWrite { element_bytes: item.element_bytes, is_shrinking, ..write })

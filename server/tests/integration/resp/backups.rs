@@ -28,7 +28,7 @@ const NAMES: [&str; 4] = ["jobs", "first", "second", "third"];
 /// The elements of the small and of the paged collections.
 const SIZES: [u64; 2] = [3, 600];
 
-fn configuration() -> String {
+pub(super) fn configuration() -> String {
     format!("[limits]\nrequest_timeout_default = \"30s\"\n[redis]\ndatabases = {NAMES:?}\n")
 }
 
@@ -42,7 +42,7 @@ async fn start_with_jobs(shards: u32) -> (Cluster, Client, Redis) {
 }
 
 /// Connects, and waits until every shard of the database responds.
-fn open(cluster: &Cluster, db: usize) -> Redis {
+pub(super) fn open(cluster: &Cluster, db: usize) -> Redis {
     let mut redis = Redis::over(tcp(&cluster.nodes[0]));
     redis.wait_for(&format!("SELECT {db}"), "+OK");
     redis.wait_for("DBSIZE", ":");
@@ -50,7 +50,7 @@ fn open(cluster: &Cluster, db: usize) -> Redis {
 }
 
 /// Restores `jobs` as a database.
-async fn restore(cluster: &Cluster, db: usize, flags: &[&str]) -> Redis {
+pub(super) async fn restore(cluster: &Cluster, db: usize, flags: &[&str]) -> Redis {
     let place = destination(cluster);
     kvctl(cluster, &[&["backup", "restore", &place, "-k", "jobs", "--as", NAMES[db]], flags].concat()).await.ok();
     open(cluster, db)
@@ -121,12 +121,16 @@ fn checked_steps(redis: &mut Redis) -> u64 {
 }
 
 /// The format of each file of a backup.
-fn formats(cluster: &Cluster, backup: &serde_json::Value) -> Vec<u8> {
+pub(super) fn formats(cluster: &Cluster, backup: &serde_json::Value) -> Vec<u8> {
     files_of(&destination(cluster), backup).iter().map(|file| fs::read(file).unwrap()[4]).collect()
 }
 
 /// The first page that the only shard of a keyspace sends after the cursor, with its records.
-async fn read_page(cluster: &Cluster, keyspace: &str, cursor: bytes::Bytes) -> (proto::BackupPage, Vec<BackupRecord>) {
+pub(super) async fn read_page(
+    cluster: &Cluster,
+    keyspace: &str,
+    cursor: bytes::Bytes,
+) -> (proto::BackupPage, Vec<BackupRecord>) {
     let client = connect(cluster);
     let shard = client.admin().keyspaces(&[keyspace]).await.unwrap()[0].shards[0].id;
     let request = proto::BackupReadRequest { shard, cursor };

@@ -29,7 +29,7 @@ use std::{
 const LATER_MS: u64 = 4_102_444_800_000;
 
 /// The lines of a collection, with `size` elements in each.
-fn lines(key: &str, kind: &str, elements: &[Value], size: usize) -> Vec<Value> {
+pub(super) fn lines(key: &str, kind: &str, elements: &[Value], size: usize) -> Vec<Value> {
     let total = elements.len();
     let line =
         |(part, elements)| json!({ "key": key, "type": kind, "part": part, "total": total, "elements": elements });
@@ -41,7 +41,7 @@ fn numbers(count: usize) -> Vec<Value> {
     (0..count).map(|number| json!(format!("{number:0100}"))).collect()
 }
 
-fn write_file(cluster: &Cluster, name: &str, lines: &[Value]) -> String {
+pub(super) fn write_file(cluster: &Cluster, name: &str, lines: &[Value]) -> String {
     let path = cluster.root().join(name);
     fs::write(&path, lines.iter().map(|line| format!("{line}\n")).collect::<String>()).unwrap();
     path.display().to_string()
@@ -234,7 +234,7 @@ async fn parts_are_pinned_to_a_version_and_written_once() {
         vec![next.clone(), next.clone()],
         vec![proto::CollectionPart { elements: Vec::new(), ..next.clone() }],
         vec![proto::CollectionPart { elements: nan, ..next.clone() }],
-        vec![proto::CollectionPart { r#type: "stream".into(), ..next.clone() }],
+        vec![proto::CollectionPart { r#type: "graph".into(), ..next.clone() }],
         vec![proto::CollectionPart { total: Some(3_003), ..next.clone() }],
         vec![proto::CollectionPart { if_absent: true, ..next.clone() }],
     ];

@@ -1,6 +1,6 @@
 //! `kvctl import redis://`, from Valkey and from servers that are no Redis.
 
-use super::{Redis, export::elements_of, start};
+use super::{Redis, export::elements_of, start, stream_storage::add_and_deliver};
 use crate::cluster::{
     Cluster, Ports,
     certificates::{TestCa, write_identity},
@@ -99,6 +99,7 @@ async fn types_and_expiry_are_copied_and_the_rest_is_named() {
     fill(&mut old, "ZADD ranking", 14_000, |number| format!("{}.1 player{number}", number % 999));
     fill(&mut old, "HSET fields", 14_000, |number| format!("field{number} {number}"));
     fill(&mut old, "SADD members", 14_000, |number| format!("member{number}"));
+    add_and_deliver(&mut old, 1..1_200);
     let oversized = format!("SET oversized {}", "x".repeat((1 << 20) + 1));
     let long_name = format!("SET {} x", "k".repeat(5_000));
     old.pipeline(&[
@@ -106,7 +107,7 @@ async fn types_and_expiry_are_copied_and_the_rest_is_named() {
         "ZADD scores -inf low 0.1 some inf high",
         "EXPIRE queue 5000",
         "EXPIRE string7 5000",
-        "XADD events * a b",
+        "XADD emptied MAXLEN 0 7-7 a b",
         "HSETEX volatile EX 5000 FIELDS 1 a b",
         "SET \"\" nameless",
         &oversized,
@@ -116,13 +117,12 @@ async fn types_and_expiry_are_copied_and_the_rest_is_named() {
         "SELECT 0",
     ]);
     let run = kvctl(&cluster, &["-k", "sharded", "import", &source.url(), "-o", "json"]).await;
-    let named =
-        ["\"events\": its type is stream", "\"volatile\": fields", "\"oversized\": its value", "has 5000 bytes"];
+    let named = ["\"volatile\": fields", "\"oversized\": its value", "has 5000 bytes"];
     assert_run(&run, 1, &named);
     assert_run(&run, 1, &["key \"\": its name", "database 3 has 1"]);
     let summary = run.json();
     let imported = summary["imported"].as_u64().unwrap() - summary["replaced"].as_u64().unwrap();
-    assert_eq!(imported, 2_506, "{run:?}");
+    assert_eq!(imported, 2_508, "{run:?}");
 
     let mut new = Redis::connect(&cluster.nodes[0], 1);
     let reads = [
@@ -135,6 +135,10 @@ async fn types_and_expiry_are_copied_and_the_rest_is_named() {
         "HMGET user name empty",
         "MGET string0 string2499",
         "TTL ranking",
+        "XRANGE events - +",
+        "XINFO GROUPS events",
+        "XPENDING events mail",
+        "XADD emptied 7-* a b",
     ];
     for read in reads {
         assert!(new.call(read) == old.call(read), "{read}");
@@ -143,7 +147,7 @@ async fn types_and_expiry_are_copied_and_the_rest_is_named() {
         let ttl: u64 = new.call(&format!("TTL {key}"))[1..].parse().unwrap();
         assert!((4_000..5_100).contains(&ttl), "{key}: {ttl}");
     }
-    new.expect("EXISTS events volatile oversized elsewhere", ":0");
+    new.expect("EXISTS volatile oversized elsewhere", ":0");
     assert_run(&kvctl(&cluster, &["import", &format!("{}/3", source.url())]).await, 0, &["1 imported"]);
     assert_run(&kvctl(&cluster, &["-k", "counters", "import", &source.url()]).await, 2, &["merges by counter"]);
 }

@@ -24,6 +24,7 @@ mod pubsub;
 pub mod readers;
 mod scripts;
 mod splices;
+mod stream_storage;
 mod tracking;
 mod valkey;
 

@@ -53,6 +53,24 @@ pub(super) fn growth(key: &[u8], stored: Option<&Entry>, after: Option<&Entry>) 
     }
 }
 
+/// Whether a change only delivers, acknowledges or removes entries of a stream, or edits its groups.
+pub(super) fn consumes_stream(stored: Option<&Entry>, after: Option<&Entry>) -> bool {
+    match (stored.and_then(|it| it.collection.as_ref()), after.and_then(|it| it.collection.as_ref())) {
+        (Some(stored), Some(after)) => after.only_consumes(stored),
+        _ => false,
+    }
+}
+
+/// Whether such changes fit in a margin above the bound. A group must add pending entries to drain a full shard.
+pub(super) fn fits_stream_margin(context: &ApplyContext<'_>, growth: u64) -> bool {
+    const MARGIN_DIVISOR: u64 = 16;
+    const MARGIN_BYTES_MIN: u64 = 256 << 10;
+    let bytes_max = context.state.bound_settings().bytes_max;
+    let used = context.state.usage.as_ref().map_or(0, |usage| usage.bytes);
+    let after = used.saturating_add(growth).saturating_add(context.txns.read().reserved_bytes);
+    after.saturating_sub(bytes_max) <= (bytes_max / MARGIN_DIVISOR).max(MARGIN_BYTES_MIN)
+}
+
 /// An upper bound of the bytes that these entries need room for.
 pub(in crate::cp_shard) fn growth_max(entries: &[LoggedEntry]) -> u64 {
     let mut total = 0;

@@ -316,18 +316,26 @@ impl TxnApply<'_, '_> {
             return Ok(Room::default());
         }
         let mut growth = 0i64;
+        let mut stream_growth = 0i64;
         for intent in intents.iter().filter(|intent| intent.key.0 == Table::Data) {
             let stored = self.context.stored(&intent.key.1)?;
             let after = intent.entry(Version::default());
             let is_alive = |entry: &Entry| !entry.is_expired_at(self.context.state.logged_time_ms);
             // A delete leaves an expired row to `Maintain`.
             if after.is_some() || stored.as_ref().is_some_and(is_alive) {
-                growth = growth.saturating_add(bounds::growth(&intent.key.1, stored.as_ref(), after.as_ref()));
+                let added = bounds::growth(&intent.key.1, stored.as_ref(), after.as_ref());
+                growth = growth.saturating_add(added);
+                if bounds::consumes_stream(stored.as_ref(), after.as_ref()) {
+                    stream_growth = stream_growth.saturating_add(added);
+                }
             }
         }
         let own = || Footprint::of_steps(&part.steps, Hold::Nothing);
         if let Some(evicted) = bounds::find_room(self.context, growth, own)? {
             return Ok(Room { bytes: u64::try_from(growth).unwrap_or(0), evicted });
+        }
+        if (1..=stream_growth).contains(&growth) && bounds::fits_stream_margin(self.context, growth.cast_unsigned()) {
+            return Ok(Room { bytes: growth.cast_unsigned(), ..Room::default() });
         }
         let at = part.steps.iter().find(|(_, step)| step.is_write()).map_or(0, |(at, _)| *at);
         *verdict = Err(Failure { at, cause: Cause::OutOfMemory, found: Previous::NotRequested });

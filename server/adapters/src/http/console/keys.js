@@ -10,7 +10,7 @@ const LEVELS = { cp: ["linearizable", "local"], ap: ["one", "quorum", "all"] };
 
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 const collectionText = ({ type, count, summary }) =>
-  `${type} of ${plural(count, "element")}${summary ? ", too large to show" : ""}`;
+  `${type} of ${plural(count, "element")}${summary && type !== "stream" ? ", too large to show" : ""}`;
 
 function preview({ collection, value, values }) {
   if (collection) return `(${collectionText(collection)}) ${shown(value ?? "")}`.trimEnd();
