@@ -49,7 +49,7 @@ impl Run {
             match self.database.kind {
                 Kind::Hash => element.value = self.name(),
                 Kind::SortedSet => element.score = self.score(),
-                Kind::Set | Kind::List => {}
+                Kind::Set | Kind::List | Kind::Stream => {}
             }
             elements.push(element);
         }

@@ -33,7 +33,7 @@ pub(super) fn add_and_deliver(redis: &mut Redis, ids: Range<u64>) {
     redis.expect(&format!("XDEL events {}-0", ids.start + 1), ":1");
 }
 
-/// Everything about the streams, but the numbers of nodes, which depend on how they were written.
+/// The ids, entries, groups, consumers and pending entries of the streams.
 fn state(redis: &mut Redis) -> [String; 3] {
     ["events", "emptied", "unused"].map(|key| {
         let reply = redis.call(&format!("XINFO STREAM {key} FULL COUNT 0"));
