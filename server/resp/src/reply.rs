@@ -190,6 +190,7 @@ impl From<kvorum_collections::Error> for Error {
             kvorum_collections::Error::Missing => Error::fixed("a page of the collection has not been fetched"),
             kvorum_collections::Error::Corrupt(why) => Error::damaged(why),
             kvorum_collections::Error::NotANumber => Error::fixed("resulting score is not a number (NaN)"),
+            kvorum_collections::Error::Refused(rule) => Error::fixed(rule),
             kvorum_collections::Error::TooLarge { bytes, bytes_max } => Error::new(format!(
                 "the collection has {bytes} bytes, and a command writes at most {bytes_max} (txn_bytes_max): copy its \
                  elements in parts"
