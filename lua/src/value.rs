@@ -40,6 +40,8 @@ pub enum Value {
     Map(Vec<Value>),
     /// The first and second of each pair in turn.
     Pairs(Vec<Value>),
+    /// Keys and values in turn: a map in RESP3, and nested pairs in RESP2.
+    Keyed(Vec<Value>),
 }
 
 /// The arguments of `redis.call`; `None` if one is neither a string nor a number.
@@ -82,9 +84,9 @@ pub fn to_lua(lua: &Lua, value: Value, is_resp3: bool) -> Result<LuaValue> {
         }
         (Value::Status(text), _) => tagged("ok", string(text.as_bytes())?),
         (Value::Error(text), _) => tagged("err", string(text.as_bytes())?),
-        (Value::Pairs(items), true) => {
+        (Value::Pairs(items), true) | (Value::Keyed(items), false) => {
             let pairs = items.chunks(2).map(|pair| Value::Array(pair.to_vec()));
-            to_lua(lua, Value::Array(pairs.collect()), true)
+            to_lua(lua, Value::Array(pairs.collect()), is_resp3)
         }
         (Value::Array(items), _) | (Value::Set(items) | Value::Map(items) | Value::Pairs(items), false) => {
             let table = lua.create_table_with_capacity(items.len(), 0)?;
@@ -100,7 +102,7 @@ pub fn to_lua(lua: &Lua, value: Value, is_resp3: bool) -> Result<LuaValue> {
             }
             tagged("set", LuaValue::Table(table))
         }
-        (Value::Map(items), true) => {
+        (Value::Map(items) | Value::Keyed(items), true) => {
             let table = lua.create_table()?;
             let mut items = items.into_iter();
             while let (Some(key), Some(value)) = (items.next(), items.next()) {

@@ -199,8 +199,10 @@ impl Client {
         if let Some(tracking) = &mut self.tracking {
             match &step {
                 Step::Get(key) => tracking.note_key(self.db, key),
-                Step::Shared(command) | Step::Alone(command) => tracking.note_read(self.db, command),
-                Step::Write(_) | Step::Blocking(_) | Step::Done(_) => {}
+                Step::Shared(command) | Step::Blocking(command) | Step::Alone(command) => {
+                    tracking.note_read(self.db, command)
+                }
+                Step::Write(_) | Step::Done(_) => {}
             }
         }
         match step {
@@ -291,7 +293,7 @@ impl Client {
             }
             (Shortcut::Expire, _) if self.pipelined.has_collections() => Step::Shared(Command { spec, args }),
             _ if spec.is_eval() && self.tracking.is_none() => Step::Shared(Command { spec, args }),
-            _ if spec.blocking.is_some() => Step::Blocking(Command { spec, args }),
+            _ if spec.may_block(&args) => Step::Blocking(Command { spec, args }),
             _ if spec.is_collection() => Step::Shared(Command { spec, args }),
             _ => Step::Alone(Command { spec, args }),
         }

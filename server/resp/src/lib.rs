@@ -4,7 +4,7 @@
 //!   connection ─▶ parse ─▶ client ─┬─ pipeline     runs of GETs, or of blind writes ────┬─▶ store ─▶ services
 //!                                  ├─ transaction  pure commands over a view; MULTI ────┘
 //!                                  ├─ group_commit one transaction for the collections and scripts of many clients
-//!                                  ├─ blocking     pops that wait for an element
+//!                                  ├─ blocking     pops and reads of streams that wait
 //!                                  ├─ scripts      Lua, as one more command of a transaction
 //!                                  ├─ pubsub       messages between connections and nodes
 //!                                  └─ tracking     invalidations from a watch

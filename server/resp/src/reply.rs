@@ -49,6 +49,8 @@ pub enum Reply {
     Map(Vec<Reply>),
     /// The first and second of each pair in turn. Only RESP3 nests them.
     Pairs(Vec<Reply>),
+    /// Keys and values in turn: a map in RESP3, and nested pairs in RESP2.
+    Keyed(Vec<Reply>),
     Push(Vec<Reply>),
     /// In decimal.
     Double(String),
@@ -76,6 +78,8 @@ pub enum Code {
     NotBusy,
     WrongType,
     Oom,
+    NoGroup,
+    BusyGroup,
     /// A script made the error, and its message starts with its own code. It says nothing about the node.
     Script,
 }
@@ -96,6 +100,8 @@ impl Code {
             Code::NotBusy => "NOTBUSY",
             Code::WrongType => "WRONGTYPE",
             Code::Oom => "OOM",
+            Code::NoGroup => "NOGROUP",
+            Code::BusyGroup => "BUSYGROUP",
             Code::Script => "",
         }
     }
@@ -250,9 +256,11 @@ impl Reply {
                 Reply::Bulk(bytes) | Reply::Formatted(_, bytes) => bytes.len(),
                 Reply::ScriptStatus(text) | Reply::Double(text) | Reply::BigNumber(text) => text.len(),
                 Reply::Error(error) => error.message.len(),
-                Reply::Array(items) | Reply::Set(items) | Reply::Map(items) | Reply::Pairs(items) => {
-                    items.iter().map(Reply::bytes).sum()
-                }
+                Reply::Array(items)
+                | Reply::Set(items)
+                | Reply::Map(items)
+                | Reply::Pairs(items)
+                | Reply::Keyed(items) => items.iter().map(Reply::bytes).sum(),
                 _ => 0,
             }
     }
@@ -322,10 +330,10 @@ impl Output {
             (Reply::Null | Reply::NullArray, true) => self.line(b'_', b""),
             (Reply::Null, false) => self.line(b'$', b"-1"),
             (Reply::NullArray, false) => self.line(b'*', b"-1"),
-            (Reply::Map(items), true) => self.aggregate(b'%', items.len() / 2, items),
+            (Reply::Map(items) | Reply::Keyed(items), true) => self.aggregate(b'%', items.len() / 2, items),
             (Reply::Set(items), true) => self.aggregate(b'~', items.len(), items),
             (Reply::Push(items), true) => self.aggregate(b'>', items.len(), items),
-            (Reply::Pairs(items), true) => {
+            (Reply::Pairs(items), true) | (Reply::Keyed(items), false) => {
                 self.number(b'*', items.chunks(2).len() as i64);
                 for pair in items.chunks(2) {
                     self.aggregate(b'*', pair.len(), pair);

@@ -293,6 +293,8 @@ impl Transaction<'_> {
             map.require(Feature::Collections).map_err(|it| it.malformed("collection"))?;
         }
         let needs_consensus = may_write || self.watches.is_some();
+        // After a stale read, a blocked reader would wait for a change that has been announced already.
+        let may_block = self.commands.iter().any(|command| command.spec.may_block(&command.args));
         let mut level = None;
         let databases: BTreeSet<usize> = evaluation.keys().map(|(db, _)| *db).collect();
         for db in databases {
@@ -300,7 +302,7 @@ impl Transaction<'_> {
             if (needs_consensus || evaluation.collection_kind.is_some()) && keyspace.row.mode == Mode::Ap {
                 return Err(needs_cp(&self.name(), &keyspace.row.name));
             }
-            if needs_consensus || self.store.is_strict(&keyspace) {
+            if needs_consensus || may_block || self.store.is_strict(&keyspace) {
                 level = Some(ReadLevel::Linearizable);
             }
         }
@@ -315,7 +317,7 @@ impl Transaction<'_> {
         match self.commands[0].spec.name {
             "set" => "SET with NX, XX, IFEQ, GET or KEEPTTL".to_owned(),
             _ if scripts::is_among(self.commands) => "a script".to_owned(),
-            name => name.to_uppercase(),
+            name => name.to_uppercase().replace('|', " "),
         }
     }
 }

@@ -1,10 +1,11 @@
-//! Blocking pops: a command that finds its keys empty waits in their queues, and runs again when the feed reports a
-//! change.
+//! Blocking pops and reads of streams: a command that finds nothing waits in the queues of its keys, and runs again
+//! when the feed reports a change.
 //!
 //! The connection waits in its own loop, so it goes on sending earlier replies, and notices a client that has left.
 //!
 //! **Invariant.** While a client waits, the feed of its database is open. Its command runs only while it waits.
 
+mod streams;
 mod wait_queues;
 
 pub use wait_queues::WaitQueues;
@@ -19,19 +20,14 @@ use super::{
     store::Store,
     tracking::feed::Feed,
     transaction::Transaction,
-    view::{Entries, View, can_exist},
+    view::{Entries, View},
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::Permission;
 use kvorum_server_core::access::{Denial, Need};
 use parking_lot::Mutex;
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    future::pending,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, future::pending, sync::Arc, time::Duration};
 use tokio::{
     sync::{self, Notify, OwnedSemaphorePermit, Semaphore},
     time::{Instant, sleep, sleep_until, timeout},
@@ -114,12 +110,13 @@ pub async fn start(client: &mut Client, command: Command) -> Result<Option<Reply
     let server = client.store.server.clone();
     // Copies, which do not keep the input buffer alive.
     let args: Vec<Bytes> = command.args.iter().map(|argument| Bytes::copy_from_slice(argument)).collect();
-    let command = Command { spec: command.spec, args: args.clone() };
+    let mut command = Command { spec: command.spec, args: args.clone() };
     let parse_wait = command.spec.blocking.expect("it is a blocking pop");
     let blocking = parse_wait(&args)?;
     let deadline = blocking.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+    streams::resolve_ids(&mut client.store, client.db, blocking, &mut command.args).await?;
     // Otherwise it would take an element from those who came first.
-    let has_tried = !server.blocking.queues.is_serving(client.db, blocking.keys);
+    let has_tried = !server.blocking.queues.is_serving(client.db, blocking);
     let reply = if has_tried {
         group_commit::run(client, &command).await?
     } else {
@@ -131,10 +128,7 @@ pub async fn start(client: &mut Client, command: Command) -> Result<Option<Reply
     }
     let revoked = hold_grants(&client.store, client.db, &command)?;
     let feed = follow(&client.store, client.db).await?;
-    let mut keys = BTreeSet::new();
-    for key in blocking.keys.iter().filter(|key| can_exist(key)) {
-        keys.insert((client.db, key.clone()));
-    }
+    let keys = wait_queues::queue_keys(client.db, parse_wait(&command.args)?);
     let bytes = args.iter().map(|argument| ARGUMENT_BYTES + argument.len()).sum();
     let wake = Arc::new(Notify::new());
     let group = Group::of(&client.store, client.db)?;
@@ -145,12 +139,14 @@ pub async fn start(client: &mut Client, command: Command) -> Result<Option<Reply
     Ok(None)
 }
 
-/// Checks that the caller may pop, and returns a future that completes once it may not.
+/// Checks that the caller may run the command, and returns a future that completes once it may not.
 fn hold_grants(store: &Store, db: usize, command: &Command) -> Result<BoxFuture<'static, Denial>> {
     let caller = store.new_caller();
     let authorizer = caller.authorizer()?;
+    let actions: &[Permission] =
+        if command.spec.is_write() { &[Permission::Read, Permission::Write] } else { &[Permission::Read] };
     for key in command.spec.keys_in(&command.args) {
-        for action in [Permission::Read, Permission::Write] {
+        for &action in actions {
             let need = Need { action, keyspace: &store.server.databases[db], prefix: key };
             authorizer.require(need)?;
             authorizer.hold_for_subscription(need);

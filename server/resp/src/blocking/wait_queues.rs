@@ -1,15 +1,16 @@
-//! The wait queues of blocked clients: one for each key, first in, first out.
+//! The wait queues of blocked clients: one for each key and [`Interest`], first in, first out.
 //!
-//! A change of a key makes its queue *due*, and wakes only the first client in it. That client runs a *round*: its own
-//! command, and then those of the next clients. Rounds double in size while each command gets an element.
+//! A change of a key makes its queues *due*, and wakes only the first client in each. That client runs a *round*: its
+//! own command, and then those of the next clients. Rounds double in size while each command gets an element.
 //!
-//! **Invariant.** A queue is due, or in a round, unless a command has found its key empty since the last notice of it.
+//! **Invariant.** A queue is due, or in a round, unless one of its commands has found nothing since the last notice of
+//! its key.
 
 use crate::{
-    commands::Command,
+    commands::{Awaited, Blocking, Command},
     group_commit::Group,
     reply::{Code, Error, Reply},
-    view::Key,
+    view::{Key, can_exist},
 };
 use bytes::Bytes;
 use kvorum_api::SessionToken;
@@ -29,11 +30,40 @@ pub type Ticket = u64;
 
 type Tokens = BTreeMap<String, Arc<SessionToken>>;
 
+/// What the clients of one queue have in common, so that if one finds nothing, neither would the others.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Interest {
+    /// It sorts first.
+    Element,
+    /// Of the readers of a stream that are at this id.
+    EntryAfter(Bytes),
+    /// Of the consumers of this group.
+    Undelivered(Bytes),
+}
+
+pub type QueueKey = (Key, Interest);
+
+/// The queues in which a command waits.
+pub fn queue_keys(db: usize, blocking: Blocking<'_>) -> BTreeSet<QueueKey> {
+    let mut keys = BTreeSet::new();
+    for (index, key) in blocking.keys.iter().enumerate() {
+        let interest = match blocking.awaited {
+            Awaited::Element => Interest::Element,
+            Awaited::EntryAfter(ids) => Interest::EntryAfter(ids[index].clone()),
+            Awaited::Undelivered(group) => Interest::Undelivered(group.clone()),
+        };
+        if can_exist(key) {
+            keys.insert(((db, key.clone()), interest));
+        }
+    }
+    keys
+}
+
 /// What a blocked client waits for.
 pub struct Request {
     pub command: Command,
     pub group: Group,
-    pub keys: BTreeSet<Key>,
+    pub keys: BTreeSet<QueueKey>,
     /// Whether its command has run, and found nothing.
     pub has_tried: bool,
     pub wake: Arc<Notify>,
@@ -86,7 +116,7 @@ struct WaitQueue {
 struct Table {
     waiters: BTreeMap<Ticket, Waiter>,
     /// None is empty.
-    queues: BTreeMap<Key, WaitQueue>,
+    queues: BTreeMap<QueueKey, WaitQueue>,
     next_ticket: Ticket,
 }
 
@@ -98,7 +128,7 @@ pub struct Round<'a> {
     queues: &'a WaitQueues,
     members: Vec<Ticket>,
     /// The keys of the due queues that it has taken over.
-    keys: Vec<Key>,
+    keys: Vec<QueueKey>,
     pub commands: Vec<Command>,
     /// One for each command.
     pub outcomes: Vec<Outcome>,
@@ -106,7 +136,7 @@ pub struct Round<'a> {
 }
 
 impl Table {
-    fn wake_first(&self, key: &Key) {
+    fn wake_first(&self, key: &QueueKey) {
         if let Some(queue) = self.queues.get(key)
             && queue.is_due
             && let Some(first) = queue.tickets.first()
@@ -115,7 +145,7 @@ impl Table {
         }
     }
 
-    fn make_due(&mut self, key: &Key) {
+    fn make_due(&mut self, key: &QueueKey) {
         if let Some(queue) = self.queues.get_mut(key) {
             queue.is_due = true;
             self.wake_first(key);
@@ -123,7 +153,7 @@ impl Table {
     }
 
     /// The keys of the due queues in which a parked client is first.
-    fn due_keys(&self, ticket: Ticket) -> Vec<Key> {
+    fn due_keys(&self, ticket: Ticket) -> Vec<QueueKey> {
         let mut keys = Vec::new();
         if let Waiter { request, state: State::Parked } = &self.waiters[&ticket] {
             for key in &request.keys {
@@ -136,7 +166,7 @@ impl Table {
         keys
     }
 
-    fn unlink(&mut self, ticket: Ticket, keys: BTreeSet<Key>) {
+    fn unlink(&mut self, ticket: Ticket, keys: BTreeSet<QueueKey>) {
         for key in keys {
             let Some(queue) = self.queues.get_mut(&key) else { continue };
             queue.tickets.remove(&ticket);
@@ -164,11 +194,16 @@ impl WaitQueues {
         self.0.lock().waiters.len()
     }
 
-    /// Whether clients that wait for one of these keys may be about to get its elements.
-    pub fn is_serving(&self, db: usize, keys: &[Bytes]) -> bool {
+    /// Whether clients that wait for one of the keys of a pop may be about to get its elements.
+    pub fn is_serving(&self, db: usize, blocking: Blocking<'_>) -> bool {
+        // A read of a stream always runs first: it may ask for its pending entries, or create its consumer.
+        if blocking.awaited != Awaited::Element {
+            return false;
+        }
+        let keys = queue_keys(db, blocking);
         let table = self.0.lock();
         let is_in_round = |ticket: &Ticket| matches!(table.waiters[ticket].state, State::InRound);
-        let mut queues = keys.iter().filter_map(|key| table.queues.get(&(db, key.clone())));
+        let mut queues = keys.iter().filter_map(|key| table.queues.get(key));
         queues.any(|queue| queue.is_due || queue.tickets.first().is_some_and(is_in_round))
     }
 
@@ -189,7 +224,12 @@ impl WaitQueues {
         let mut table = self.0.lock();
         if !table.queues.is_empty() {
             for key in keys {
-                table.make_due(&(db, key.clone()));
+                let first = ((db, key.clone()), Interest::Element);
+                let later = table.queues.range(&first..).map(|(queue, _)| queue);
+                let queues: Vec<QueueKey> = later.take_while(|queue| queue.0 == first.0).cloned().collect();
+                for queue in &queues {
+                    table.make_due(queue);
+                }
             }
         }
     }
@@ -197,7 +237,7 @@ impl WaitQueues {
     /// Any key of the database may have changed.
     pub fn note_gap(&self, db: usize) {
         let mut table = self.0.lock();
-        let keys: Vec<Key> = table.queues.keys().filter(|key| key.0 == db).cloned().collect();
+        let keys: Vec<QueueKey> = table.queues.keys().filter(|(key, _)| key.0 == db).cloned().collect();
         for key in &keys {
             table.make_due(key);
         }

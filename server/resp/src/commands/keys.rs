@@ -8,7 +8,7 @@ use crate::{
 use bytes::Bytes;
 use kvorum_collections::Kind;
 
-const NO_SUCH_KEY: Error = Error::fixed("no such key");
+pub const NO_SUCH_KEY: Error = Error::fixed("no such key");
 const SAME_KEY: Error = Error::fixed("source and destination objects are the same");
 
 /// Parses the number of one of `count` databases.
@@ -33,6 +33,18 @@ pub fn exists(view: &mut View<'_>, args: &[Bytes]) -> Result {
 pub fn type_of(view: &mut View<'_>, args: &[Bytes]) -> Result {
     let Some(head) = view.head(&args[1]) else { return Ok(Reply::Status("none")) };
     Ok(Reply::Status(type_name(head.kind)))
+}
+
+/// `OBJECT ENCODING`, with the name that Redis has for a large value of the type.
+pub fn encoding(view: &mut View<'_>, args: &[Bytes]) -> Result {
+    let Some(head) = view.head(&args[2]) else { return Ok(Reply::Null) };
+    Ok(Reply::text(match head.kind {
+        None => "raw",
+        Some(Kind::Hash | Kind::Set) => "hashtable",
+        Some(Kind::SortedSet) => "skiplist",
+        Some(Kind::List) => "quicklist",
+        Some(Kind::Stream) => "stream",
+    }))
 }
 
 /// `None` is a string.

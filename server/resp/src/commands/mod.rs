@@ -21,6 +21,7 @@ mod set_algebra;
 mod sets;
 mod sort;
 mod sorted_sets;
+pub mod streams;
 mod strings;
 
 pub use scan::check_pattern;
@@ -50,6 +51,7 @@ use ranges::{By, Form};
 use scan::Flush;
 use set_algebra::Operator::{Difference, Intersection, Union};
 use std::{sync::LazyLock, time::Duration};
+use streams::reads::{Reader, StreamRead};
 
 /// Arguments include the command's name.
 type Pure = fn(&mut View<'_>, &[Bytes]) -> Result;
@@ -82,7 +84,7 @@ pub struct Spec {
     pub keys: Keys,
     pub handler: Handler,
     pub shortcut: Shortcut,
-    /// Set for a blocking pop.
+    /// Set for a blocking pop, and for the reads of streams that take `BLOCK`.
     pub blocking: Option<ParseWait>,
     flag: Option<Flag>,
     is_collection: bool,
@@ -110,6 +112,8 @@ enum Movable {
     },
     SortTarget,
     ScriptKeys,
+    /// The first half of the arguments after `STREAMS`.
+    Streams(Reader),
 }
 
 /// How a command outside `MULTI` can join its neighbours in a pipeline, instead of being a transaction of its own.
@@ -140,7 +144,7 @@ pub enum Flag {
     EditsInPlace,
     /// It compares an expiry with the node's time.
     ReadsTtl,
-    /// It takes or returns a Unix time.
+    /// It takes, returns or stores a Unix time.
     UnixTime,
     /// A script may not call it, as in Redis.
     NoScript,
@@ -157,13 +161,24 @@ pub enum Access {
     ReadOnly,
 }
 
-/// What a blocking pop waits for.
+/// What a blocking command waits for.
 #[derive(Clone, Copy, Debug)]
 pub struct Blocking<'a> {
-    /// The keys that it pops from.
+    /// The keys that it pops or reads from.
     pub keys: &'a [Bytes],
     /// `None` is for ever.
     pub timeout: Option<Duration>,
+    pub awaited: Awaited<'a>,
+}
+
+/// What one of its keys must hold to end a wait.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Awaited<'a> {
+    Element,
+    /// A stream entry above an id. There is one id for each key, and they are the command's last arguments.
+    EntryAfter(&'a [Bytes]),
+    /// A stream entry that this consumer group has not read.
+    Undelivered(&'a Bytes),
 }
 
 /// A call of a command.
@@ -176,6 +191,7 @@ pub struct Command {
 
 const NONE: Keys = Keys::fixed(0, 0, 0);
 const ONE: Keys = Keys::fixed(1, 1, 1);
+const AFTER_SUBCOMMAND: Keys = Keys::fixed(2, 2, 1);
 const TWO: Keys = Keys::fixed(1, 2, 1);
 const ALL: Keys = Keys::fixed(1, -1, 1);
 const PAIRS: Keys = Keys::fixed(1, -1, 2);
@@ -190,6 +206,10 @@ const DECLARED: Keys = Keys { movable: Movable::ScriptKeys, ..NONE };
 impl Keys {
     const fn fixed(first: i64, last: i64, step: i64) -> Keys {
         Keys { first, last, step, movable: Movable::None }
+    }
+
+    const fn streams(reader: Reader) -> Keys {
+        Keys { movable: Movable::Streams(reader), ..NONE }
     }
 }
 
@@ -253,6 +273,7 @@ pub static COMMANDS: &[Spec] = &[
     spec("exists", -2, ALL, Read(keys::exists)).flag(Flag::ManyKeys),
     spec("touch", -2, ALL, Read(keys::exists)).flag(Flag::ManyKeys),
     spec("type", 2, ONE, Read(keys::type_of)),
+    spec("object|encoding", 3, AFTER_SUBCOMMAND, Read(keys::encoding)),
     spec("rename", 3, TWO, Write(keys::rename)),
     spec("renamenx", 3, TWO, Write(keys::renamenx)),
     spec("copy", -3, TWO, Write(keys::copy)),
@@ -365,6 +386,33 @@ pub static COMMANDS: &[Spec] = &[
     collection("linsert", 5, ONE, Write(lists::linsert)),
     collection("sort", -2, ONE_AND_TARGET, Write(with!(sort::sort, ReadWrite))),
     collection("sort_ro", -2, ONE, Read(with!(sort::sort, ReadOnly))),
+    collection("xadd", -5, ONE, Write(streams::entries::xadd)).flag(Flag::UnixTime),
+    collection("xlen", 2, ONE, Read(streams::entries::xlen)),
+    collection("xrange", -4, ONE, Read(with!(streams::entries::xrange, Front))),
+    collection("xrevrange", -4, ONE, Read(with!(streams::entries::xrange, Back))),
+    collection("xdel", -3, ONE, Write(streams::entries::xdel)),
+    collection("xtrim", -4, ONE, Write(streams::entries::xtrim)),
+    collection("xsetid", -3, ONE, Write(streams::entries::xsetid)),
+    collection("xread", -4, Keys::streams(Reader::Single), Read(streams::reads::xread))
+        .blocks(|args| streams::reads::wait(args, Reader::Single)),
+    collection("xreadgroup", -7, Keys::streams(Reader::Group), Write(streams::reads::xreadgroup))
+        .blocks(|args| streams::reads::wait(args, Reader::Group))
+        .flag(Flag::UnixTime),
+    collection("xack", -4, ONE, Write(streams::pending::xack)),
+    collection("xpending", -3, ONE, Read(streams::pending::xpending)).flag(Flag::UnixTime),
+    collection("xclaim", -6, ONE, Write(streams::pending::xclaim)).flag(Flag::UnixTime),
+    collection("xautoclaim", -6, ONE, Write(streams::pending::xautoclaim)).flag(Flag::UnixTime),
+    collection("xgroup|create", -5, AFTER_SUBCOMMAND, Write(streams::groups::create)),
+    collection("xgroup|setid", -5, AFTER_SUBCOMMAND, Write(streams::groups::setid)),
+    collection("xgroup|destroy", 4, AFTER_SUBCOMMAND, Write(streams::groups::destroy)),
+    collection("xgroup|createconsumer", 5, AFTER_SUBCOMMAND, Write(streams::groups::createconsumer))
+        .flag(Flag::UnixTime),
+    collection("xgroup|delconsumer", 5, AFTER_SUBCOMMAND, Write(streams::groups::delconsumer)),
+    spec("xgroup|help", 2, NONE, Local(streams::groups::help)),
+    collection("xinfo|stream", -3, AFTER_SUBCOMMAND, Read(streams::info::of_stream)),
+    collection("xinfo|groups", 3, AFTER_SUBCOMMAND, Read(streams::info::of_groups)),
+    collection("xinfo|consumers", 4, AFTER_SUBCOMMAND, Read(streams::info::of_consumers)).flag(Flag::UnixTime),
+    spec("xinfo|help", 2, NONE, Local(streams::info::help)),
     spec("multi", 1, NONE, Session(multi::multi)).flag(Flag::OpensTransaction),
     spec("exec", 1, NONE, Control(boxed!(multi::exec))),
     spec("discard", 1, NONE, Control(boxed!(multi::discard))),
@@ -459,10 +507,6 @@ const UNSUPPORTED: &[(&str, &str)] = &[
         "the expiry of hash fields (use EXPIRE on the key)",
         "hexpire hexpireat hexpiretime hgetex hpersist hpexpire hpexpireat hpexpiretime hpttl hsetex httl",
     ),
-    (
-        "streams",
-        "xack xadd xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange xread xreadgroup xrevrange xsetid xtrim",
-    ),
     ("HyperLogLogs", "pfadd pfcount pfdebug pfmerge pfselftest"),
     (
         "geospatial indexes",
@@ -470,7 +514,7 @@ const UNSUPPORTED: &[(&str, &str)] = &[
          geosearchstore",
     ),
     ("functions and modules (use EVAL)", "fcall fcall_ro function module"),
-    ("Redis's storage format", "dump memory migrate object restore restore-asking"),
+    ("Redis's storage format", "dump memory migrate restore restore-asking"),
     (
         "Redis's administration (use kvctl)",
         "asking bgrewriteaof bgsave clusterscan commandlog debug failover lastsave latency lolwut monitor psync \
@@ -510,9 +554,17 @@ impl Spec {
         matches!(self.handler, Script(ScriptCommand::Eval(_, ReadWrite))) || (self.is_write() && self.is_collection)
     }
 
-    /// Whether it is a command of hashes, sets, sorted sets or lists.
+    /// Whether it is a command of hashes, sets, sorted sets, lists or streams.
     pub fn is_collection(&self) -> bool {
         self.is_collection
+    }
+
+    /// Whether a call waits if it finds nothing, outside `MULTI` and scripts.
+    pub fn may_block(&self, args: &[Bytes]) -> bool {
+        match self.keys.movable {
+            Movable::Streams(reader) => StreamRead::parse(args, reader).is_ok_and(|read| read.may_block),
+            _ => self.blocking.is_some(),
+        }
     }
 
     /// Whether a call takes or returns a Unix time, which only a node that knows the time can convert.
@@ -540,6 +592,7 @@ impl Spec {
             }
             Movable::SortTarget => Some(sort::target(args)),
             Movable::ScriptKeys => Some(scripts::declared_keys(args).unwrap_or_default()),
+            Movable::Streams(reader) => Some(StreamRead::parse(args, reader).ok()?.keys),
         }
     }
 }

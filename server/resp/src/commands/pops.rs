@@ -4,7 +4,7 @@
 //! waiting.
 
 use super::{
-    Blocking, doubles,
+    Awaited, Blocking, doubles,
     elements::{NO_KEYS, at_least, bulks},
     keyword, lists, sorted_sets,
 };
@@ -22,7 +22,10 @@ const TIMEOUT_MS_MAX: f64 = 9.223_37e18;
 /// Parses seconds. `None` is for ever.
 fn timeout(argument: &Bytes) -> Result<Option<Duration>> {
     let seconds = doubles::nearest(argument).ok_or(Error::fixed("timeout is not a float or out of range"))?;
-    let ms = (seconds * 1_000.0).ceil();
+    timeout_of_ms((seconds * 1_000.0).ceil())
+}
+
+pub fn timeout_of_ms(ms: f64) -> Result<Option<Duration>> {
     if ms < 0.0 {
         return Err(Error::fixed("timeout is negative"));
     }
@@ -35,7 +38,7 @@ fn timeout(argument: &Bytes) -> Result<Option<Duration>> {
 /// What `BLPOP`, `BRPOP`, `BZPOPMIN` and `BZPOPMAX` wait for.
 pub fn wait_for_any(args: &[Bytes]) -> Result<Blocking<'_>> {
     let last = args.len() - 1;
-    Ok(Blocking { keys: &args[1..last], timeout: timeout(&args[last])? })
+    Ok(Blocking { keys: &args[1..last], timeout: timeout(&args[last])?, awaited: Awaited::Element })
 }
 
 pub fn wait_for_first(args: &[Bytes]) -> Result<Blocking<'_>> {
@@ -129,7 +132,8 @@ impl<'a> MultiPop<'a> {
             }
         }
         let timeout = if is_blocking { timeout(&args[1])? } else { None };
-        Ok(MultiPop { sources: Blocking { keys, timeout }, end, count: count.unwrap_or(1) })
+        let sources = Blocking { keys, timeout, awaited: Awaited::Element };
+        Ok(MultiPop { sources, end, count: count.unwrap_or(1) })
     }
 }
 

@@ -158,17 +158,11 @@ pub async fn scan(client: &mut Client, args: &[Bytes]) -> Result {
     let cursor = parse_cursor(&args[1])?;
     let Options { pattern, count, wanted_type, .. } = Options::parse(&args[0], &args[2..])?;
     let store = &mut client.store;
-    let mut next = 0;
-    let mut found = Vec::new();
-    if wanted_type != Some("stream") {
-        let after = key_of_cursor(store, client.db, pattern, cursor).await?;
-        let request = ScanRequest { after, limit: count, ..ScanRequest::default() };
-        let mut keys = Keys::open_typed(store, client.db, pattern, request, wanted_type).await?;
-        found = keys.matching(store, pattern).await?;
-        if keys.rows == count {
-            next = store.server.cursors.insert(&keys.last);
-        }
-    }
+    let after = key_of_cursor(store, client.db, pattern, cursor).await?;
+    let request = ScanRequest { after, limit: count, ..ScanRequest::default() };
+    let mut keys = Keys::open_typed(store, client.db, pattern, request, wanted_type).await?;
+    let found = keys.matching(store, pattern).await?;
+    let next = if keys.rows == count { store.server.cursors.insert(&keys.last) } else { 0 };
     Ok(Reply::Array(vec![Reply::text(next), Reply::Array(found)]))
 }
 

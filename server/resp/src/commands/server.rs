@@ -1,6 +1,6 @@
 //! The commands that describe the server.
 
-use super::{COMMANDS, Handler, NONE, Spec, integer, keyword};
+use super::{COMMANDS, Handler, Movable, NONE, Spec, integer, keyword};
 use crate::{
     client::Client,
     glob,
@@ -91,7 +91,8 @@ pub fn command_info(view: &mut View<'_>, args: &[Bytes]) -> Result {
             None if all.contains(name.as_str()) => (-2, NONE, None),
             None => return Reply::Null,
         };
-        let flags = Reply::Set(flag.into_iter().map(Reply::Status).collect());
+        let movable = if matches!(keys.movable, Movable::None) { None } else { Some("movablekeys") };
+        let flags = Reply::Set(flag.into_iter().chain(movable).map(Reply::Status).collect());
         // Categories, tips, key specifications and subcommands are left empty.
         let rest =
             [keys.first, keys.last, keys.step].map(Reply::Integer).into_iter().chain(vec![Reply::Set(Vec::new()); 4]);

@@ -371,6 +371,7 @@ fn value_of(reply: Reply) -> Value {
         Reply::Set(items) => Value::Set(values(items)),
         Reply::Map(items) => Value::Map(values(items)),
         Reply::Pairs(items) => Value::Pairs(values(items)),
+        Reply::Keyed(items) => Value::Keyed(values(items)),
     }
 }
 
@@ -390,5 +391,6 @@ fn reply_of(value: Value) -> Reply {
         Value::Set(items) => Reply::Set(replies(items)),
         Value::Map(items) => Reply::Map(replies(items)),
         Value::Pairs(items) => Reply::Pairs(replies(items)),
+        Value::Keyed(items) => Reply::Keyed(replies(items)),
     }
 }

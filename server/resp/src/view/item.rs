@@ -3,7 +3,7 @@
 use crate::reply::Result;
 use bytes::Bytes;
 use kvorum_api::{Expiry, collection::StoredKind as Kind, frame::Entry, limits::EXPIRES_MS_MAX};
-use kvorum_collections::{Collection, Hash, List, Set, SortedSet};
+use kvorum_collections::{Collection, Hash, List, Set, SortedSet, Stream};
 
 /// A string.
 #[derive(Clone, Debug, Default)]
@@ -70,7 +70,7 @@ impl Item {
     }
 }
 
-/// One of the four types of collections. Its default is empty.
+/// A type of collection. Its default is empty.
 pub trait Typed: Default {
     const KIND: Kind;
 
@@ -95,4 +95,4 @@ macro_rules! typed {
     )*};
 }
 
-typed!(Hash, Set, SortedSet, List);
+typed!(Hash, Set, SortedSet, List, Stream);
