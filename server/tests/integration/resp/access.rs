@@ -24,6 +24,7 @@ async fn grants_apply_and_a_revocation_ends_tracking() {
     auth.enable().await.unwrap();
     auth.add_role("app").await.unwrap();
     auth.grant("app", [reads.clone(), vec![grant(Action::Write, "default", "app/")]].concat()).await.unwrap();
+    auth.grant("app", vec![grant(Action::Read, "default", "news")]).await.unwrap();
     auth.add_user("app", &["app"], Some("a-long-password")).await.unwrap();
     let token = auth.create_token(Some("app"), Duration::from_secs(3_600), Vec::new()).await.unwrap().secret;
     let connect = |identity: Option<&Identity>| {
@@ -51,6 +52,19 @@ async fn grants_apply_and_a_revocation_ends_tracking() {
     let codes: Vec<&str> = replies.iter().filter_map(|reply| reply.split(' ').next()).collect();
     assert_eq!(codes, ["+OK", "-NOPERM", ":2", "-NOPERM", "$1", "*1"]);
     for command in ["KEYS *", "DBSIZE", "RANDOMKEY", "FLUSHDB", "COPY secret app/b", "RENAME app/a b", "WATCH secret"] {
+        app.expect(command, "-NOPERM");
+    }
+    operator.pipeline(&["XADD news 1 f v", "XGROUP CREATE news g 0"]);
+    app.expect("XREAD BLOCK 1 STREAMS app/s news $ $", "*-1");
+    app.expect("XINFO GROUPS news", "*1");
+    for command in [
+        "XADD news * f v",
+        "XREADGROUP GROUP g c STREAMS news >",
+        "XGROUP DESTROY news g",
+        "XREAD STREAMS news secret 0 0",
+        "XREAD BLOCK 0 STREAMS secret $",
+        "XINFO STREAM secret",
+    ] {
         app.expect(command, "-NOPERM");
     }
     assert!(!app.call("INFO keyspace").contains("db0"), "the count includes keys that it may not read");

@@ -3,12 +3,12 @@
 use super::{Redis, encode, start};
 use crate::cluster::{Cluster, Kvd, wait_until};
 
-fn wait_for_blocked(observer: &mut Redis, count: usize) {
+pub fn wait_for_blocked(observer: &mut Redis, count: usize) {
     observer.wait_until("INFO clients", |reply| reply.contains(&format!("blocked_clients:{count}\r")));
 }
 
 /// Blocks one client after the other, on a node that has no others.
-fn block(node: &Kvd, db: usize, commands: &[&str]) -> Vec<Redis> {
+pub fn block(node: &Kvd, db: usize, commands: &[&str]) -> Vec<Redis> {
     let mut observer = Redis::connect(node, db);
     let mut clients = Vec::new();
     for command in commands {
@@ -20,11 +20,11 @@ fn block(node: &Kvd, db: usize, commands: &[&str]) -> Vec<Redis> {
     clients
 }
 
-fn replies(clients: &mut [Redis]) -> Vec<String> {
+pub fn replies(clients: &mut [Redis]) -> Vec<String> {
     clients.iter_mut().map(Redis::read).collect()
 }
 
-async fn leader_of_default(cluster: &Cluster) -> Option<u64> {
+pub async fn leader_of_default(cluster: &Cluster) -> Option<u64> {
     for node in &cluster.nodes {
         let replicas = node.try_status().await?.replicas;
         if replicas.iter().any(|replica| replica.keyspace == "default" && replica.role == "leader") {

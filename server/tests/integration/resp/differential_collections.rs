@@ -169,7 +169,7 @@ impl Reply {
         }
     }
 
-    /// Removes what the command leaves open: an order, or a random choice.
+    /// Removes what the command leaves open: an order, a random choice, or a time.
     fn normalize(&mut self, command: &str) {
         let name = command.split(' ').next().unwrap();
         let has_pairs = match name {
@@ -182,7 +182,32 @@ impl Reply {
             "HRANDFIELD" | "SRANDMEMBER" | "ZRANDMEMBER" | "SPOP" | "HGETALL" | "HKEYS" | "HVALS" | "SMEMBERS"
             | "SUNION" | "SINTER" | "SDIFF" => self.sort(has_pairs),
             "SCAN" | "HSCAN" | "SSCAN" | "ZSCAN" if self.1.len() == 2 => self.1[1].sort(has_pairs),
+            "XINFO" => self.blur_stream_info(),
+            "XPENDING" if command.split(' ').count() > 3 => self.1.iter_mut().for_each(|row| row.1[2].blur_time()),
             _ => {}
+        }
+    }
+
+    fn integer(&self) -> Option<u64> {
+        self.0.strip_prefix(':')?.trim_end().parse().ok()
+    }
+
+    /// Rounds milliseconds to none, one or more hours.
+    fn blur_time(&mut self) {
+        if let Some(ms) = self.integer() {
+            self.0 = format!("{} hours", ((ms + 1_800_000) / 3_600_000).min(2));
+        }
+    }
+
+    /// Blurs Unix times, idle times, and the size of Valkey's own data structure.
+    fn blur_stream_info(&mut self) {
+        let mut is_open = false;
+        for item in &mut self.1 {
+            if is_open || item.integer().is_some_and(|number| number > 1 << 40) {
+                item.blur_time();
+            }
+            is_open = ["\nidle", "\ninactive", "\nradix-tree"].iter().any(|name| item.0.contains(name));
+            item.blur_stream_info();
         }
     }
 
@@ -202,7 +227,7 @@ impl Reply {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Mode {
+pub enum Mode {
     Alone,
     Multi,
     Script,
@@ -233,15 +258,15 @@ fn run(redis: &mut Redis, mode: Mode, commands: &[String]) -> Vec<Reply> {
     replies
 }
 
-struct Servers {
-    ours: Redis,
-    theirs: Redis,
+pub struct Servers {
+    pub ours: Redis,
+    pub theirs: Redis,
     /// For the message of a failure.
-    context: String,
+    pub context: String,
 }
 
 impl Servers {
-    fn compare(&mut self, mode: Mode, commands: &[String]) {
+    pub fn compare(&mut self, mode: Mode, commands: &[String]) {
         let ours = run(&mut self.ours, mode, commands);
         let theirs = run(&mut self.theirs, mode, commands);
         for (index, command) in commands.iter().enumerate() {
@@ -256,7 +281,7 @@ impl Servers {
         }
     }
 
-    fn compare_all(&mut self, mode: Mode, commands: &str) {
+    pub fn compare_all(&mut self, mode: Mode, commands: &str) {
         self.compare(mode, &Vec::from_iter(split_commands(commands).into_iter().map(str::to_owned)));
     }
 

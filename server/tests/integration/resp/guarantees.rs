@@ -185,7 +185,7 @@ fn limits_are_named(cluster: &Cluster) {
     redis.expect("SETRANGE large 1000000 x", ":1000001");
     redis.expect("LCS large large", "-ERR this needs more than 64 MiB");
     redis.expect(&format!("MGET{}", " large".repeat(100)), "-ERR the reply would exceed 64 MiB");
-    redis.expect("XADD s * f v", "-ERR unknown command 'XADD': Kvorum does not support streams");
+    redis.expect("GEOADD g 1 1 m", "-ERR unknown command 'GEOADD': Kvorum does not support geospatial indexes");
     redis.expect("FCALL x 0", "-ERR unknown command 'FCALL': Kvorum does not support functions");
     assert!(redis.pipeline(&["MULTI", "SET one 1", "KEYS *", "EXEC"])[3].starts_with("-EXECABORT"));
     assert_eq!(redis.pipeline(&["FLUSHDB", "DBSIZE", "RANDOMKEY", "WAIT 1 0"]), ["+OK", ":0", "$-1", ":1"]);

@@ -114,7 +114,7 @@ fn any_key_of_any_cp_database_works(cluster: &Cluster) {
         expect(&mut redis, script, "0", "-ERR a script needs consensus, and ap is an AP keyspace");
     }
     expect(&mut Redis::connect(&cluster.nodes[2], 2), "return 1", "0", "-ERR a script needs consensus");
-    expect(&mut redis, "redis.call('xadd', 's', '*', 'a', 1)", "0", "Kvorum does not support streams");
+    expect(&mut redis, "redis.call('pfadd', 's', 'a')", "0", "Kvorum does not support HyperLogLogs");
     expect(&mut redis, "redis.call('scan', 0)", "0", "-ERR Kvorum does not support SCAN in scripts");
 }
 
