@@ -103,6 +103,14 @@ pub fn can_exist(key: &[u8]) -> bool {
     (1..=KEY_BYTES_MAX).contains(&key.len())
 }
 
+/// A count that falls only if an edit has added nothing. A stream's length will not do, since `XADD` may also trim.
+fn added_count(collection: &Collection) -> u64 {
+    match collection {
+        Collection::Stream(stream) => stream.header().entries_added,
+        other => other.len(),
+    }
+}
+
 impl<'a> View<'a> {
     pub fn new(db: usize, databases: usize, now_ms: i64, stored: &'a Entries) -> Self {
         View {
@@ -369,7 +377,7 @@ impl<'a> View<'a> {
         let mut item = self.take_collection(&key, T::KIND)?;
         let Content::Collection(collection) = &mut item.content else { unreachable!("its type was checked") };
         let generation = collection.generation();
-        let len_before = collection.len();
+        let count_before = added_count(collection);
         let mut pages = PageSource { key: &key, generation, pages: &self.pages, missing: &mut self.missing_pages };
         let result = edit(T::of_mut(collection).expect("its type was checked"), &mut pages);
         if collection.is_empty() {
@@ -380,7 +388,7 @@ impl<'a> View<'a> {
             if exists && !was_written && generation.is_none() {
                 self.work_bytes = self.work_bytes.saturating_add(DECODED_FACTOR * collection.bytes() as usize);
             }
-            if collection.len() >= len_before {
+            if added_count(collection) >= count_before {
                 item.element_bytes = item.element_bytes.max(self.argument_bytes);
             }
             self.writes.insert(key, Some(item));

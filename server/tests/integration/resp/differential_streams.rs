@@ -49,14 +49,15 @@ const CASES: &str = r#"
     COMMAND GETKEYS XREAD COUNT 1 x | COMMAND GETKEYS XREADGROUP GROUP streams c STREAMS a 0
     COMMAND GETKEYS XGROUP CREATE a b 0 | COMMAND GETKEYS XINFO STREAM a"#;
 
-/// A word in lower case stands for a random one of `CHOICES`. How much `~` trims is left open, so here it trims nothing.
+/// A word in lower case stands for a random one of `CHOICES`. How much `~` trims is left open, so here it is nothing.
 const TEMPLATES: &str = "
     XADD key new f value | XADD key 700-* f value g value | XADD key NOMKSTREAM trim? new f value | XLEN key
     XRANGE key low high take? | XREVRANGE key high low take? | XDEL key id id? | XTRIM key trim
     XSETID key last counter? | XREAD take? block? STREAMS key after | XREAD take STREAMS key key after after
     XGROUP CREATE key group position make? read? | XGROUP SETID key group position read? | XGROUP DESTROY key g2
     XGROUP CREATECONSUMER key group consumer | XGROUP DELCONSUMER key group consumer
-    XREADGROUP GROUP group consumer take noack? block? STREAMS key > | XREADGROUP GROUP group consumer take STREAMS key >
+    XREADGROUP GROUP group consumer take noack? block? STREAMS key >
+    XREADGROUP GROUP group consumer take STREAMS key >
     XREADGROUP GROUP group consumer take? STREAMS key id | XREADGROUP GROUP group consumer take STREAMS key key > 0
     XACK key group id id id? | XPENDING key group | XPENDING key group low high count consumer?
     XPENDING key group IDLE idle - + count consumer? | XCLAIM key group consumer idle id id? claim? claim?

@@ -118,6 +118,8 @@ fn backlog_comes_in_parts_and_is_trimmed(cluster: &Cluster) {
     redis.expect("XADD log MAXLEN ~ 1000 * f v", "$");
     let length: u64 = redis.call("XLEN log")[1..].parse().unwrap();
     assert!((1_000..2_000).contains(&length), "{length}");
+    let oversized = redis.call(&format!("XADD log MAXLEN 1 * f {}", "v".repeat(2 << 20)));
+    assert!(oversized.contains("value_bytes_max"), "{oversized}");
 
     redis.expect(&format!("XADD wide 1 f {}", "v".repeat(1_000_000)), "$3 1-0");
     let repeated = format!("XREAD STREAMS{}{}", " wide".repeat(100), " 0".repeat(100));

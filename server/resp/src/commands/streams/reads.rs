@@ -143,9 +143,6 @@ pub fn xread(view: &mut View<'_>, args: &[Bytes]) -> Result {
     for (key, id) in read.keys.iter().zip(read.ids) {
         let entries = view.read(key, |stream: &Stream, pages| {
             let after = position_in(stream, id)?;
-            if after >= stream.header().last_id {
-                return Ok(Vec::new());
-            }
             Ok(stream.range(pages, ids::after(after), End::Front, read.count)?)
         })?;
         if !entries.is_empty() {
