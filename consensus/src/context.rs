@@ -15,7 +15,7 @@ use crate::{
 };
 use arc_swap::ArcSwap;
 use kvorum_api::{Actor, NodeId, error::LeaderHint};
-use kvorum_storage::{StorageError, changelog::RingBudget, index::Indexing};
+use kvorum_storage::{CpShard, StorageError, changelog::RingBudget, eviction::UseTable, index::Indexing};
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
@@ -49,6 +49,7 @@ pub struct NodeContext {
     pub(crate) liveness: Arc<Liveness>,
     pub(crate) load: LoadSampler,
     pub(crate) demands: Demands,
+    pub(crate) uses: UseTable,
     /// Held by the one AP replica that is running a full repair.
     pub(crate) full_repair_permits: Semaphore,
     pub(crate) issued: DotAllocators,
@@ -82,12 +83,21 @@ impl NodeContext {
             liveness: Arc::new(Liveness::new(peers.me.node)),
             peers,
             demands: Demands::default(),
+            uses: UseTable::default(),
             full_repair_permits: Semaphore::new(1),
             issued: DotAllocators::default(),
             tasks: NodeTasks::default(),
             flush_requests: FlushRequests::default(),
             indexing: OnceLock::new(),
         })
+    }
+
+    /// Counts a read that has found its row, if the shard evicts by use.
+    #[inline]
+    pub(crate) fn record_read(&self, shard: &CpShard, key: &[u8], is_found: bool) {
+        if is_found && shard.evicts_by_use() {
+            shard.record_use(&self.uses, key, self.hlc.physical_ms());
+        }
     }
 
     pub(crate) fn me(&self) -> NodeId {

@@ -71,6 +71,10 @@ impl Demands {
         self.by_shard.lock().remove(&(shard, limit));
     }
 
+    pub(crate) fn is_denied(&self, shard: ShardId, limit: Limit) -> bool {
+        self.by_shard.lock().get(&(shard, limit)).is_some_and(Demand::is_denied)
+    }
+
     pub(crate) fn set_denied(&self, shard: ShardId, limit: Limit, is_denied: bool) {
         if let Some(demand) = self.by_shard.lock().get_mut(&(shard, limit)) {
             demand.denied_at = is_denied.then(Instant::now);

@@ -1,10 +1,10 @@
 //! The bounds of a CP shard: its share of `max_bytes`, the default time to live, and which rows may be evicted.
 //!
-//! `docs/internals/collections.md` has the rules. The numbers here decide what `apply` does, so changing one needs a
+//! `docs/internals/bounds.md` has the rules. The numbers here decide what `apply` does, so changing one needs a
 //! new feature version.
 //!
 //! **Invariant.** [`Usage::bytes`] is the size of the counted rows, and the candidates cover every counted row that may
-//! be evicted.
+//! be evicted and has an expiry.
 
 use crate::{entry::Entry, record};
 use bytes::Bytes;
@@ -149,18 +149,41 @@ impl Usage {
         self.uncounted.is_some()
     }
 
-    /// Whether there are rows to count, or to evict for a bound of `bytes_max`.
-    pub(crate) fn has_work(&self, bytes_max: u64) -> bool {
-        self.is_counting() || self.bytes > bytes_max && !self.candidates.spans.is_empty()
+    /// Whether there are rows to count, or to evict for `bounds`.
+    pub(crate) fn has_work(&self, bounds: BoundSettings) -> bool {
+        let may_evict = !self.candidates.is_empty() || bounds.eviction == EvictionPolicy::AllKeysLru;
+        self.is_counting() || self.bytes > bounds.bytes_max && may_evict
     }
 
     /// Whether a row may be evicted while no transaction holds it.
-    pub(crate) fn is_evictable(&self, entry: &Entry) -> bool {
-        entry.expires_ms.is_some() && entry.number == 0 && !self.locks.is_lock(entry)
+    pub(crate) fn is_evictable(&self, policy: EvictionPolicy, entry: &Entry) -> bool {
+        let has_lease = entry.number != 0;
+        match policy {
+            _ if has_lease => false,
+            EvictionPolicy::Safe => entry.expires_ms.is_some() && !self.locks.is_lock(entry),
+            EvictionPolicy::AllKeysLru => true,
+            EvictionPolicy::VolatileLru | EvictionPolicy::VolatileTtl => entry.own_expires_ms().is_some(),
+            _ => false,
+        }
+    }
+
+    /// Another policy has other candidates, which a new count finds.
+    pub(crate) fn change_policy(&mut self, policy: EvictionPolicy) {
+        self.candidates = Candidates::default();
+        if policy != EvictionPolicy::NoEviction {
+            self.bytes = 0;
+            self.uncounted = Some(Bytes::new());
+        }
     }
 
     /// Follows the change of a stored row. The count finds the rows that it has not reached as they are by then.
-    pub(crate) fn change_row(&mut self, key: &[u8], before: Option<&Entry>, after: Option<&Entry>) {
+    pub(crate) fn change_row(
+        &mut self,
+        policy: EvictionPolicy,
+        key: &[u8],
+        before: Option<&Entry>,
+        after: Option<&Entry>,
+    ) {
         if let Some(allowance) = &mut self.allowance {
             let freed = row_bytes(key, before).wrapping_sub(row_bytes(key, after)).cast_signed();
             allowance.bytes = allowance.bytes.saturating_add(freed);
@@ -170,18 +193,18 @@ impl Usage {
         }
         self.bytes = self.bytes.saturating_sub(row_bytes(key, before));
         if let Some(after) = after {
-            self.add_row(key, after);
+            self.add_row(policy, key, after);
         }
     }
 
-    pub(crate) fn add_row(&mut self, key: &[u8], entry: &Entry) {
+    pub(crate) fn add_row(&mut self, policy: EvictionPolicy, key: &[u8], entry: &Entry) {
         self.bytes = self.bytes.saturating_add(row_bytes(key, Some(entry)));
-        self.add_candidate(key, entry);
+        self.add_candidate(policy, key, entry);
     }
 
-    pub(crate) fn add_candidate(&mut self, key: &[u8], entry: &Entry) {
+    pub(crate) fn add_candidate(&mut self, policy: EvictionPolicy, key: &[u8], entry: &Entry) {
         if let Some(expires_ms) = entry.expires_ms
-            && self.is_evictable(entry)
+            && self.is_evictable(policy, entry)
         {
             self.candidates.add(expires_ms, key);
         }
@@ -249,6 +272,10 @@ impl Candidates {
             }
         }
         Some((first_ms, self.spans.last()?.until_ms))
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.spans.is_empty()
     }
 
     pub(crate) fn take_first(&mut self) -> Option<ExpirySpan> {

@@ -10,12 +10,13 @@ use crate::{
     backup::BackupCommand,
     bounds::BoundSettings,
     consumer::ConsumerCommand,
+    eviction::Victim,
     history::{HistoryCommand, HistorySettings},
     split::SplitCommand,
     txn::{Step, TxnCommand, TxnOutcome},
 };
 use bytes::Bytes;
-use kvorum_api::{Actor, Feature, PlacementRange, Stamp, Version, VersionVector};
+use kvorum_api::{Actor, EvictionPolicy, Feature, PlacementRange, Stamp, Version, VersionVector};
 use std::sync::Arc;
 
 /// The idempotency key of a write.
@@ -96,7 +97,8 @@ pub enum Command {
     /// A client's write.
     Write(WriteCommand),
     /// Advances the shard's logged time and removes a bounded number of entries that expire at or before `up_to_ms`.
-    /// It also takes one step of sweeping pages, counting rows, shrinking to a bound, and rebuilding after a split.
+    /// It also takes one step of sweeping pages, counting rows, rebuilding after a split, and shrinking to a bound,
+    /// unless the shard [evicts by use](Settings::evicts_by_use).
     Maintain {
         /// Unix milliseconds by the leader's clock.
         up_to_ms: u64,
@@ -111,6 +113,9 @@ pub enum Command {
     Split(Arc<SplitCommand>),
     /// Changes a row of the consumer table. Needs feature version 5.
     Consumer(ConsumerCommand),
+    /// Evicts those of the rows that are unchanged and evictable. Without rows, it takes one step of shrinking the
+    /// shard to its bound by expiry. Needs feature version 6.
+    Evict(Vec<Victim>),
 }
 
 impl Command {
@@ -165,6 +170,14 @@ impl Settings {
     pub fn has(&self, feature: Feature) -> bool {
         feature.is_in(self.feature_version)
     }
+
+    /// Whether the shard has a bound for which its leader chooses the rows to evict.
+    #[must_use]
+    pub fn evicts_by_use(&self) -> bool {
+        self.bounds.bytes_max > 0
+            && self.has(Feature::EvictionByUse)
+            && !matches!(self.bounds.eviction, EvictionPolicy::VolatileTtl | EvictionPolicy::NoEviction)
+    }
 }
 
 /// Which images a change record carries.
@@ -206,7 +219,7 @@ pub enum Outcome {
     },
     /// The request can no longer be deduplicated. This attempt had no effect, but an earlier one may have been applied.
     RequestIdExpired { why: RequestExpiry },
-    /// The result of `Maintain`.
+    /// The result of `Maintain` or `Evict`.
     Maintained {
         /// Entries removed by this command.
         removed: u32,

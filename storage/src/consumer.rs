@@ -167,6 +167,7 @@ pub fn is_refused_when_full(command: &Command) -> bool {
         Command::Txn(_) => command.steps().any(changes_row),
         Command::Backup(command) => matches!(**command, BackupCommand::Load { .. }),
         Command::Maintain { .. }
+        | Command::Evict(_)
         | Command::Configure(_)
         | Command::History(_)
         | Command::Split(_)

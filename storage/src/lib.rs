@@ -6,6 +6,7 @@
 //!   history    its undo rows, floor and holds, for snapshots and reads in the past
 //!   pages      the pages of its large collections
 //!   bounds     its byte count, default time to live and candidates for eviction
+//!   eviction   its leader's counters of use, and the walk for the coldest rows
 //!   split      the plan of its split, and the record that seals it
 //!   consumer   the positions of its durable consumers
 //!   index      the definitions and the stored state of its local indexes
@@ -37,6 +38,7 @@ pub mod crdt;
 pub mod engine;
 pub mod entry;
 pub mod error;
+pub mod eviction;
 #[cfg(any(test, feature = "suite"))]
 pub mod golden;
 pub mod history;

@@ -109,7 +109,7 @@ test_cache() {
   install_clients || die "the third-party clients could not be installed: see above"
   ulimit -n "$(ulimit -Hn)"
   test_integration --test-threads 1 resp::collections::cost_of resp::blocking::ten_thousand keyspace_of_64_mib \
-    resp::backups::list_of_a_million celery_site
+    resp::backups::list_of_a_million celery_site hit_ratio_is_at_least
 }
 
 # One at a time, because they print times. One waits ten minutes for a retired shard to leave the map.

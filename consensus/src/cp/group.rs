@@ -34,7 +34,10 @@ use super::{
         state_machine::StateMachine,
     },
     types::{Member, Runtime, Types},
-    write::{cross_shard_batch::CrossShardBatcher, path::WritePath, proposer::Proposer, queue::ProposalQueue},
+    write::{
+        cross_shard_batch::CrossShardBatcher, evictor::run_evictor, path::WritePath, proposer::Proposer,
+        queue::ProposalQueue,
+    },
 };
 use crate::{config::ShardConfig, context::NodeContext, env::Env, error::StartError, net::message::Incoming};
 use bytes::Bytes;
@@ -105,7 +108,7 @@ pub struct Group {
     pub(crate) reads: ReadPath,
     pub(crate) lock_queue: LockQueue,
     pub(crate) snapshot_receiver: SnapshotInbox,
-    /// The proposer, ReadIndex rounds, timers and role watcher. They stop with the group.
+    /// The proposer, ReadIndex rounds, timers, evictor and role watcher. They stop with the group.
     tasks: Mutex<JoinSet<()>>,
     detached: DetachedTasks,
 }
@@ -176,6 +179,7 @@ impl Group {
         tasks.spawn(watch_role(core.clone(), raft.server_metrics(), queue.clone(), resumed_term));
         tasks.spawn(run_ticker(core.clone(), raft.clone(), timer));
         let writes = WritePath::new(core.clone(), queue);
+        tasks.spawn(run_evictor(writes.clone()));
         let group = Arc::new(Group {
             snapshot_receiver: SnapshotInbox::new(core.clone()),
             reads: ReadPath { core: core.clone(), read_index, writes: writes.clone() },

@@ -146,6 +146,11 @@ async fn look_up_keys(group: &Group, keys: &[Bytes]) -> Vec<Result<GetResult, St
             results[index] = result;
         }
     }
+    if group.shard().evicts_by_use() {
+        for (key, result) in keys.iter().zip(&results) {
+            group.core.context.record_read(group.shard(), key, result.as_ref().is_ok_and(|it| it.entry.is_some()));
+        }
+    }
     results
 }
 
@@ -247,6 +252,7 @@ impl Replicator for Group {
             };
             let ((GetResult { entry, position }, is_current), staleness) =
                 self.reads.read(level, &context, look_up).await?;
+            self.core.context.record_read(self.shard(), &key, entry.is_some());
             let staleness = staleness.filter(|_| is_current);
             let version = entry.as_ref().map(|entry| entry.version);
             let receipt =

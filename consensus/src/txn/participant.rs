@@ -5,7 +5,7 @@ use super::{
     wire::{Answer, Call, ShardError},
 };
 use crate::{
-    cp::{lock_wait, service::refuse_outcome},
+    cp::{Group, lock_wait, service::refuse_outcome},
     metadata::MetadataService,
     replicas::{CpReplica, ReplicaRegistry, RequiredRole},
     replicator::RequestContext,
@@ -19,7 +19,11 @@ use kvorum_storage::{
     txn::{Footprint, Hold, Part, Pending, Step, StepResult, TxnCommand, TxnId, TxnOutcome, Verdict},
 };
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::time::Instant;
 
 /// When this leader first saw a transaction, and when it was last renewed.
@@ -161,12 +165,13 @@ impl Participant {
                     // A check does not return the rows that it has seen.
                     Ok(_) | Err(_) => before.into_iter().chain(active.group.reads.first_expiry_ms()).min(),
                 };
-                let part = part.clone();
-                let read = move |shard: &CpShard| shard.read_unless_locked(&part);
+                let owned = part.clone();
+                let read = move |shard: &CpShard| shard.read_unless_locked(&owned);
                 match lock_wait::read_unlocked(&active.group, footprint, reservation, &context, read, first_expiry)
                     .await
                 {
                     Ok(((verdict, position), _)) => {
+                        record_reads(&active.group, part, &verdict);
                         Ok(Answer::Outcome(TxnOutcome::Prepared { stamp: Stamp::default(), verdict }, position))
                     }
                     Err(ReadError::NotLeader { leader, .. }) => Err(ShardError::NotLeader(leader.map(|it| it.node.0))),
@@ -214,6 +219,20 @@ fn part_of(call: &Call) -> Option<&Part> {
             _ => None,
         },
         _ => None,
+    }
+}
+
+/// Counts the reads that have found their rows, if the shard evicts by use.
+fn record_reads(group: &Group, part: &Part, verdict: &Verdict) {
+    if !group.shard().evicts_by_use() {
+        return;
+    }
+    let context = &group.core.context;
+    let now_ms = context.hlc.physical_ms();
+    let hits = verdict.iter().flatten().filter(|result| matches!(result.found, Previous::Found(_)));
+    let hits: BTreeSet<u32> = hits.map(|result| result.at).collect();
+    for (_, step) in part.steps.iter().filter(|(at, _)| hits.contains(at)) {
+        group.shard().record_step(&context.uses, step, now_ms);
     }
 }
 

@@ -5,7 +5,7 @@ use super::{
     splits::{NAME, create_with_rows, current_node, newest_map, split},
 };
 use crate::support::{Setup, TestCluster, WAIT_TIMEOUT, context, put, wait_until};
-use kvorum_api::ShardId;
+use kvorum_api::{ReadLevel, ShardId};
 use kvorum_consensus::{
     Replicator as _,
     metadata::{KeyspaceSpec, METADATA_SHARD, MetadataCommand},
@@ -76,6 +76,21 @@ async fn fill(cluster: &TestCluster, at: usize, prefix: &str, rows: usize) {
     }
 }
 
+/// Reads rows of the range at `at` from its leader. All must exist.
+async fn read_all(cluster: &TestCluster, at: usize, prefix: &str, rows: usize) {
+    let shard = shard_ids(cluster)[at];
+    for number in 0..rows {
+        let key = format!("{prefix}{number}");
+        let mut is_found = false;
+        for id in cluster.nodes.keys() {
+            let read =
+                cluster.replica(*id, shard).get(key.clone().into(), ReadLevel::Linearizable, context(5_000)).await;
+            is_found |= read.is_ok_and(|read| read.entry.is_some());
+        }
+        assert!(is_found, "{key} is evicted");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn room_follows_the_writes_comes_from_the_oldest_rows_and_then_rests() {
     let cluster = four_ranges().await;
@@ -95,6 +110,23 @@ async fn room_follows_the_writes_comes_from_the_oldest_rows_and_then_rests() {
     sleep(Duration::from_secs(20)).await;
     assert_eq!(newest_map(&cluster).keyspaces, keyspaces);
     assert!(is_idle());
+}
+
+#[tokio::test(start_paused = true)]
+async fn room_comes_from_the_least_read_shard_and_its_least_read_rows() {
+    let cluster = four_ranges().await;
+    configure(&cluster, bound(LIMIT)).await;
+    fill(&cluster, 0, "a", 20).await;
+    fill(&cluster, 1, "h", 80).await;
+    sleep(Duration::from_secs(7)).await;
+    for round in 0..10 {
+        sleep(Duration::from_millis(1_500)).await;
+        read_all(&cluster, 0, "a", 20).await;
+        read_all(&cluster, 1, "h", 5).await;
+        fill(&cluster, 3, &format!("t{round}-"), 5).await;
+    }
+    let evicted = evictions(&cluster);
+    assert!(evicted[0] == 0 && evicted[1] >= 20, "{evicted:?}");
 }
 
 #[tokio::test(start_paused = true)]

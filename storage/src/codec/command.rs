@@ -3,6 +3,7 @@
 //! ```text
 //!   command    1 write │ request? │ count │ operation …      2 maintain │ up_to_ms    3 configure │ settings
 //!              4 write │ principal │ request? │ count │ operation …           5 any other │ see `txn`
+//!              6 evict │ count │ key │ version …
 //!   request?   0                    1 │ client │ sequence │ first sent │ lowest unanswered
 //!   operation  1 put │ flags │ ttl_ms? │ condition │ key │ value
 //!              2 delete │ flags │ condition │ key            3 increment │ flags │ key │ delta
@@ -34,6 +35,7 @@ const MAINTAIN: u8 = 2;
 const CONFIGURE: u8 = 3;
 const WRITE_WITH_PRINCIPAL: u8 = 4;
 const TXN: u8 = 5;
+const EVICT: u8 = 6;
 
 const PUT: u8 = 1;
 const DELETE: u8 = 2;
@@ -81,6 +83,7 @@ pub fn encoded_command_bytes(command: &Command) -> usize {
             1 + principal + request + 4 + write.operations.iter().map(operation_bytes).sum::<usize>()
         }
         Command::Maintain { .. } => 1 + 8,
+        Command::Evict(victims) => 1 + 4 + victims.iter().map(|victim| 4 + victim.key.len() + 24).sum::<usize>(),
         Command::Configure(settings) => 1 + settings_bytes(settings),
         Command::Backup(command) if let BackupCommand::Load { rows } = &**command => {
             2 + 4 + rows.iter().map(|row| 4 + row.key.len() + 4 + row.entry.encoded_bytes()).sum::<usize>()
@@ -145,6 +148,7 @@ pub(super) fn put_command(writer: &mut Writer, command: &Command) {
         Command::History(command) => put_tagged(writer, &[TXN, txn::HISTORY], command),
         Command::Split(command) => put_tagged(writer, &[TXN], command),
         Command::Consumer(command) => put_tagged(writer, &[TXN, txn::CONSUMER], command),
+        Command::Evict(victims) => put_tagged(writer, &[EVICT], victims),
     }
 }
 
@@ -178,6 +182,7 @@ pub(super) fn command(reader: &mut Reader) -> Result<Command, StorageError> {
         }
         MAINTAIN => Command::Maintain { up_to_ms: reader.u64()? },
         CONFIGURE => Command::Configure(settings(reader)?),
+        EVICT => Command::Evict(Field::get(reader)?),
         TXN => txn::command(reader)?,
         other => return Err(reader.format_error(format!("command {other}"))),
     })
@@ -292,6 +297,7 @@ mod tests {
     use crate::{
         codec::settings::tests::any_settings,
         command::{ChangeImages, Settings},
+        eviction::Victim,
         mutate::raw_and_mutated,
     };
     use kvorum_api::{Actor, NodeId, PlacementRange, Stamp, StartCount, Version, VersionVector};
@@ -339,6 +345,11 @@ mod tests {
         ]
     }
 
+    fn any_victim() -> impl Strategy<Value = Victim> {
+        (small_bytes(), any::<u64>(), actor())
+            .prop_map(|(key, stamp, actor)| Victim { key, version: Version { stamp: Stamp(stamp), actor } })
+    }
+
     fn any_command() -> impl Strategy<Value = Command> {
         let request = proptest::option::of((any::<u128>(), any::<u64>(), any::<u64>(), any::<u64>()).prop_map(
             |(client, sequence, first_sent, lowest_unanswered)| RequestId {
@@ -354,6 +365,7 @@ mod tests {
                 |(request, principal, operations)| Command::Write(WriteCommand { request, principal, operations })
             ),
             any::<u64>().prop_map(|up_to_ms| Command::Maintain { up_to_ms }),
+            proptest::collection::vec(any_victim(), 0..3).prop_map(Command::Evict),
             any_settings().prop_map(Command::Configure),
         ]
     }
@@ -388,6 +400,17 @@ mod tests {
                 prop_assert_eq!(encode_proposal(&read), bytes);
             }
         }
+    }
+
+    #[test]
+    fn evict_golden_bytes() {
+        let version = Version { stamp: Stamp(7), actor: Actor { node: NodeId(8), start: StartCount(9) } };
+        let evict = Command::Evict(vec![Victim { key: Bytes::from_static(b"key"), version }]);
+        let bytes = crate::golden::golden("6 u32:1 text:key u64:7 u64:8 u64:9");
+        let mut writer = Writer::with_capacity(0);
+        put_command(&mut writer, &evict);
+        assert_eq!(writer.finish(), bytes);
+        assert_eq!(command(&mut Reader::without_format("", bytes)).unwrap(), evict);
     }
 
     #[test]

@@ -261,7 +261,7 @@ mod tests {
             "u64:1 u64:2 u64:3",
         );
         let mut usage = Usage::starting_at(Stamp(1), 2);
-        usage.add_row(b"k", &Entry::plain(Version::default(), Some("v".into()), Some(6)));
+        usage.add_row(Default::default(), b"k", &Entry::plain(Version::default(), Some("v".into()), Some(6)));
         check_field(&usage, "u64:66 u64:0 1 u32:0 u64:1 u64:300002 u32:1 u64:6 u32:0 u64:6 0");
         let child = usage
             .of_child(BoundSettings { bytes_max: 160, default_ttl_ms: 2, changed_ms: 3, ..Default::default() }, true);

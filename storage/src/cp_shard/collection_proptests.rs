@@ -10,6 +10,7 @@ use super::{
         bounds::put_ttl_if,
         collections::{audit, commit_command, ids_of, page, paged, small, step, stored_rows},
         contents_of, delete,
+        eviction::all_victims,
         history::{keeping, scan_all, transfer},
         increment, put, put_ttl,
         tests::MemFixture,
@@ -23,7 +24,7 @@ use crate::{
     pages::{CollectionPut, PageCounts, PageRead},
     txn::{Commit, Key, Step, Table, TxnCommand, TxnId, TxnOutcome},
 };
-use kvorum_api::{ShardId, Stamp, Version, collection::PageId};
+use kvorum_api::{EvictionPolicy, ShardId, Stamp, Version, collection::PageId};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
@@ -47,10 +48,19 @@ enum Action {
     Write(Vec<Operation>),
     Commit(Vec<Write>),
     Prepare(Vec<Write>),
-    Resolve { is_commit: bool },
-    Pass { ms: u64, expires: bool },
-    Bound(u64),
-    LosePower { is_flushed: bool },
+    Resolve {
+        is_commit: bool,
+    },
+    Pass {
+        ms: u64,
+        expires: bool,
+    },
+    Bound(u64, EvictionPolicy),
+    /// The rows whose bits are set, evictable or not.
+    Evict(u8),
+    LosePower {
+        is_flushed: bool,
+    },
     Install,
 }
 
@@ -81,13 +91,16 @@ fn writes() -> impl Strategy<Value = Vec<Write>> {
 }
 
 fn action() -> impl Strategy<Value = Action> {
+    let bytes_max = prop_oneof![1 => Just(0), 4 => 300..1_500u64];
+    let policy = prop_oneof![Just(EvictionPolicy::Safe), prop::sample::select(EvictionPolicy::ALL)];
     prop_oneof![
         5 => prop::collection::vec(operation(), 1..3).prop_map(Action::Write),
         6 => writes().prop_map(Action::Commit),
         2 => writes().prop_map(Action::Prepare),
         3 => prop::bool::weighted(0.7).prop_map(|is_commit| Action::Resolve { is_commit }),
         3 => (0..25u64, any::<bool>()).prop_map(|(ms, expires)| Action::Pass { ms, expires }),
-        2 => prop_oneof![1 => Just(0), 4 => 300..1_500u64].prop_map(Action::Bound),
+        2 => (bytes_max, policy).prop_map(|(bytes_max, policy)| Action::Bound(bytes_max, policy)),
+        2 => prop_oneof![Just(0), any::<u8>()].prop_map(Action::Evict),
         1 => any::<bool>().prop_map(|is_flushed| Action::LosePower { is_flushed }),
         1 => Just(Action::Install),
     ]
@@ -150,7 +163,12 @@ impl Run<'_> {
         let changes = self.replica.changes(before.change_next_seq);
         for change in changes.iter().filter(|change| change.evicted.is_some()) {
             let old = change.old.as_ref().expect("the shard keeps old images");
-            assert!(!old.is_protected && old.expires_ms.is_some(), "{change:?}");
+            let is_allowed = match before.bound_settings().eviction {
+                EvictionPolicy::Safe => !old.is_protected && old.expires_ms.is_some(),
+                EvictionPolicy::VolatileLru | EvictionPolicy::VolatileTtl => old.expires_ms.is_some(),
+                other => other == EvictionPolicy::AllKeysLru,
+            };
+            assert!(is_allowed, "{change:?}");
             assert_eq!(changes.iter().filter(|other| other.key == change.key).count(), 1, "it evicted its own write");
         }
         outcome
@@ -189,13 +207,13 @@ impl Run<'_> {
                     self.apply(Command::Maintain { up_to_ms: self.replica.time_ms });
                 }
             }
-            Action::Bound(bytes_max) => {
-                let bounds = BoundSettings {
-                    bytes_max,
-                    default_ttl_ms: bytes_max % 2 * 70,
-                    changed_ms: 1,
-                    ..Default::default()
-                };
+            Action::Evict(bits) => {
+                let mut victims = all_victims(&self.replica);
+                victims.retain(|victim| bits & (1 << (victim.key[1] - b'0')) != 0);
+                self.apply(Command::Evict(victims));
+            }
+            Action::Bound(bytes_max, eviction) => {
+                let bounds = BoundSettings { bytes_max, default_ttl_ms: bytes_max % 2 * 70, changed_ms: 1, eviction };
                 self.apply(Command::Configure(Settings { bounds, ..keeping(60_000) }));
             }
             Action::LosePower { is_flushed } => {
@@ -248,7 +266,7 @@ proptest! {
             // No collection here grows by losing elements.
             let may_exceed = match action {
                 Action::Resolve { .. } => run.prepared.last().is_some_and(|(id, _)| run.unreserved.contains(id)),
-                _ => matches!(action, Action::Bound(_)),
+                _ => matches!(action, Action::Bound(..)),
             };
             run.act(action);
             audit(&run.replica.shard);
@@ -259,11 +277,14 @@ proptest! {
             run.act(Action::Resolve { is_commit: true });
         }
 
-        run.act(Action::Bound(1));
+        let policy = run.replica.state().bound_settings().eviction;
+        run.act(Action::Bound(1, policy));
+        run.act(Action::Evict(0));
         run.act(Action::Pass { ms: 0, expires: true });
         let usage = run.replica.state().usage.unwrap();
         for row in stored_rows(&run.replica.shard) {
-            prop_assert!(!usage.is_evictable(&row.entry), "the candidates have missed {:?}", row);
+            let is_candidate = row.entry.expires_ms.is_some() && usage.is_evictable(policy, &row.entry);
+            prop_assert!(!is_candidate, "the candidates have missed {:?}", row);
         }
         run.act(Action::Write((0..8).map(|number| delete(&format!("k{number}"))).collect()));
         run.act(Action::Pass { ms: 0, expires: true });

@@ -3,7 +3,7 @@
 use super::CpShard;
 use crate::record;
 
-/// The times by which a shard removes rows to make room: expiries for a bound, and stamps for history.
+/// The times by which a shard removes rows to make room: uses or expiries for a bound, and stamps for history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AgeRange {
     pub oldest_ms: u64,
@@ -47,6 +47,9 @@ impl CpShard {
             fill.used = usage.bytes.saturating_add(reserved_bytes);
             fill.is_counting = usage.is_counting();
             fill.ages = usage.candidates.extent_ms().map(|(oldest_ms, newest_ms)| AgeRange { oldest_ms, newest_ms });
+            if self.evicts_by_use() {
+                fill.ages = self.uses.ages(&state, fill.ages);
+            }
         }
         fill
     }

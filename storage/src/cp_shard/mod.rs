@@ -70,6 +70,7 @@ mod state;
 #[cfg(any(test, feature = "suite"))]
 pub mod suite;
 mod txn_history;
+mod uses;
 
 use crate::{
     backup::BackupCommand,
@@ -110,6 +111,8 @@ pub use snapshot::receive::{SnapshotReceiver, StagedSnapshot};
 pub use state::{AppliedState, ShardSpec, ShardState};
 use std::sync::Arc;
 use tokio::sync::watch;
+pub use uses::Room;
+use uses::UseSummary;
 
 /// The most operations that are applied inline on an async runtime thread.
 const INLINE_OPERATIONS_MAX: usize = 64;
@@ -147,6 +150,7 @@ pub struct CpShard {
     sweeper: HistorySweeper,
     indexes: IndexTable,
     consumers: Consumers,
+    uses: UseSummary,
     /// The state as of the last written batch.
     state: RwLock<ShardState>,
     /// Written while a snapshot is being installed.
@@ -182,6 +186,7 @@ impl CpShard {
             sweeper: HistorySweeper::new(),
             indexes: IndexTable::default(),
             consumers: Consumers::default(),
+            uses: UseSummary::default(),
             state: RwLock::new(ShardState::default()),
             installs: SeqLock::default(),
             batches: SeqLock::default(),
@@ -317,7 +322,7 @@ impl CpShard {
                 Command::Backup(command) => matches!(**command, BackupCommand::Barrier),
                 Command::Split(command) => matches!(**command, SplitCommand::CancelSplit { .. }),
                 Command::History(_) | Command::Consumer(_) => true,
-                Command::Maintain { .. } | Command::Configure(_) => false,
+                Command::Maintain { .. } | Command::Evict(_) | Command::Configure(_) => false,
             }),
         })
     }
@@ -632,6 +637,7 @@ impl CpShard {
     fn publish(&self, state: ShardState) {
         let position = state.applied.position;
         let tail = state.change_next_seq;
+        self.uses.follow(&state);
         *self.state.write() = state;
         self.applied.send_if_modified(|applied| std::mem::replace(applied, position) != position);
         self.tail.send_if_modified(|seen| std::mem::replace(seen, tail) != tail);

@@ -245,12 +245,12 @@ impl ShardState {
         self.next_expiry_ms.into_iter().chain(history_ms).min()
     }
 
-    /// Whether a `Maintain` would sweep pages, count or index rows, or evict some to shrink the shard to its bound.
+    /// Whether there are pages to sweep, rows to count or index, or some to evict to shrink the shard to its bound.
     #[must_use]
     pub fn has_cleanup(&self) -> bool {
         self.pages.marks > 0
             || self.is_rebuilding()
-            || self.usage.as_ref().is_some_and(|usage| usage.has_work(self.bound_settings().bytes_max))
+            || self.usage.as_ref().is_some_and(|usage| usage.has_work(self.bound_settings()))
     }
 
     pub(super) fn bound_settings(&self) -> BoundSettings {

@@ -8,6 +8,7 @@
 //!   transactions   locks and decisions                  history     reads in the past, holds, floor, sweep
 //!   collections    pages, marks, their sweep            bounds      byte count, default time to live, eviction
 //!   splits         the seal, what children inherit, claims
+//!   eviction       the policies, the checks of `Evict`, the walk
 //!   consumers      their table, trimming, full backlogs, batches
 //! ```
 //!
@@ -20,6 +21,7 @@ mod changelog;
 pub(super) mod collections;
 pub(super) mod consumers;
 mod crashes;
+pub(super) mod eviction;
 mod expiry;
 mod failpoint;
 mod fixture;
@@ -55,7 +57,17 @@ pub type Case = (&'static str, fn(&mut dyn Fixture));
 pub fn cases() -> Vec<Case> {
     let data = [writes::CASES, expiry::CASES, requests::CASES, changelog::CASES, transactions::CASES].concat();
     let lifecycle = [snapshots::CASES, crashes::CASES, ranges::CASES, orphans::CASES, splits::CASES].concat();
-    [&data, &lifecycle, history::CASES, holds::CASES, collections::CASES, bounds::CASES, consumers::CASES].concat()
+    [
+        &data,
+        &lifecycle,
+        history::CASES,
+        holds::CASES,
+        collections::CASES,
+        bounds::CASES,
+        eviction::CASES,
+        consumers::CASES,
+    ]
+    .concat()
 }
 
 #[cfg(test)]

@@ -138,7 +138,7 @@ pub(crate) fn is_recording_by_request(core: &GroupState) -> bool {
 
 /// Whether a command can free disk space.
 pub(crate) fn deletes_rows(command: &Command) -> bool {
-    matches!(command, Command::Maintain { .. }) || deletes_keys(command)
+    matches!(command, Command::Maintain { .. } | Command::Evict(_)) || deletes_keys(command)
 }
 
 /// Whether a command has a client's delete.

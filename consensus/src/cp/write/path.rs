@@ -4,6 +4,7 @@
 //! with `Effect::Unknown`.
 
 use super::{
+    evictor::Evictor,
     queue::{AppliedCommand, ProposalQueue, ProposalResult},
     reply_handle::ProposalOutcome,
     share_gate::{Admission, ShareGate},
@@ -33,16 +34,23 @@ const EXPIRE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Submits commands to the proposer.
 pub(crate) struct WritePath {
-    core: Arc<GroupState>,
+    pub(super) core: Arc<GroupState>,
     pub(crate) queue: Arc<ProposalQueue>,
     /// One `expire` at a time.
     pub(crate) expiring: tokio::sync::Mutex<()>,
     share_gate: ShareGate,
+    pub(crate) evictor: Evictor,
 }
 
 impl WritePath {
     pub(crate) fn new(core: Arc<GroupState>, queue: Arc<ProposalQueue>) -> Arc<Self> {
-        Arc::new(WritePath { core, queue, expiring: tokio::sync::Mutex::new(()), share_gate: ShareGate::default() })
+        Arc::new(WritePath {
+            core,
+            queue,
+            expiring: tokio::sync::Mutex::new(()),
+            share_gate: ShareGate::default(),
+            evictor: Evictor::default(),
+        })
     }
 
     /// Proposes one command and waits at most `time_limit` for its result.
@@ -62,9 +70,21 @@ impl WritePath {
         time_limit: Duration,
         trace: &Bytes,
     ) -> Vec<ProposalResult> {
-        let shard = self.core.shard_id();
         let admission = self.wait_for_room(&commands, time_limit).await;
-        let time_left = admission.as_ref().map_or(time_limit, |it| time_limit.saturating_sub(it.waited));
+        let waited = admission.as_ref().map_or(Duration::ZERO, |admission| admission.waited);
+        self.submit(commands, time_limit, waited, trace).await
+    }
+
+    /// Proposes commands without waiting for room. `waited` of their `time_limit` has passed.
+    pub(super) async fn submit(
+        &self,
+        commands: Vec<Command>,
+        time_limit: Duration,
+        waited: Duration,
+        trace: &Bytes,
+    ) -> Vec<ProposalResult> {
+        let shard = self.core.shard_id();
+        let time_left = time_limit.saturating_sub(waited);
         let role = self.core.role();
         if let RaftRole::Stopped { why } = role {
             return vec![Err(self.stopped_error(why, Effect::None)); commands.len()];
@@ -84,14 +104,36 @@ impl WritePath {
         outcomes.collect()
     }
 
-    /// `None` at once, unless the commands add to a limit that the shard shares with others.
+    /// `None` at once, unless the commands add to a limit that the shard shares with others, or evicts for by use.
     async fn wait_for_room(&self, commands: &[Command], time_limit: Duration) -> Option<Admission<'_>> {
-        if matches!(self.core.store.shard.headroom(), [None, None]) || !self.core.is_leading() {
+        let is_by_use = self.core.store.shard.evicts_by_use();
+        let has_limit = is_by_use || !matches!(self.core.store.shard.headroom(), [None, None]);
+        if !has_limit || !self.core.is_leading() {
             return None;
+        }
+        if is_by_use {
+            // Before the eviction, so that it spares these rows.
+            self.record_uses(commands);
         }
         match commands_growth_max(commands) {
             0 => None,
-            bytes => Some(Box::pin(self.share_gate.admit(&self.core, bytes, time_limit)).await),
+            bytes => Some(Box::pin(self.share_gate.admit(self, commands, bytes, time_limit)).await),
+        }
+    }
+
+    fn record_uses(&self, commands: &[Command]) {
+        let shard = &self.core.store.shard;
+        let uses = &self.core.context.uses;
+        let now_ms = self.core.context.hlc.physical_ms();
+        for command in commands {
+            if let Command::Write(write) = command {
+                for operation in &write.operations {
+                    shard.record_use(uses, operation.key(), now_ms);
+                }
+            }
+            for step in command.steps() {
+                shard.record_step(uses, step, now_ms);
+            }
         }
     }
 
@@ -103,7 +145,8 @@ impl WritePath {
     }
 
     /// One round of TTL expiry: the leader proposes `expire` if a key, a hold or some history is due. The same command
-    /// takes a step of cleanup: it sweeps garbage pages, counts rows for a new bound, and evicts down to a lower one.
+    /// takes a step of cleanup: it sweeps garbage pages, and counts rows for a new bound. It or the evictor shrinks the
+    /// shard to a lower one.
     pub(crate) async fn expire_due(&self) {
         if !self.core.is_leading() {
             return;
@@ -120,6 +163,9 @@ impl WritePath {
             return;
         }
         for _ in 0..EXPIRES_MAX {
+            if self.core.store.shard.room().is_some_and(|room| room.excess > 0) {
+                self.evictor.request_shrink();
+            }
             // For one command at a time, so that a read waits for no more.
             let Ok(_guard) = timeout(self.core.context.timing.heartbeat, self.expiring.lock()).await else { return };
             let now_ms = self.core.context.hlc.physical_ms();
@@ -155,6 +201,7 @@ impl WritePath {
             return Ok(());
         }
         self.propose(Command::Configure(settings), EXPIRE_TIMEOUT, Bytes::new()).await?;
+        self.evictor.end_pause();
         // Another shard's writes may wait for the room that a lower share frees.
         let fill = self.core.store.shard.bound_fill();
         if fill.used > fill.share {

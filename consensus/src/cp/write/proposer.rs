@@ -381,7 +381,7 @@ pub(crate) fn needs_disk_space(command: &Command) -> bool {
         Command::Write(write) => {
             write.operations.iter().any(|operation| !matches!(operation, Operation::Delete { .. }))
         }
-        Command::Maintain { .. } | Command::Split(_) | Command::Consumer(_) => false,
+        Command::Maintain { .. } | Command::Evict(_) | Command::Split(_) | Command::Consumer(_) => false,
         Command::Configure(_) => true,
         Command::Backup(command) => !matches!(**command, BackupCommand::Barrier),
         // A hold would keep the rows that deletes are meant to free.

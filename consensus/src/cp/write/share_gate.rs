@@ -1,28 +1,40 @@
 //! Admission of writes by the shard's shares of its keyspace's limits: requests room early, and waits briefly for it.
+//! Room comes from other shards first, and then from evicting the least used rows.
 //!
 //! **Invariant.** Writes pass in their order of arrival, and none is refused here: apply enforces the share.
 
+use super::{evictor::slack_bytes, path::WritePath, proposer::needs_disk_space};
 use crate::{cp::state::GroupState, demand::Limit};
+use kvorum_storage::{command::Command, cp_shard::Room};
 use std::{
     sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
 use tokio::{
-    sync::Mutex,
-    time::{Instant, sleep, timeout},
+    sync::{Mutex, Notify},
+    time::{Instant, sleep, timeout_at},
 };
 
-const WAIT_MAX: Duration = Duration::from_secs(1);
+/// From a write's arrival: how long it waits for a larger share, for an eviction, and for one without which apply would
+/// refuse it.
+const SHARE_WAIT_MAX: Duration = Duration::from_secs(1);
+const EVICTION_WAIT_MAX: Duration = Duration::from_secs(2);
+const WAIT_MAX: Duration = Duration::from_secs(5);
+
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A shard requests room once less than this fraction of its share is free.
 const HEADROOM_DIVISOR: u64 = 4;
+
+/// Writes in flight may only replace rows, so at most this fraction of the share is evicted on their account.
+const IN_FLIGHT_DIVISOR: u64 = 32;
 
 #[derive(Default)]
 pub(super) struct ShareGate {
     turn: Mutex<()>,
     /// Of the writes that have passed and have no result yet.
     admitted_bytes: AtomicU64,
+    write_ended: Notify,
 }
 
 /// Counts a write's bytes as used until it is dropped.
@@ -35,6 +47,7 @@ pub(super) struct Admission<'a> {
 impl Drop for Admission<'_> {
     fn drop(&mut self) {
         self.gate.admitted_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.gate.write_ended.notify_one();
     }
 }
 
@@ -42,21 +55,60 @@ impl ShareGate {
     /// Waits until `bytes` fit or no room is to be had, for at most half of `time_limit`.
     ///
     /// History grows by the rows that a write replaces. Their size is unknown here, so `bytes` is the estimate for it.
-    pub(super) async fn admit(&self, core: &GroupState, bytes: u64, time_limit: Duration) -> Admission<'_> {
+    pub(super) async fn admit(
+        &self,
+        writes: &WritePath,
+        commands: &[Command],
+        bytes: u64,
+        time_limit: Duration,
+    ) -> Admission<'_> {
         let started = Instant::now();
-        let wait_max = WAIT_MAX.min(time_limit / 2);
-        let _turn = timeout(wait_max, self.turn.lock()).await;
+        let core = &*writes.core;
+        let deadline = |wait_max: Duration| started + wait_max.min(time_limit / 2);
+        let _turn = timeout_at(deadline(WAIT_MAX), self.turn.lock()).await;
         let mut has_waited = false;
         while let Some(limit) = self.request_room(core, bytes, has_waited) {
-            if started.elapsed() >= wait_max || !core.is_leading() {
+            if Instant::now() >= deadline(SHARE_WAIT_MAX) || !core.is_leading() {
                 core.context.demands.set_denied(core.shard_id(), limit, true);
                 break;
             }
             has_waited = true;
             sleep(POLL_INTERVAL).await;
         }
+        if let Some(room) = core.store.shard.room()
+            && commands.iter().any(needs_disk_space)
+        {
+            let needed = bytes + self.admitted_bytes.load(Ordering::Relaxed);
+            writes.evictor.keep_margin(room, room.free.saturating_sub(needed), || may_evict(core, room));
+            if needed > room.free && may_evict(core, room) && writes.evictor.is_worth_waiting_for(room) {
+                let growth = if bytes > slack_bytes(room) { Box::pin(net_growth(core, commands)).await } else { bytes };
+                let wait_max = if room.has_last_resort { EVICTION_WAIT_MAX } else { WAIT_MAX };
+                Box::pin(self.evict_for(writes, growth, deadline(wait_max))).await;
+            }
+        }
         self.admitted_bytes.fetch_add(bytes, Ordering::Relaxed);
         Admission { gate: self, bytes, waited: started.elapsed() }
+    }
+
+    /// Evicts until `growth` fits beside the writes in flight.
+    async fn evict_for(&self, writes: &WritePath, growth: u64, deadline: Instant) {
+        while let Some(room) = writes.core.store.shard.room()
+            && (1..=room.share).contains(&growth)
+        {
+            let in_flight = self.admitted_bytes.load(Ordering::Relaxed);
+            if growth + in_flight <= room.free {
+                return;
+            }
+            let wanted = room.share.min(growth + in_flight.min(room.share / IN_FLIGHT_DIVISOR));
+            let has_progress = if wanted > room.free {
+                writes.evictor.make_room(writes, wanted, deadline).await
+            } else {
+                timeout_at(deadline, self.write_ended.notified()).await.is_ok()
+            };
+            if !has_progress {
+                return;
+            }
+        }
     }
 
     /// Returns a limit that is worth waiting for.
@@ -81,4 +133,18 @@ impl ShareGate {
         }
         awaited
     }
+}
+
+/// Not while other shards may give room, nor for writes that a full disk refuses.
+fn may_evict(core: &GroupState, room: Room) -> bool {
+    let health = &core.context.health;
+    let has_disk_space = health.is_clear() || (health.causes().disk_full.is_none() && core.no_space_reason().is_none());
+    has_disk_space && (!room.is_shared || core.context.demands.is_denied(core.shard_id(), Limit::Bound))
+}
+
+/// Reads what large writes replace, since they must not evict rows that fit. An error is left to apply.
+async fn net_growth(core: &GroupState, commands: &[Command]) -> u64 {
+    let shard = core.store.shard.clone();
+    let commands = commands.to_vec();
+    core.context.env.blocking.run(move || shard.net_growth(&commands)).await.unwrap_or(0)
 }

@@ -62,9 +62,11 @@ pub(super) struct Report {
     applied_index: u64,
     bound: ShardFill,
     history: ShardFill,
+    /// When a walk measured the ages of `bound`; 0 if none did.
+    measured_ms: u64,
 }
 
-record!(Report { applied_index, bound, history });
+record!(Report { applied_index, bound, history, measured_ms });
 
 pub(super) type Reports = BTreeMap<ShardId, Report>;
 
@@ -76,10 +78,15 @@ impl Report {
         }
     }
 
-    /// Keeps the state of the furthest replica, and the requests of any.
+    /// Keeps the state of the furthest replica, the requests of any, and the latest measurement, which only a leader
+    /// makes.
     fn merge(&mut self, mut other: Report) {
         if other.applied_index > self.applied_index {
             std::mem::swap(self, &mut other);
+        }
+        if other.measured_ms > self.measured_ms && self.bound.ages.is_some() && other.bound.ages.is_some() {
+            self.bound.ages = other.bound.ages;
+            self.measured_ms = other.measured_ms;
         }
         self.bound.wanted = self.bound.wanted.max(other.bound.wanted);
         self.history.wanted = self.history.wanted.max(other.history.wanted);
@@ -96,7 +103,8 @@ pub(in crate::node) fn serve(node: &Arc<Node>) {
     });
 }
 
-/// Also prompts the replicas that lack their latest shares, since the division waits for them.
+/// Also prompts the replicas that lack their latest shares, since the division waits for them, and has the leaders
+/// measure their rows for a later report.
 fn local_reports(node: &Node, keyspaces: &BTreeSet<KeyspaceId>) -> Reports {
     let demands = node.context.demands.current();
     let mut reports = Reports::new();
@@ -122,7 +130,13 @@ fn local_reports(node: &Node, keyspaces: &BTreeSet<KeyspaceId>) -> Reports {
             }
         }
         let applied_index = state.applied.position.map_or(0, |position| position.index);
-        reports.insert(replica.shard_id(), Report { applied_index, bound, history });
+        reports.insert(
+            replica.shard_id(),
+            Report { applied_index, bound, history, measured_ms: shard.ages_measured_ms() },
+        );
+        if let Some(group) = replica.group().filter(|_| shard.evicts_by_use()) {
+            group.writes.evictor.request_measurement();
+        }
     }
     reports
 }
@@ -169,7 +183,7 @@ fn decode(topic: Topic, answer: Bytes) -> Reports {
         // These answers have no requests. Older builds expect room once they are three quarters full.
         let wanted = u64::from(used >= share - share / 4);
         let bound = ShardFill { changed_ms, share, used, wanted, is_counting, ages: None };
-        reports.insert(shard, Report { applied_index, bound, history: ShardFill::default() });
+        reports.insert(shard, Report { applied_index, bound, ..Report::default() });
     }
     reports
 }
@@ -191,8 +205,12 @@ mod tests {
     fn report_golden_bytes() {
         let ages = Some(AgeRange { oldest_ms: 7, newest_ms: 8 });
         let bound = ShardFill { changed_ms: 3, share: 4, used: 5, wanted: 6, is_counting: true, ages };
-        let reports = Reports::from([(ShardId(1), Report { applied_index: 2, bound, history: ShardFill::default() })]);
-        let bytes = golden("1 u32:1 u64:1 u64:2 u64:3 u64:4 u64:5 u64:6 1 1 u64:7 u64:8 u64:0 u64:0 u64:0 u64:0 0 0");
+        let reports = Reports::from([(
+            ShardId(1),
+            Report { applied_index: 2, bound, history: ShardFill::default(), measured_ms: 9 },
+        )]);
+        let bytes =
+            golden("1 u32:1 u64:1 u64:2 u64:3 u64:4 u64:5 u64:6 1 1 u64:7 u64:8 u64:0 u64:0 u64:0 u64:0 0 0 u64:9");
         assert_eq!(field::encode(FORMAT, &reports), bytes);
         assert_eq!(decode(Topic::ShareUsage, bytes), reports);
     }

@@ -57,10 +57,12 @@ impl ShardRead<'_> {
                 Lookup::Known(result) => result,
                 Lookup::WouldBlock => {
                     let shard = self.replica.shard.clone();
+                    let key = key.clone();
                     let found = self.replica.context.env.blocking.run(move || shard.get(&key)).await;
                     found.map_err(|error| to_read_error(shard_id, error))?
                 }
             };
+        self.replica.context.record_read(&self.replica.shard, &key, entry.is_some());
         let version = entry.as_ref().map(|entry| entry.version);
         Ok(ReadResult { entry, receipt: self.receipt(position.unwrap_or_default(), version) })
     }

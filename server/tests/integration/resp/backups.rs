@@ -332,8 +332,8 @@ async fn bounded_keyspace_keeps_its_bound_its_locks_and_its_evictions() {
             redis.expect(&format!("SET {prefix}{number} {}", "x".repeat(50_000)), "+OK");
         }
     };
+    redis.write_until_evicted("set0");
     flood(&mut redis, "before");
-    redis.expect("EXISTS set0", ":0");
     kvctl(&cluster, &["backup", "create", &place, "--incremental"]).await.ok();
 
     let mut copy = restore(&cluster, 1, &[]).await;

@@ -139,6 +139,7 @@ async fn cache_keeps_its_size_its_locks_and_its_queues_across_a_kill() {
     assert!(near.get("tracked").await.unwrap().value.is_some());
 
     put_all(&client, "default", "a", 0..1_000).await;
+    redis.write_until_evicted("tracked");
     assert!(tracker.read().starts_with(">2 $10 invalidate"));
     wait_until("the near cache's miss", async || near.get("tracked").await.ok()?.value.is_none().then_some(())).await;
     assert!(agreed_evictions(&cluster, BOUND).await > 0);

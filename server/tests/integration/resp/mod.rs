@@ -15,6 +15,7 @@ mod differential_collections;
 mod differential_pubsub;
 mod differential_scripts;
 mod differential_streams;
+mod eviction_by_use;
 mod expectations;
 mod export;
 mod guarantees;
@@ -144,6 +145,18 @@ impl Redis {
     pub fn expect(&mut self, command: &str, start: &str) {
         let reply = self.call(command);
         assert!(reply.starts_with(start), "{command:.80} gave {reply:.300}, expected {start}");
+    }
+
+    /// A key that was used several times outlives some newer ones. `KEYS` does not use it again.
+    #[track_caller]
+    fn write_until_evicted(&mut self, key: &str) {
+        for number in 0..1_000 {
+            if self.call(&format!("KEYS {key}")) == "*0" {
+                return;
+            }
+            self.wait_for(&format!("SET filler{number} {}", "f".repeat(30_000)), "+OK");
+        }
+        panic!("{key} is not evicted");
     }
 
     /// Repeats a command until its reply starts with `start`.

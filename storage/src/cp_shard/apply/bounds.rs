@@ -1,27 +1,30 @@
-//! Keeps a shard within its bound: counts its rows, and evicts those that expire soonest.
+//! Keeps a shard within its bound: counts its rows, and evicts those that its leader chose or that expire soonest.
 //!
 //! ```text
+//!   Evict ─▶ the rows that are unchanged and evictable
 //!   a write that adds bytes ─▶ find_room ─▶ enough:  the write, then evict
 //!                                           too few: refused, and no row changes
-//!   Maintain ─▶ counts the rows from before the bound, then shrinks the shard to it
+//!   Maintain ─▶ counts the rows from before the bound, then shrinks the shard to it, unless it evicts by use
 //! ```
 //!
 //! **Invariant.** A row is not evicted while a transaction holds it, nor by a command that names it. The rows that an
-//! entry evicts are bounded by the bytes that it adds, and those that it passes over by its commands.
+//! entry evicts by expiry are bounded by the bytes that it adds, and those that it passes over by its commands.
 
 use super::{ApplyContext, history};
 use crate::{
     bounds::{ExpirySpan, ROW_OVERHEAD_BYTES, Usage, row_bytes},
-    command::{ChangeImages, Command, Operation, Proposal},
+    command::{ChangeImages, Command, Operation, Outcome, Proposal, Settings},
     cp_shard::{LogPayload, LoggedEntry, Row},
     engine::{ColumnFamily, KeyRange},
     entry::Entry,
     error::StorageError,
+    eviction::Victim,
     keys,
     txn::{Footprint, Hold, Key, Step, Table},
 };
 use bytes::Bytes;
-use kvorum_api::PlacementRange;
+use kvorum_api::{EvictionPolicy, PlacementRange};
+use std::collections::BTreeSet;
 
 /// The most rows that one command counts, or evicts to shrink the shard.
 pub const BOUND_STEP_ROWS_MAX: usize = 4_096;
@@ -158,13 +161,17 @@ pub(super) fn evict(context: &mut ApplyContext<'_>, proposal: &Proposal, rows: V
 }
 
 /// Starts or stops counting, after a `Configure`.
-pub(super) fn configure(context: &mut ApplyContext<'_>) -> Result<(), StorageError> {
+pub(super) fn configure(context: &mut ApplyContext<'_>, previous_policy: EvictionPolicy) -> Result<(), StorageError> {
     let state = &mut context.state;
     let bounds = state.bound_settings();
     if bounds.bytes_max == 0 {
         state.usage = None;
     } else if let Some(usage) = &mut state.usage {
-        usage.review_allowance(bounds);
+        if bounds.eviction != previous_policy {
+            usage.change_policy(bounds.eviction);
+            count(context)?;
+        }
+        usage_mut(context).review_allowance(bounds);
     } else {
         state.usage = Some(Box::new(Usage::starting_at(state.last_version.stamp, state.logged_time_ms)));
         count(context)?;
@@ -179,21 +186,57 @@ pub(super) fn maintain(
     images: ChangeImages,
 ) -> Result<bool, StorageError> {
     let bounds = context.state.bound_settings();
-    let bytes_max = bounds.bytes_max;
-    let Some(usage) = context.state.usage.as_ref().filter(|usage| usage.has_work(bytes_max)) else { return Ok(false) };
+    let is_by_use = context.state.settings.as_ref().is_some_and(Settings::evicts_by_use);
+    let Some(usage) = &context.state.usage else { return Ok(false) };
     if usage.is_counting() {
         count(context)?;
         usage_mut(context).review_allowance(bounds);
     } else {
-        let wanted = (usage.bytes - bytes_max).min(STEP_BYTES_MAX);
-        let nothing = Footprint::of_steps(&[], Hold::Nothing);
-        let selection = select(context, wanted, 0, BOUND_STEP_ROWS_MAX, &nothing)?;
-        if selection.rows.is_empty() {
+        let rows = if is_by_use { Vec::new() } else { select_excess(context)? };
+        if rows.is_empty() {
             return Ok(false);
         }
-        evict(context, proposal, selection.rows, images);
+        evict(context, proposal, rows, images);
     }
-    Ok(usage_mut(context).has_work(bytes_max))
+    Ok(usage_mut(context).has_work(bounds))
+}
+
+/// Applies an `Evict`. Its leader chose from an earlier state, and perhaps under other settings.
+pub(super) fn evict_chosen(
+    context: &mut ApplyContext<'_>,
+    proposal: &Proposal,
+    victims: &[Victim],
+    images: ChangeImages,
+) -> Result<Outcome, StorageError> {
+    if context.state.usage.as_ref().is_none_or(|usage| usage.is_counting()) {
+        return Ok(Outcome::Maintained { removed: 0, more: false });
+    }
+    let nothing = Footprint::of_steps(&[], Hold::Nothing);
+    let mut rows = if victims.is_empty() { select_excess(context)? } else { Vec::new() };
+    let mut seen = BTreeSet::new();
+    for Victim { key, version } in victims {
+        if let Some(entry) = evictable_entry(context, key)?
+            && entry.version == *version
+            && !is_held(context, key, &nothing)
+            && seen.insert(key)
+        {
+            rows.push(Row { key: key.clone(), entry });
+        }
+    }
+    let removed = rows.len() as u32;
+    evict(context, proposal, rows, images);
+    Ok(Outcome::Maintained { removed, more: false })
+}
+
+/// The rows of one step of shrinking by expiry.
+fn select_excess(context: &mut ApplyContext<'_>) -> Result<Vec<Row>, StorageError> {
+    let bytes_max = context.state.bound_settings().bytes_max;
+    let wanted = usage_mut(context).bytes.saturating_sub(bytes_max).min(STEP_BYTES_MAX);
+    if wanted == 0 {
+        return Ok(Vec::new());
+    }
+    let nothing = Footprint::of_steps(&[], Hold::Nothing);
+    Ok(select(context, wanted, 0, BOUND_STEP_ROWS_MAX, &nothing)?.rows)
 }
 
 /// Counts some of the rows from before the bound. It stays behind a rebuild of the expiry index, which eviction needs.
@@ -204,6 +247,7 @@ fn count(context: &mut ApplyContext<'_>) -> Result<(), StorageError> {
     let range = keys::data_range(context.spec.keyspace, &own.intersection(&PlacementRange { start, end: end.clone() }));
     usage_mut(context).uncounted = end;
     let mut cursor = context.overlay.cursor(ColumnFamily::Data, range);
+    let policy = context.state.bound_settings().eviction;
     let mut rows = 0;
     let mut bytes = 0;
     while let Some((data_key, value)) = cursor.next(&mut context.overlay)? {
@@ -214,7 +258,7 @@ fn count(context: &mut ApplyContext<'_>) -> Result<(), StorageError> {
         }
         rows += 1;
         bytes += value.len() as u64;
-        usage_mut(context).add_row(&key, &Entry::decode(value)?);
+        usage_mut(context).add_row(policy, &key, &Entry::decode(value)?);
     }
     Ok(())
 }
@@ -252,9 +296,7 @@ fn select(
                 usage_mut(context).candidates.put_back(rest);
                 break 'spans;
             }
-            let is_own = context.state.range().is_some_and(|range| range.contains(&key));
-            let stored = if is_own { context.stored(&key)? } else { None };
-            match stored.filter(|entry| usage_mut(context).is_evictable(entry)) {
+            match evictable_entry(context, &key)? {
                 Some(entry) if !is_held(context, &key, own) => {
                     selection.bytes = selection.bytes.saturating_add(row_bytes(&key, Some(&entry)));
                     selection.rows.push(Row { key, entry });
@@ -271,6 +313,14 @@ fn select(
     Ok(selection)
 }
 
+/// The stored entry of a key, if the shard owns it and its policy may evict it.
+fn evictable_entry(context: &mut ApplyContext<'_>, key: &Bytes) -> Result<Option<Entry>, StorageError> {
+    let policy = context.state.bound_settings().eviction;
+    let is_own = context.state.range().is_some_and(|range| range.contains(key));
+    let stored = if is_own { context.stored(key)? } else { None };
+    Ok(stored.filter(|entry| usage_mut(context).is_evictable(policy, entry)))
+}
+
 /// Whether the current command names the key, or a transaction has locked or reserved it.
 fn is_held(context: &ApplyContext<'_>, key: &Bytes, own: &Footprint) -> bool {
     let removal = Footprint::new(Hold::Nothing, vec![(Key(Table::Data, key.clone()), true)], Vec::new());
@@ -279,8 +329,9 @@ fn is_held(context: &ApplyContext<'_>, key: &Bytes, own: &Footprint) -> bool {
 }
 
 fn keep_candidates(context: &mut ApplyContext<'_>, rows: &[Row]) {
+    let policy = context.state.bound_settings().eviction;
     for row in rows {
-        usage_mut(context).add_candidate(&row.key, &row.entry);
+        usage_mut(context).add_candidate(policy, &row.key, &row.entry);
     }
 }
 

@@ -25,7 +25,7 @@ impl LoggedEntry {
         proposal.commands.iter().any(|command| match command {
             Command::Txn(command) => !matches!(**command, TxnCommand::Forget { .. }),
             Command::Backup(command) => !matches!(**command, BackupCommand::Barrier),
-            Command::Write(_) | Command::Split(_) => true,
+            Command::Write(_) | Command::Split(_) | Command::Evict(_) => true,
             Command::Maintain { .. } | Command::Configure(_) | Command::History(_) | Command::Consumer(_) => false,
         })
     }

@@ -61,7 +61,8 @@ use undo::UndoWriter;
 ///   and transactions.
 /// - 5: an expiry yields to an intent on its key; every node supports the formats that
 ///   `docs/internals/storage-format.md` lists for version 5.
-/// - 6: applies like 5; every node reads the promises that followers state for leader leases.
+/// - 6: `Maintain` leaves shrinking to `Evict` in a shard that evicts by use; every node reads the promises that
+///   followers state for leader leases.
 pub const FEATURE_VERSION: u32 = 6;
 
 /// The most entries that one `Maintain` removes.
@@ -265,6 +266,7 @@ impl<'a> ApplyContext<'a> {
                 let has_garbage = pages::sweep(self)?;
                 Ok(Outcome::Maintained { removed, more: is_rebuilding || has_expired || has_excess || has_garbage })
             }
+            Command::Evict(victims) => bounds::evict_chosen(self, proposal, victims, images),
             Command::Txn(command) => txn::apply(self, proposal, command, images),
             Command::Backup(command) => backup::apply(self, proposal, command, images),
             Command::History(command) => {
@@ -307,8 +309,9 @@ impl<'a> ApplyContext<'a> {
         if settings.has(Feature::Splits) {
             claims::put_keyspace(self.overlay.unhashed(), self.spec);
         }
+        let previous_policy = self.state.bound_settings().eviction;
         self.state.settings = Some(settings);
-        bounds::configure(self)?;
+        bounds::configure(self, previous_policy)?;
         Ok(Outcome::Configured)
     }
 
@@ -459,8 +462,10 @@ impl<'a> ApplyContext<'a> {
         if let Some(stored) = stored.filter(|entry| entry.collection.is_some()) {
             pages::mark_if_rootless(self, key, stored, after);
         }
-        if let Some(usage) = &mut self.state.usage {
-            usage.change_row(key, stored, after);
+        if let Some(usage) = &mut self.state.usage
+            && let Some(settings) = &self.state.settings
+        {
+            usage.change_row(settings.bounds.eviction, key, stored, after);
         }
     }
 

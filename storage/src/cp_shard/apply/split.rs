@@ -46,7 +46,7 @@ pub(super) fn answer_sealed(state: &mut ShardState, command: &Command) -> Result
     Ok(match command {
         Command::Write(_) if planted!("sealed-parent-takes-writes") => None,
         Command::Write(_) | Command::Backup(_) | Command::History(_) => Some(refused),
-        Command::Maintain { .. } => Some(Outcome::Maintained { removed: 0, more: false }),
+        Command::Maintain { .. } | Command::Evict(_) => Some(Outcome::Maintained { removed: 0, more: false }),
         Command::Configure(settings) => Some(configure_sealed(state, settings)?),
         Command::Split(_) => Some(TxnOutcome::Sealed(sealed.clone()).into()),
         Command::Consumer(_) => None,

@@ -367,7 +367,7 @@ fn only_a_hash_has_a_term_and_eviction_removes_it() {
         assert_eq!(keys, expected);
     }
     let bounds = BoundSettings { bytes_max: 1, ..BoundSettings::default() };
-    replica.apply(vec![Command::Configure(Settings { bounds, ..settings() }), Command::Maintain { up_to_ms: 0 }]);
+    replica.apply(vec![Command::Configure(Settings { bounds, ..settings() }), Command::Evict(Vec::new())]);
     assert_eq!(index_rows(&*replica.engine), []);
     assert_eq!(replica.shard.index_progress()[0].counts, IndexCounts::default());
 }

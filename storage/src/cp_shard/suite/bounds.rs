@@ -40,6 +40,11 @@ fn bounded(bytes_max: u64) -> Settings {
     }
 }
 
+/// A bound to which `Maintain` shrinks the shard, as it does until feature version 6.
+fn released(bytes_max: u64) -> Settings {
+    Settings { feature_version: 5, ..bounded(bytes_max) }
+}
+
 /// A put with a condition and a time to live.
 pub(crate) fn put_ttl_if(key: &str, value: &str, ttl_ms: u64, condition: Condition) -> Operation {
     Operation::Put { key: bytes(key), value: bytes(value), ttl_ms: Some(ttl_ms), condition, return_previous: false }
@@ -119,7 +124,7 @@ fn write_without_room_is_refused_and_evicts_nothing(fixture: &mut dyn Fixture) {
     replica.write_ok(vec![put("x", "1")]);
     assert_eq!(keys(&replica), "abx");
 
-    replica.apply(vec![Command::Configure(bounded(1))]);
+    replica.apply(vec![Command::Configure(released(1))]);
     assert_eq!(replica.state().next_due_ms(), Some(replica.time_ms + 10), "nothing can be evicted");
     assert_eq!(replica.write(vec![put("a", "12")]), Outcome::OutOfMemory);
     replica.write_ok(vec![put("a", "2")]);
@@ -150,7 +155,7 @@ fn lock_without_a_timeout_is_known_by_its_size(fixture: &mut dyn Fixture) {
     let large = "v".repeat(LOCK_TOKEN_BYTES_MAX + 1);
     replica.write_ok(vec![put_if("l", &token, Condition::Absent), put_ttl_if("m", &large, 10, Condition::Absent)]);
     replica.write_ok(vec![put_if("x", &large, Condition::Absent), put("y", &token)]);
-    replica.apply(vec![Command::Configure(bounded(1))]);
+    replica.apply(vec![Command::Configure(released(1))]);
     pass(&mut replica, 0);
     assert_eq!(keys(&replica), "lm");
 }
@@ -159,7 +164,7 @@ fn locks_from_before_the_bound_are_not_evicted(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     replica.write_ok(vec![lock("l", 10), lock("m", EXISTING_LOCK_MS_MAX), lock("n", EXISTING_LOCK_MS_MAX + 1)]);
     assert!(!entry(&replica, "l").is_protected);
-    replica.apply(vec![Command::Configure(bounded(1))]);
+    replica.apply(vec![Command::Configure(released(1))]);
     replica.write_ok(vec![put_ttl_if("l", "1", HOUR_MS, Condition::Present)]);
     pass(&mut replica, 0);
     assert_eq!(keys(&replica), "lm");
@@ -183,7 +188,7 @@ fn prepared_part_keeps_its_rows_and_its_room(fixture: &mut dyn Fixture) {
     );
     assert_eq!(replica.shard.pending_transactions().len(), 1);
 
-    replica.apply(vec![Command::Configure(bounded(1))]);
+    replica.apply(vec![Command::Configure(released(1))]);
     assert_eq!(pass(&mut replica, 0), Outcome::Maintained { removed: 0, more: false });
     run(&mut replica, TxnCommand::Resolve { id: txn, commit: Some(txn.0) });
     assert_eq!(keys(&replica), "ac");
@@ -211,7 +216,7 @@ fn existing_rows_are_counted_and_shrunk_in_steps(fixture: &mut dyn Fixture) {
     let rows = BOUND_STEP_ROWS_MAX as u64 + 200;
     replica.write_ok((0..rows).map(|number| put_ttl(&format!("{number:04}"), "", HOUR_MS + number)).collect());
     let row = ROW_OVERHEAD_BYTES + 4;
-    replica.apply(vec![Command::Configure(bounded(10 * row))]);
+    replica.apply(vec![Command::Configure(released(10 * row))]);
     assert!(replica.state().usage.unwrap().is_counting() && replica.state().has_cleanup());
     // On both sides of the count's position.
     replica.write_ok(vec![delete("0001"), put("000a", ""), delete("4200"), put("420a", "")]);

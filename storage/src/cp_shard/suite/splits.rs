@@ -92,10 +92,10 @@ fn write_ok(shard: &CpShard, time_ms: u64, operations: Vec<Operation>) {
     assert!(matches!(outcome, Outcome::Written { applied: true, .. }), "{outcome:?}");
 }
 
-/// Applies `Maintain` until nothing is due.
+/// Applies `Maintain`, and shrinks by expiry, until nothing is due.
 fn settle(shard: &CpShard, time_ms: u64) {
     while shard.state().next_due_ms().is_some_and(|due_ms| due_ms <= time_ms) {
-        apply_one(shard, time_ms, Command::Maintain { up_to_ms: time_ms });
+        apply_next(shard, time_ms, vec![Command::Maintain { up_to_ms: time_ms }, Command::Evict(Vec::new())]);
     }
 }
 
@@ -356,6 +356,7 @@ fn full_cache_takes_writes_while_it_is_counted(fixture: &mut dyn Fixture) {
         write_ok(&low, now_ms, vec![put_ttl(&format!("a{steps:04}"), "1", 2 * HOUR_MS)]);
         write_ok(&low, now_ms, vec![put_ttl(&format!("l{steps:04}"), "1", 2 * HOUR_MS)]);
         apply_one(&low, now_ms, Command::Maintain { up_to_ms: now_ms });
+        apply_one(&low, now_ms, Command::Evict(Vec::new()));
         steps += 1;
     }
     assert!(steps > 1);

@@ -1,0 +1,139 @@
+//! What a leader that evicts by use asks of its shard, and notes about it. None of it is replicated.
+
+use super::{CpShard, ShardState, commands_growth_max, fill::AgeRange};
+use crate::{
+    bounds::ROW_OVERHEAD_BYTES,
+    command::{Command, Operation, Settings},
+    error::StorageError,
+    eviction::UseTable,
+    txn::{Step, Table, Target},
+};
+use kvorum_api::{EvictionPolicy, PlacementRange};
+use parking_lot::Mutex;
+use std::{
+    collections::BTreeSet,
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
+};
+
+/// How recently a shard's rows were used, as far as this replica knows. It outlives hibernation.
+#[derive(Default)]
+pub(super) struct UseSummary {
+    is_enabled: AtomicBool,
+    last_use_ms: AtomicU64,
+    /// When the ages were measured, and what they were.
+    measured: Mutex<Option<(u64, AgeRange)>>,
+}
+
+impl UseSummary {
+    pub(super) fn follow(&self, state: &ShardState) {
+        self.is_enabled.store(state.settings.as_ref().is_some_and(Settings::evicts_by_use), Ordering::Relaxed);
+    }
+
+    /// Times of use in place of the `expiries`. Without a walk, it assumes that the rows were written over as long a
+    /// time as they expire over, and never read.
+    pub(super) fn ages(&self, state: &ShardState, expiries: Option<AgeRange>) -> Option<AgeRange> {
+        let has_rows = state.usage.as_ref().is_some_and(|usage| usage.bytes > 0);
+        let width_ms = match expiries {
+            Some(expiries) => expiries.newest_ms.saturating_sub(expiries.oldest_ms),
+            None if has_rows && state.bound_settings().eviction == EvictionPolicy::AllKeysLru => u64::MAX,
+            None => return None,
+        };
+        let written_ms = state.last_version.stamp.ms();
+        let assumed = AgeRange { oldest_ms: written_ms.saturating_sub(width_ms), newest_ms: written_ms };
+        let ages = self.measured.lock().map_or(assumed, |(_, ages)| ages);
+        Some(AgeRange { newest_ms: ages.newest_ms.max(self.last_use_ms.load(Ordering::Relaxed)), ..ages })
+    }
+}
+
+/// The room of a shard that evicts by use, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct Room {
+    pub share: u64,
+    /// What writes can add before apply evicts by expiry.
+    pub free: u64,
+    /// What it holds beyond its share, if it may have rows to evict.
+    pub excess: u64,
+    /// Whether other shards share the bound.
+    pub is_shared: bool,
+    /// Whether apply may find rows to evict by itself.
+    pub has_last_resort: bool,
+}
+
+impl CpShard {
+    /// As [`Settings::evicts_by_use`]. One atomic load.
+    #[inline]
+    #[must_use]
+    pub fn evicts_by_use(&self) -> bool {
+        self.uses.is_enabled.load(Ordering::Relaxed)
+    }
+
+    /// `None` unless it evicts by use, and has counted its rows.
+    #[must_use]
+    pub fn room(&self) -> Option<Room> {
+        if !self.evicts_by_use() {
+            return None;
+        }
+        let reserved_bytes = self.txns.read().reserved_bytes;
+        let state = self.state.read();
+        let usage = state.usage.as_ref().filter(|usage| !usage.is_counting() && state.sealed.is_none())?;
+        let bounds = state.bound_settings();
+        Some(Room {
+            share: bounds.bytes_max,
+            free: usage.free_bytes(bounds.bytes_max).saturating_sub(reserved_bytes),
+            excess: if usage.has_work(bounds) { usage.bytes.saturating_sub(bounds.bytes_max) } else { 0 },
+            is_shared: state.range() != Some(&PlacementRange::all()),
+            has_last_resort: !usage.candidates.is_empty(),
+        })
+    }
+
+    /// Counts a use of a placement key.
+    pub fn record_use(&self, table: &UseTable, key: &[u8], now_ms: u64) {
+        self.uses.last_use_ms.store(now_ms, Ordering::Relaxed);
+        table.record(self.spec.keyspace, key, now_ms);
+    }
+
+    /// Counts a use of the row that a step names. A scan uses none.
+    pub fn record_step(&self, table: &UseTable, step: &Step, now_ms: u64) {
+        if let Target::Row { table: Table::Data, key, .. } = step.target() {
+            self.record_use(table, key, now_ms);
+        }
+    }
+
+    /// Notes what a walk has found, for [`CpShard::bound_fill`].
+    pub fn set_measured_ages(&self, now_ms: u64, ages: Option<AgeRange>) {
+        *self.uses.measured.lock() = ages.map(|ages| (now_ms, ages));
+    }
+
+    /// When the ages in [`CpShard::bound_fill`] were measured; 0 if they were not.
+    #[must_use]
+    pub fn ages_measured_ms(&self) -> u64 {
+        self.uses.measured.lock().filter(|_| self.evicts_by_use()).map_or(0, |(at_ms, _)| at_ms)
+    }
+
+    /// [`commands_growth_max`] without the values that the commands would replace now. May block on disk I/O.
+    ///
+    /// # Errors
+    /// As [`CpShard::get`].
+    pub fn net_growth(&self, commands: &[Command]) -> Result<u64, StorageError> {
+        let mut keys = BTreeSet::new();
+        for command in commands {
+            if let Command::Write(write) = command {
+                keys.extend(write.operations.iter().map(Operation::key));
+            }
+            for step in command.steps() {
+                if let Target::Row { table: Table::Data, key, is_write: true } = step.target()
+                    && matches!(step, Step::Write(..) | Step::PutCollection(_) | Step::SpliceCollection(_))
+                {
+                    keys.insert(key);
+                }
+            }
+        }
+        let mut growth = commands_growth_max(commands);
+        for key in keys {
+            if let Some(entry) = self.get(key)?.entry {
+                growth = growth.saturating_sub(ROW_OVERHEAD_BYTES + (key.len() + entry.value_bytes()) as u64);
+            }
+        }
+        Ok(growth)
+    }
+}
