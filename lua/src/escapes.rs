@@ -1,12 +1,13 @@
-//! Gives the escapes in a script's strings the meaning that they have in Lua 5.1. Pure.
+//! Gives the escapes that Luau refuses the meaning that they have in Lua 5.1. Pure.
 
-/// Removes the backslash of `\x`, `\u` and `\z` in quoted strings. Luau takes them for escapes, Lua 5.1 for letters.
+/// Removes the backslash of a malformed `\x` or `\u` in quoted strings, where Lua 5.1 sees the letter. Well-formed ones
+/// stay escapes: a script for an earlier release may build its keys with them.
 pub fn as_in_lua_51(mut source: &[u8]) -> Vec<u8> {
     let mut output = Vec::with_capacity(source.len());
     let mut open_quote = None;
     while let Some(&first) = source.first() {
         let length = match (open_quote, source) {
-            (Some(_), [b'\\', b'x' | b'u' | b'z', ..]) => {
+            (Some(_), [b'\\', escape @ ..]) if is_malformed(escape) => {
                 source = &source[1..];
                 1
             }
@@ -30,6 +31,16 @@ pub fn as_in_lua_51(mut source: &[u8]) -> Vec<u8> {
         source = &source[length..];
     }
     output
+}
+
+/// `escape` is the text after a backslash.
+fn is_malformed(escape: &[u8]) -> bool {
+    match escape {
+        [b'x', high, low, ..] => !high.is_ascii_hexdigit() || !low.is_ascii_hexdigit(),
+        [b'u', b'{', digit, ..] => !digit.is_ascii_hexdigit(),
+        [b'x' | b'u', ..] => true,
+        _ => false,
+    }
 }
 
 /// The length of the `[[...]]` or `[==[...]==]` that `text` starts with.

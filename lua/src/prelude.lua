@@ -99,16 +99,6 @@ local function position_in(text, position)
     return position
 end
 
--- Luau has a class `%g`, where Lua 5.1 sees the letter.
-local PLAIN_LETTERS = { ["%g"] = "g", ["%G"] = "G" }
-
-local function luau_pattern(pattern)
-    if type(pattern) == "string" and luau.find(pattern, "%", 1, true) and luau.find(pattern, "%%[gG]") then
-        return (luau.gsub(pattern, "%%.", PLAIN_LETTERS))
-    end
-    return pattern
-end
-
 -- In a replacement, Luau allows only a digit or `%` after `%`. Lua 5.1 takes any other character as it is.
 local function unescaped(character)
     if character == "" then
@@ -121,17 +111,17 @@ end
 
 function string.find(text, pattern, start, is_plain)
     check_search(text, pattern)
-    return luau.find(text, is_plain and pattern or luau_pattern(pattern), position_in(text, start), is_plain)
+    return luau.find(text, pattern, position_in(text, start), is_plain)
 end
 
 function string.match(text, pattern, start)
     check_search(text, pattern)
-    return luau.match(text, luau_pattern(pattern), position_in(text, start))
+    return luau.match(text, pattern, position_in(text, start))
 end
 
 function string.gmatch(text, pattern)
     check_search(text, pattern)
-    return luau.gmatch(text, luau_pattern(pattern))
+    return luau.gmatch(text, pattern)
 end
 
 function string.gsub(text, pattern, replacement, count)
@@ -139,7 +129,7 @@ function string.gsub(text, pattern, replacement, count)
     if type(replacement) == "string" and luau.find(replacement, "%", 1, true) then
         replacement = luau.gsub(replacement, "%%(.?)", unescaped)
     end
-    return luau.gsub(text, luau_pattern(pattern), replacement, count)
+    return luau.gsub(text, pattern, replacement, count)
 end
 
 function string.sub(text, first, last)

@@ -168,8 +168,15 @@ fn strings_and_numbers_are_those_of_lua_51() {
             "[1999 0.3 0.33333333333333 1e+14 -inf 9.007199254741e+15]",
         );
         lua.returns("return {('a.b'):gsub('(%.)', '%-%1%%1')}", "[a-.%1b 1]");
-        lua.returns("return {('ag'):match('%g'), ('abc'):sub(2, 2^40), ('abc'):find('', 9)}", "[g bc 4 3]");
-        lua.returns(r#"--[=[ ]] ' ]=] return {'\x41"\u', "\\x\"\z", [[\x']]} -- '"#, r#"[x41"u \x"z \x']"#);
+        lua.returns("return {('abc'):sub(2, 2^40), ('abc'):find('', 9)}", "[bc 4 3]");
+        lua.returns(r#"--[=[ ]] ' ]=] return {'\x4"\u', "\\x\"\x", [[\x']]} -- '"#, r#"[x4"u \x"x \x']"#);
+    });
+}
+
+#[test]
+fn escapes_of_earlier_releases_keep_their_meaning() {
+    with_sandbox(|lua| {
+        lua.returns(r"return {'\x41\z  \u{42}', (' ag'):match('%g+')}", "[AB ag]");
     });
 }
 

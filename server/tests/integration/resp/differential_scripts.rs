@@ -75,13 +75,13 @@ const SCRIPTS: &str = r#"
     return {tostring(-tonumber('0')), tostring(tonumber('nan')), tostring(5e-324), tostring(99999999999999.5)}
     return {('x'):gsub('x', 1/3), ('x'):gsub('x', {x = 1/3}), ('x'):gsub('x', function() return 1/3 end)}
     return {('a.b'):gsub('(%.)', '%-%1%%1%0%a'), #('a'):gsub('a', 'b%'), ('abc'):gsub('%w*', '%1-'), ('ab'):gsub('', 1)}
-    return {('ag%g'):match('%g+'), ('a%g'):match('%%g'), ('a%g'):find('%g', 1, true), ('a\0'):find('%z')}
+    return {('a%g'):match('%%g'), ('a%g'):find('%g', 1, true), ('a\0'):find('%z')}
     return {('abc'):sub(2, 2^40), ('abc'):sub(2^40), ('abc'):sub(-2^40, 1.9), ('a'):match('()', 9), ('a'):find('', 9)}
     return {('a(b)c'):match('%b()'), ('a bc'):match('%f[%w]%w%w'), ('a'):rep(-1), ('a'):rep(2, ','), ('a'):byte(-9, 9)}
     return ('%06d %i %x %X %o %e %g %.17g %-4s| %.2s %c %%'):format('12', 2^53, -1, 2^40, 8, 1.5, 1e20, 0.1, 1, 123, 65)
     return {tonumber('0x1F'), tonumber(' 1e2 '), tonumber('z', 36), not tonumber('1a'), not tonumber(''), '0x10' + 0}
     return {-5 % 3, 5 % -3, 5.5 % 2 .. '', math.fmod(-5, 3), math.pow(2, 3), math.log10(10), math.ldexp(1, 4), 3., .5e1}
-    return {'\x41\u00e9\u{41}\z  \-\.\065', "\\x'\"\x", [[\x']], [=[]]\u]=]} -- '
+    return {'\x4\u00e9\u{}\-\.\065', "\\x'\"\x", [[\x']], [=[]]\u]=]} -- '
     -- it's¶--[[ " ]] local continue, export, type = '\x', 1, 2 return {continue, export, type}
     return {table.foreach({a = 1}, function(k, v) return k .. v end), table.foreachi({5}, math.max)}
     error(1/3)
