@@ -320,6 +320,25 @@ mod tests {
     }
 
     #[test]
+    fn late_push_undoes_neither_a_flush_nor_a_later_load() {
+        let first = Cache::new(1);
+        let second = Cache::new(2);
+        let name = add(&second, 0, Class::Loaded);
+        let late_load = second.select(1, &[name]);
+        first.flush(1).unwrap();
+        let late_flush = first.select(1, &[]);
+        first.merge(&late_load, WhenFull::Evict);
+        assert_eq!(first.class_of(1, name), None);
+
+        // Before a load, the node learns of the flush that it has missed.
+        second.merge(&first.select(1, &[]), WhenFull::Evict);
+        add(&second, 0, Class::Loaded);
+        second.merge(&late_flush, WhenFull::Evict);
+        first.merge(&second.select(1, &[name]), WhenFull::Evict);
+        assert_eq!(first.class_of(1, name), Some(Class::Loaded));
+    }
+
+    #[test]
     fn pulls_copy_every_script_and_undo_no_flush() {
         let first = Cache::new(1);
         let second = Cache::new(2);

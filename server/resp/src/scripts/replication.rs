@@ -79,10 +79,11 @@ impl Replication {
                 ScriptCommand::Load | ScriptCommand::Eval(Source::Text, _) => {}
             }
         }
-        changes.loaded.retain(|name| self.cache.class_of(user, *name) != Some(Class::Loaded));
         if !changes.is_empty() {
             self.broadcast(Request::Find { user, digests: Vec::new() }).await;
         }
+        // Not earlier: a flush that this node had missed may just have dropped them.
+        changes.loaded.retain(|name| self.cache.class_of(user, *name) != Some(Class::Loaded));
         wanted.sort_unstable();
         wanted.dedup();
         self.retain_unknown(user, &mut wanted);
@@ -154,7 +155,9 @@ impl Replication {
             for peer in self.peers() {
                 pulls.push(self.pull(peer, positions.get(&peer).copied().unwrap_or_default()));
             }
-            positions = join_all(pulls).await.into_iter().collect();
+            // A peer that is lost for a while keeps its position, or each return would copy its whole cache.
+            positions.extend(join_all(pulls).await);
+            positions.retain(|peer, _| self.frontend.node.map().nodes.contains_key(peer));
             sleep((started.elapsed() / 8).clamp(PULL_INTERVAL_MIN, PULL_INTERVAL_MAX)).await;
         }
     }
