@@ -12,6 +12,8 @@ workloads:
   - {workload: redis-script, clients: 2, rate: 4}
   - {workload: redis-lock, clients: 3, rate: 6}
   - {workload: redis-pubsub, clients: 3, rate: 12}
+  - {workload: redis-pipeline, clients: 3, rate: 4}
+  - {workload: redis-stream, clients: 3, rate: 9}
 faults:
   - {fault: kill, target: leader, every: 4s, hold: 1s..4s}
 steady_state:

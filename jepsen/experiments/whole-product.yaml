@@ -37,11 +37,15 @@ workloads:
   - {workload: mutex, clients: 3, rate: 10}
   - {workload: http-register, clients: 4, rate: 15}
   - {workload: redis-increment, clients: 4, rate: 15}
-  - {workload: redis-script, clients: 3, rate: 9}
+  - {workload: redis-script, clients: 4, rate: 15}
+  - {workload: redis-multi, clients: 2, rate: 2}
   - {workload: redis-lock, clients: 4, rate: 8}
   - {workload: redis-pubsub, clients: 4, rate: 12}
-  - {workload: redis-queue, clients: 4, rate: 8}
+  - {workload: redis-queue, clients: 4, rate: 20}
   - {workload: redis-cache, clients: 4, rate: 8}
+  - {workload: redis-shard-queue, clients: 4, rate: 20}
+  - {workload: redis-pipeline, clients: 4, rate: 12}
+  - {workload: redis-stream, clients: 4, rate: 20}
 faults:
   - {fault: idle, target: all, every: 1s, hold: 1s..4s}
   - {fault: idle, target: after-load, every: 1s, hold: 1s}

@@ -12,6 +12,7 @@
 //! - `progress` checks that operations succeed within their time limits.
 //! - `pubsub` checks that messages arrive at most once and in order, and that delivery resumes.
 //! - `queue` checks that no element of a queue is lost or delivered twice.
+//! - `stream` checks the same for a stream and its consumer group, and that ids rise.
 //! - `consumer` checks that every change is processed at least once, in the order of its key.
 //! - `report` holds the verdict and findings, which `window` renders as text and `timeline` as HTML.
 //!
@@ -48,6 +49,7 @@ mod sessions;
 mod set;
 mod shrink;
 mod snapshot;
+mod stream;
 #[cfg(test)]
 pub(crate) mod testing;
 pub(crate) mod timeline;

@@ -5,7 +5,7 @@ use super::{
     linearizable::{Method, linearizable, register},
     monotonic, mutex, progress, pubsub, queue, receipts,
     report::{InvalidHistory, Options, Report},
-    session_values, sessions, set, snapshot, txn, unique_ids, versions, watch,
+    session_values, sessions, set, snapshot, stream, txn, unique_ids, versions, watch,
 };
 use crate::{
     history::{Function, History, Step, Value},
@@ -103,6 +103,7 @@ pub const REGISTRY: &[Check] = &[
     Check { name: "mutex", about: "acquire and release: one holder at a time, growing tokens", run: mutex::check },
     Check { name: "pubsub", about: "publish and receive: at most once, in order, and resumed", run: pubsub::check },
     Check { name: "queue", about: "push, pop and move: nothing lost, repeated or made up", run: queue::check },
+    Check { name: "stream", about: "a stream and its group: nothing lost or repeated, ids rise", run: stream::check },
     Check { name: "consumer", about: "every change is processed, in the order of its key", run: consumer::check },
 ];
 
@@ -146,6 +147,7 @@ pub fn detect(history: &History) -> Option<&'static Check> {
         () if has("acquire") => "mutex",
         () if has("publish") => "pubsub",
         () if has("push") => "queue",
+        () if has("xadd") => "stream",
         () if has("start") && has("status") => "consumer",
         () if has("aggregate") => "aggregate",
         // The operations do not record which mode a watch had, or that gets went through a cache.

@@ -438,7 +438,7 @@ fn configurations(nodes: &[Node], key: &Path, features: &Features) -> (String, S
 fn adapters_config(node: &Node) -> String {
     let http = node.addresses.listen_http;
     let redis = node.addresses.listen_redis;
-    let databases = format!("databases = [\"{SPREAD}\", \"{BOUNDED_CACHE}\", \"{REDIS_SESSIONS}\"]");
+    let databases = format!("databases = [\"{SPREAD}\", \"{BOUNDED_CACHE}\", \"{REDIS_SESSIONS}\", \"{ORDERED}\"]");
     format!("listen_http = \"{http}\"\nlisten_redis = \"{redis}\"\n\n[redis]\n{databases}\n\n")
 }
 

@@ -1,7 +1,7 @@
 //! One client of a workload: its connections, its process id in the history and its RNG.
 //!
-//! **Invariant.** A caller has one operation in flight. After an unknown outcome it continues under a new process id,
-//! because the old operation may still take effect.
+//! **Invariant.** A process has one operation in flight. After an unknown outcome a caller continues under a new
+//! process id, because the old operation may still take effect.
 
 use super::{Adapters, recorder::Recorder};
 use crate::history::{Process, Rank, Receipt, Record, RecordKind, Value};
@@ -65,7 +65,25 @@ impl Call {
     pub fn write(operation: &'static str, key: impl Into<String>, value: impl Into<Value>) -> Self {
         Call { operation, key: Some(key.into()), value: value.into(), is_write: true, ..Call::default() }
     }
+
+    fn record(&self, process: u64, kind: RecordKind) -> Record {
+        Record {
+            key: self.key.clone(),
+            session: self.session.clone(),
+            ..Record::new(0, Process::Client(process), kind, self.operation)
+        }
+    }
 }
+
+/// A call that is in flight.
+struct Invocation<'a> {
+    call: &'a Call,
+    process: u64,
+    invoked_ns: u64,
+}
+
+/// `Ok(None)` if the call's condition failed.
+type CallOutcome = Result<Option<(Value, Option<kvorum_client::Receipt>)>, CallError>;
 
 /// The result of a call: its value and receipt.
 pub type CallResult = Result<(Value, Option<kvorum_client::Receipt>), ClientError>;
@@ -224,19 +242,45 @@ impl Caller {
         self.record_outcome(call, future.map_ok(|value| Some((value?, None)))).await
     }
 
-    async fn record_outcome(
+    /// Records calls that are in flight together, each as a process of its own. The future gives the outcome of each.
+    /// Returns the results of those that succeeded.
+    pub async fn record_pipeline(
         &mut self,
-        call: Call,
-        future: impl Future<Output = Result<Option<(Value, Option<kvorum_client::Receipt>)>, CallError>>,
-    ) -> Option<Value> {
-        let record = |kind| Record {
-            key: call.key.clone(),
-            session: call.session.clone(),
-            ..Record::new(0, Process::Client(self.process), kind, call.operation)
-        };
-        let invoked = Record { value: call.value.clone(), level: call.level, ..record(RecordKind::Invoke) };
-        let invoked_ns = self.config.recorder.write(invoked);
-        let (ended, shard, result) = match future.await {
+        calls: &[Call],
+        future: impl Future<Output = Vec<Result<Value, CallError>>>,
+    ) -> Vec<Value> {
+        let mut invocations = Vec::new();
+        let mut process = self.process;
+        for call in calls {
+            invocations.push(self.invoke(call, process));
+            process += self.config.callers;
+        }
+        let outcomes = Box::pin(future).await;
+        let mut results = Vec::new();
+        for (invocation, outcome) in invocations.into_iter().zip(outcomes) {
+            if let Some(result) = self.complete(invocation, outcome.map(|value| Some((value, None)))) {
+                results.push(result);
+            }
+        }
+        results
+    }
+
+    async fn record_outcome(&mut self, call: Call, future: impl Future<Output = CallOutcome>) -> Option<Value> {
+        let invocation = self.invoke(&call, self.process);
+        let outcome = future.await;
+        self.complete(invocation, outcome)
+    }
+
+    fn invoke<'a>(&self, call: &'a Call, process: u64) -> Invocation<'a> {
+        let invoked =
+            Record { value: call.value.clone(), level: call.level, ..call.record(process, RecordKind::Invoke) };
+        Invocation { call, process, invoked_ns: self.config.recorder.write(invoked) }
+    }
+
+    fn complete(&mut self, invocation: Invocation<'_>, outcome: CallOutcome) -> Option<Value> {
+        let Invocation { call, process, invoked_ns } = invocation;
+        let record = |kind| call.record(process, kind);
+        let (ended, shard, result) = match outcome {
             Ok(None) => (record(RecordKind::Fail), None, None),
             Ok(Some((value, receipt))) => {
                 let shard = receipt.as_ref().map(|receipt| receipt.shard.0);
@@ -253,7 +297,7 @@ impl Caller {
         let is_unknown = ended.kind == RecordKind::Info;
         self.config.recorder.end(ended, invoked_ns, call.is_write, shard);
         if is_unknown {
-            self.process += self.config.callers;
+            self.process = process + self.config.callers;
         }
         result
     }

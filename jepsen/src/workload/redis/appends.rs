@@ -7,7 +7,7 @@ use super::{encode, send, unexpected};
 use crate::{
     history::Value,
     workload::{
-        Call, Caller, Workload,
+        Call, CallError, Caller, Workload,
         adapter::{Connections, Protocol, Route},
         feed::retry_finally,
         value_of,
@@ -29,10 +29,10 @@ for i, key in ipairs(KEYS) do
 end
 return replies";
 
-const GROUP_KEYS: u64 = 8;
+pub(super) const GROUP_KEYS: u64 = 8;
 
 /// The transactions that use one group of keys, which keeps the lists short.
-const GROUP_TRANSACTIONS: u64 = 50;
+pub(super) const GROUP_TRANSACTIONS: u64 = 50;
 
 /// The other keys that a `MULTI` sets. They exceed what one batch takes.
 const FILLER_KEYS: usize = 1_100;
@@ -45,14 +45,14 @@ pub enum Wrapper {
 }
 
 /// An append of the element, or a read if there is none.
-struct Step {
-    key: String,
-    element: Option<i64>,
+pub(super) struct Step {
+    pub key: String,
+    pub element: Option<i64>,
 }
 
 impl Step {
     /// What it adds to the stored string.
-    fn suffix(&self) -> String {
+    pub fn suffix(&self) -> String {
         self.element.map(|element| format!("{element},")).unwrap_or_default()
     }
 
@@ -62,12 +62,29 @@ impl Step {
         if let Some(element) = self.element {
             return Value::List(vec!["append".into(), key, Value::Int(element)]);
         }
-        let list = match reply {
-            Value::Nil => Value::Nil,
-            stored => Value::List(stored.to_name().split_terminator(',').map(|it| value_of(it.as_bytes())).collect()),
+        let stored: String = match reply {
+            Value::Nil => return Value::List(vec!["r".into(), key, Value::Nil]),
+            Value::List(suffixes) => suffixes.iter().map(Value::to_name).collect(),
+            string => string.to_name(),
         };
+        let list = Value::List(stored.split_terminator(',').map(|it| value_of(it.as_bytes())).collect());
         Value::List(vec!["r".into(), key, list])
     }
+}
+
+/// The invocation of a transaction.
+pub(super) fn call_of(steps: &[Step]) -> Call {
+    let value = Value::List(steps.iter().map(|step| step.to_value(&Value::Nil)).collect());
+    let is_write = steps.iter().any(|step| step.element.is_some());
+    Call { operation: "txn", value, is_write, ..Call::default() }
+}
+
+/// The result of a transaction, from a list that starts with the replies to its steps.
+pub(super) fn result_of(steps: &[Step], reply: &Value) -> Result<Value, CallError> {
+    let Some(replies) = reply.as_list().and_then(|replies| replies.get(..steps.len())) else {
+        return Err(unexpected(reply));
+    };
+    Ok(Value::List(steps.iter().zip(replies).map(|(step, reply)| step.to_value(reply)).collect()))
 }
 
 /// One of the two workloads.
@@ -117,15 +134,9 @@ impl Appends {
         let commands = self.commands(caller.number, steps);
         let committed = async {
             let reply = send(&self.connections, &route, &commands).await?;
-            let Some(replies) = reply.as_list().and_then(|replies| replies.get(..steps.len())) else {
-                return Err(unexpected(&reply));
-            };
-            let results = steps.iter().zip(replies).map(|(step, reply)| step.to_value(reply));
-            Ok((Value::List(results.collect()), None))
+            result_of(steps, &reply).map(|result| (result, None))
         };
-        let value = Value::List(steps.iter().map(|step| step.to_value(&Value::Nil)).collect());
-        let is_write = steps.iter().any(|step| step.element.is_some());
-        caller.record_with(Call { operation: "txn", value, is_write, ..Call::default() }, committed).await.is_some()
+        caller.record_with(call_of(steps), committed).await.is_some()
     }
 }
 

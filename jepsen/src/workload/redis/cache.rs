@@ -1,19 +1,23 @@
 //! The `redis-cache` workload: the locks of `redis-lock` in a bounded keyspace that a filler keeps full.
 //!
-//! The locks expire sooner than any other row, so they would be evicted first if they were not protected.
+//! The locks expire sooner than any other row. Further locks and queues are never used after their creation, so they
+//! are the coldest rows. Either kind would be evicted first if it were not protected.
 
 use super::{Locks, encode, send};
 use crate::workload::{
     Caller, Workload,
     adapter::{Connections, Protocol, Route},
+    feed::retry_finally,
 };
 use anyhow::{Result, ensure};
 use futures::future::BoxFuture;
 use kvorum_client::admin::{BoundOptions, KeyspaceSpec};
+use parking_lot::Mutex;
 use std::{
     sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
+use tokio::time::Instant;
 
 /// A bounded CP keyspace of two shards.
 pub const BOUNDED_CACHE: &str = "bounded-cache";
@@ -27,6 +31,12 @@ const FILLER_BYTES: usize = 4 << 10;
 /// The rows that are written before the run. They exceed the bound.
 const INITIAL_ROWS: u64 = 70;
 
+/// How many idle locks, lists and streams there are of each.
+const IDLE_KEYS: usize = 4;
+
+/// Longer than any run.
+const IDLE_LOCK_SECONDS: &str = "10000000";
+
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The cache workload.
@@ -35,15 +45,52 @@ pub struct FullCache {
     fillers: Connections,
     /// The filler's writes that were refused for lack of room.
     refusals: AtomicU64,
+    idle_keys: Mutex<Vec<String>>,
 }
 
 impl Default for FullCache {
     fn default() -> Self {
-        FullCache { locks: Locks::in_cache(), fillers: Connections::default(), refusals: AtomicU64::new(0) }
+        FullCache {
+            locks: Locks::in_cache(),
+            fillers: Connections::default(),
+            refusals: AtomicU64::new(0),
+            idle_keys: Mutex::default(),
+        }
     }
 }
 
 impl FullCache {
+    /// Creates the key that is the command's first argument.
+    async fn create_idle(&self, route: &Route, words: &[&str]) -> Result<()> {
+        let began = Instant::now();
+        let commands = [encode(words)];
+        while let Err(error) = send(&self.fillers, route, &commands).await {
+            // The cluster may be of a release without streams.
+            if words[0] == "XADD" && error.reason.starts_with("-ERR") {
+                return Ok(());
+            }
+            retry_finally(began, &format!("{} ({})", words[0], error.reason)).await?;
+        }
+        self.idle_keys.lock().push(words[1].to_owned());
+        Ok(())
+    }
+
+    async fn check_idle(&self, route: &Route) -> Result<()> {
+        let began = Instant::now();
+        let keys = self.idle_keys.lock().clone();
+        for key in keys {
+            let exists = [encode(&["EXISTS", &key])];
+            let count = loop {
+                match send(&self.fillers, route, &exists).await {
+                    Ok(count) => break count,
+                    Err(_) => retry_finally(began, "the read of an idle key").await?,
+                }
+            };
+            ensure!(count.as_int() == Some(1), "{key} was evicted");
+        }
+        Ok(())
+    }
+
     /// Its writes are not in the history, which has only the locks.
     async fn fill(&self, caller: &mut Caller) {
         let route = Route::of(caller, Protocol::Redis).in_database(DATABASE);
@@ -70,6 +117,13 @@ impl Workload for FullCache {
             for row in 0..INITIAL_ROWS {
                 keyspace.put(format!("filler/initial/{row}"), "f".repeat(FILLER_BYTES)).await?;
             }
+            let route = Route::of(caller, Protocol::Redis).in_database(DATABASE);
+            for index in 0..IDLE_KEYS {
+                let [lock, list, stream] = ["lock", "list", "stream"].map(|kind| format!("idle/{kind}/{index}"));
+                self.create_idle(&route, &["SET", &lock, "owner", "NX", "EX", IDLE_LOCK_SECONDS]).await?;
+                self.create_idle(&route, &["LPUSH", &list, "job"]).await?;
+                self.create_idle(&route, &["XADD", &stream, "*", "job", "1"]).await?;
+            }
             Ok(())
         })
     }
@@ -83,6 +137,8 @@ impl Workload for FullCache {
 
     fn final_reads<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
+            let route = Route::of(caller, Protocol::Redis).in_database(DATABASE);
+            self.check_idle(&route).await?;
             let refusals = self.refusals.load(Ordering::Relaxed);
             ensure!(refusals == 0, "{refusals} writes were refused although rows could be evicted");
             let admin = caller.admin().with_timeout(ADMIN_TIMEOUT);

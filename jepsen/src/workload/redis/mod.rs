@@ -1,18 +1,22 @@
-//! Workloads of the Redis port's scripts, transactions, locks, queues, eviction and Pub/Sub.
+//! Workloads of the Redis port's scripts, transactions, pipelines, locks, queues, streams, eviction and Pub/Sub.
 //!
 //! **Invariant.** A command is sent once, so whatever is applied twice was repeated by a node.
 
 mod appends;
 mod cache;
 mod locks;
+mod pipelines;
 mod pubsub;
 mod queues;
+mod streams;
 
 pub use appends::{Appends, Wrapper};
 pub use cache::{BOUNDED_CACHE, FullCache};
 pub use locks::Locks;
+pub use pipelines::Pipelines;
 pub use pubsub::PubSub;
 pub use queues::Queues;
+pub use streams::Streams;
 
 use super::{
     CallError,
@@ -20,6 +24,9 @@ use super::{
 };
 use crate::history::Value;
 use kvorum_client::Effect;
+
+/// The database of the keyspace `ordered`. It starts with one shard, whose leader is the target `leader` of faults.
+const ONE_SHARD_DATABASE: u8 = 3;
 
 /// A command in RESP.
 fn encode(words: &[&str]) -> String {

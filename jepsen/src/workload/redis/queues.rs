@@ -1,6 +1,6 @@
-//! The `redis-queue` workload: job queues in lists, with plain and blocking pops and moves.
+//! The `redis-queue` and `redis-shard-queue` workloads: job queues in lists, with plain and blocking pops and moves.
 
-use super::{encode, send, unexpected};
+use super::{ONE_SHARD_DATABASE, encode, send, unexpected};
 use crate::{
     history::Value,
     workload::{
@@ -69,12 +69,18 @@ impl Queue {
 #[derive(Default)]
 pub struct Queues {
     connections: Connections,
+    database: u8,
 }
 
 impl Queues {
+    /// Queues whose moves stay within a shard, and so run at its leader.
+    pub fn in_one_shard() -> Self {
+        Queues { connections: Connections::default(), database: ONE_SHARD_DATABASE }
+    }
+
     /// Returns whether it was acknowledged.
     async fn push(&self, caller: &mut Caller, queue: &Queue, count: usize) -> bool {
-        let route = Route::of(caller, Protocol::Redis);
+        let route = Route::of(caller, Protocol::Redis).in_database(self.database);
         let elements: Vec<i64> = (0..count).map(|_| caller.unique()).collect();
         let padded: Vec<String> = elements.iter().map(|element| format!("{element:0ELEMENT_BYTES$}")).collect();
         let mut words = vec!["LPUSH", queue.key];
@@ -93,7 +99,7 @@ impl Queues {
 
     /// Records the elements that the commands return, and returns their number.
     async fn fetch(&self, caller: &mut Caller, queue: &Queue, call: Call, commands: &[String]) -> Option<usize> {
-        let route = Route::of(caller, Protocol::Redis);
+        let route = Route::of(caller, Protocol::Redis).in_database(self.database);
         let fetched = async {
             let reply = send(&self.connections, &route, commands).await?;
             Ok((Value::List(queue.elements(&reply)), None))
