@@ -94,11 +94,15 @@ test_integration() {
   cargo test --locked "${BUILD[@]}" --test integration -- --include-ignored --nocapture "$@"
 }
 
-test_clients() {
-  prepare
+install_redis_libraries() {
   install_clients || die "the third-party clients could not be installed: see above"
   install_node_modules server/tests/integration/resp/libraries "$CARGO_TARGET_DIR/node-tests"
   export KVORUM_TEST_NODE_MODULES="$CARGO_TARGET_DIR/node-tests/node_modules"
+}
+
+test_clients() {
+  prepare
+  install_redis_libraries
   build_grpc_examples
   test_integration grpc_examples:: python:: http::openapi resp::clients resp::libraries resp::differential
 }
@@ -106,10 +110,10 @@ test_clients() {
 # One at a time, because they print what an operation costs.
 test_cache() {
   prepare
-  install_clients || die "the third-party clients could not be installed: see above"
+  install_redis_libraries
   ulimit -n "$(ulimit -Hn)"
   test_integration --test-threads 1 resp::collections::cost_of resp::blocking::ten_thousand keyspace_of_64_mib \
-    resp::backups::list_of_a_million celery_site hit_ratio_is_at_least
+    resp::backups::list_of_a_million resp::sites hit_ratio_is_at_least
 }
 
 # One at a time, because they print times. One waits ten minutes for a retired shard to leave the map.

@@ -1,7 +1,7 @@
 //! Real Redis clients: `valkey-cli`, `valkey-benchmark`, redis-py and Django.
 
 use super::{Redis, start};
-use crate::cluster::{Kvd, prerequisite};
+use crate::cluster::{Cluster, Kvd, prerequisite};
 use std::{
     io::{BufRead as _, BufReader, Write as _},
     path::Path,
@@ -26,6 +26,34 @@ pub(super) fn run_through_kill(command: &mut Command, node: &mut Kvd) {
     node.kill();
     // This closes its input, which tells it that the node is dead.
     assert!(child.wait().unwrap().success() && line == "serving\n");
+}
+
+/// Gives a program the nodes' addresses, serves its lines `kill N` and `start N`, and asserts that it succeeds.
+pub(super) async fn run_with_kills(command: &mut Command, cluster: &mut Cluster) {
+    command.args(cluster.nodes.iter().map(Kvd::redis_address));
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut answers = child.stdin.take().unwrap();
+    for line in BufReader::new(child.stdout.take().unwrap()).lines() {
+        let line = line.unwrap();
+        let (action, id) = line.split_once(' ').unwrap();
+        let node = cluster.node(id.parse().unwrap());
+        if action == "kill" {
+            node.kill();
+        } else {
+            node.start();
+            node.ready().await;
+        }
+        answers.write_all(b"done\n").unwrap();
+    }
+    assert!(child.wait().unwrap().success());
+}
+
+/// A Node.js program in `libraries/`.
+pub(super) fn node_script(name: &str) -> Command {
+    let mut command = Command::new("node");
+    command.env("NODE_PATH", prerequisite("KVORUM_TEST_NODE_MODULES")).arg("--no-deprecation");
+    command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/integration/resp/libraries").join(name));
+    command
 }
 
 pub(super) fn script(python: &Path, name: &str) -> Command {

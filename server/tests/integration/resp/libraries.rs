@@ -3,11 +3,11 @@
 //! The programs in `libraries/` use no feature of Kvorum, so they can be checked against Valkey.
 
 use super::{
-    clients::{run, run_through_kill, script},
+    clients::{node_script, run, run_through_kill, run_with_kills, script},
     start,
 };
 use crate::cluster::{Kvd, prerequisite};
-use std::{path::Path, process::Command};
+use std::process::Command;
 
 fn urls(nodes: &[Kvd], db: usize) -> Vec<String> {
     nodes.iter().map(|node| format!("redis://{}/{db}", node.redis_address())).collect()
@@ -33,12 +33,10 @@ async fn python_libraries_for_task_queues_work() {
 #[ignore = "needs Node.js and the Redis libraries: ./dev clients"]
 async fn node_libraries_and_large_batches_work_and_django_redis_survives_a_killed_leader() {
     let python = prerequisite("KVORUM_TEST_PYTHON");
-    let modules = prerequisite("KVORUM_TEST_NODE_MODULES");
-    let scenarios = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/integration/resp/libraries/scenarios.js");
     let mut cluster = start(3).await;
     for db in [0, 1] {
         let urls = urls(&cluster.nodes, db);
-        run(Command::new("node").env("NODE_PATH", &modules).arg(&scenarios).args(&urls), "");
+        run(node_script("scenarios.js").args(&urls), "");
         run(script(&python, "libraries/scenarios.py").arg("20000").args(&urls), "");
     }
 
@@ -46,4 +44,68 @@ async fn node_libraries_and_large_batches_work_and_django_redis_survives_a_kille
     let mut survivors = urls(&cluster.nodes, 0);
     survivors.remove(leader as usize - 1);
     run_through_kill(script(&python, "libraries/failover.py").args(survivors), cluster.node(leader));
+}
+
+/// Runs a program in a keyspace of one shard, and in one of four.
+async fn run_in_both_keyspaces(program: impl Fn() -> Command) {
+    let cluster = start(3).await;
+    for db in [0, 1] {
+        run(program().args(urls(&cluster.nodes, db)), "");
+    }
+}
+
+fn job_queue(library: &str) -> Command {
+    let mut command = node_script("job_queues.js");
+    command.arg(library);
+    command
+}
+
+#[tokio::test]
+#[ignore = "needs BullMQ: ./dev clients"]
+async fn bullmq_works() {
+    run_in_both_keyspaces(|| job_queue("bullmq")).await;
+}
+
+#[tokio::test]
+#[ignore = "needs BullMQ: ./dev clients"]
+async fn bullmq_completes_every_accepted_job_while_nodes_are_killed() {
+    let mut cluster = start(3).await;
+    run_with_kills(node_script("bullmq_under_kills.js").arg("1500"), &mut cluster).await;
+}
+
+#[tokio::test]
+#[ignore = "needs Bull: ./dev clients"]
+async fn bull_works() {
+    run_in_both_keyspaces(|| job_queue("bull")).await;
+}
+
+#[tokio::test]
+#[ignore = "needs Bee-Queue: ./dev clients"]
+async fn bee_queue_works() {
+    run_in_both_keyspaces(|| job_queue("beeQueue")).await;
+}
+
+#[tokio::test]
+#[ignore = "needs RQ: ./dev clients"]
+async fn rq_works() {
+    let python = prerequisite("KVORUM_TEST_PYTHON");
+    run_in_both_keyspaces(|| script(&python, "libraries/rq_jobs.py")).await;
+}
+
+#[tokio::test]
+#[ignore = "needs Taskiq: ./dev clients"]
+async fn taskiq_works_with_a_stream_group() {
+    let python = prerequisite("KVORUM_TEST_PYTHON");
+    run_in_both_keyspaces(|| script(&python, "libraries/stream_tasks.py")).await;
+}
+
+#[tokio::test]
+#[ignore = "needs django-cacheops: ./dev clients"]
+async fn django_cacheops_works() {
+    let python = prerequisite("KVORUM_TEST_PYTHON");
+    let cluster = start(3).await;
+    let mut site = script(&python, "libraries/query_cache.py");
+    site.args(cluster.nodes.iter().map(Kvd::redis_address));
+    run(&mut site, "");
+    run(site.env("CACHEOPS_INSIDEOUT", "1"), "");
 }

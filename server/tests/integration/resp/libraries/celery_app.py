@@ -1,15 +1,10 @@
 """A Celery application with the settings of docs/guide/redis-libraries.md, and the processes of its workers."""
 
-import os
-import signal
 import subprocess
-import sys
-import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
-from pathlib import Path
+from contextlib import AbstractContextManager
 
 from celery import Celery
+from workers import running
 
 
 def make_app(name: str, url: str, timeout: int) -> Celery:
@@ -23,27 +18,5 @@ def make_app(name: str, url: str, timeout: int) -> Celery:
     return app
 
 
-@contextmanager
-def worker(module: str, name: str, *arguments: str, **environment: str) -> Iterator[subprocess.Popen]:
-    """Runs a worker, and prints the end of its log if the block fails."""
-    command = [sys.executable, "-B", "-m", "celery", "--app", module, "worker", "--hostname", f"{name}@localhost"]
-    with tempfile.TemporaryFile("w+") as log:
-        process = subprocess.Popen(
-            [*command, *arguments],
-            cwd=Path(__file__).parent,
-            env={**os.environ, **environment},
-            stdin=subprocess.DEVNULL,
-            stdout=log,
-            stderr=log,
-            start_new_session=True,
-        )
-        try:
-            yield process
-        except BaseException:
-            log.seek(0)
-            print(f"the log of {name} ends with:\n{log.read()[-6000:]}", file=sys.stderr)
-            raise
-        finally:
-            if process.poll() is None:
-                os.killpg(process.pid, signal.SIGKILL)
-                process.wait()
+def worker(module: str, name: str, *arguments: str, **environment: str) -> AbstractContextManager[subprocess.Popen]:
+    return running("celery", "--app", module, "worker", "--hostname", f"{name}@localhost", *arguments, **environment)

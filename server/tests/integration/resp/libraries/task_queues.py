@@ -7,13 +7,11 @@ The database is emptied.
 import os
 import sys
 import time
-from collections.abc import Callable
 
 import redis
 from celery import chain, chord, group
 from celery_app import make_app, worker
-
-TIMEOUT = 60
+from workers import TIMEOUT, wait_until
 
 # With the padding of each message, the queue outgrows one row several times.
 BACKLOG = 40
@@ -48,13 +46,6 @@ def succeed_at_third_attempt(task) -> int:
 @app.task(name="now")
 def now() -> float:
     return time.time()
-
-
-def wait_until(what: str, is_done: Callable[[], object]) -> None:
-    deadline = time.monotonic() + TIMEOUT
-    while not is_done():
-        assert time.monotonic() < deadline, f"timed out waiting for {what}"
-        time.sleep(0.05)
 
 
 def workflows() -> None:
