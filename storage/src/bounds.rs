@@ -151,8 +151,12 @@ impl Usage {
 
     /// Whether there are rows to count, or to evict for `bounds`.
     pub(crate) fn has_work(&self, bounds: BoundSettings) -> bool {
-        let may_evict = !self.candidates.is_empty() || bounds.eviction == EvictionPolicy::AllKeysLru;
-        self.is_counting() || self.bytes > bounds.bytes_max && may_evict
+        self.is_counting() || self.bytes > bounds.bytes_max && self.may_have_evictable(bounds.eviction)
+    }
+
+    /// If not, no counted row is evictable.
+    pub(crate) fn may_have_evictable(&self, policy: EvictionPolicy) -> bool {
+        !self.candidates.spans.is_empty() || policy == EvictionPolicy::AllKeysLru
     }
 
     /// Whether a row may be evicted while no transaction holds it.
@@ -272,10 +276,6 @@ impl Candidates {
             }
         }
         Some((first_ms, self.spans.last()?.until_ms))
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.spans.is_empty()
     }
 
     pub(crate) fn take_first(&mut self) -> Option<ExpirySpan> {

@@ -51,12 +51,10 @@ pub struct Room {
     pub share: u64,
     /// What writes can add before apply evicts by expiry.
     pub free: u64,
-    /// What it holds beyond its share, if it may have rows to evict.
+    /// What it holds beyond its share.
     pub excess: u64,
     /// Whether other shards share the bound.
     pub is_shared: bool,
-    /// Whether apply may find rows to evict by itself.
-    pub has_last_resort: bool,
 }
 
 impl CpShard {
@@ -67,7 +65,7 @@ impl CpShard {
         self.uses.is_enabled.load(Ordering::Relaxed)
     }
 
-    /// `None` unless it evicts by use, and has counted its rows.
+    /// `None` unless it evicts by use, has counted its rows, and may have some to evict.
     #[must_use]
     pub fn room(&self) -> Option<Room> {
         if !self.evicts_by_use() {
@@ -77,12 +75,14 @@ impl CpShard {
         let state = self.state.read();
         let usage = state.usage.as_ref().filter(|usage| !usage.is_counting() && state.sealed.is_none())?;
         let bounds = state.bound_settings();
+        if !usage.may_have_evictable(bounds.eviction) {
+            return None;
+        }
         Some(Room {
             share: bounds.bytes_max,
             free: usage.free_bytes(bounds.bytes_max).saturating_sub(reserved_bytes),
-            excess: if usage.has_work(bounds) { usage.bytes.saturating_sub(bounds.bytes_max) } else { 0 },
+            excess: usage.bytes.saturating_sub(bounds.bytes_max),
             is_shared: state.range() != Some(&PlacementRange::all()),
-            has_last_resort: !usage.candidates.is_empty(),
         })
     }
 

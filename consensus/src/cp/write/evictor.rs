@@ -37,6 +37,10 @@ const MARGIN_BYTES_MIN: u64 = 64 << 10;
 /// The first walk begins when this many margins are free.
 const FIRST_WALK_MARGINS: u64 = 8;
 
+/// A shard with a margin is *sparse* if less than this fraction of its bytes is evictable. Its walks read far more than
+/// they list, so each is followed by a pause, and no write waits for one.
+const SPARSE_DIVISOR: u64 = 16;
+
 /// A walk that found too little is not repeated for this many times its duration, nor within the minimum.
 const PAUSE_WALKS: u32 = 20;
 const PAUSE_MIN: Duration = Duration::from_millis(100);
@@ -66,9 +70,18 @@ struct Schedule {
     requests: Requests,
     /// From a write's timeout until the task has caught up.
     is_behind: bool,
+    /// As the last walk found: see [`SPARSE_DIVISOR`].
+    is_sparse: bool,
+    /// No walk for an eviction begins before this.
     paused_until: Option<Instant>,
     /// `None` before the first walk.
     next_measurement: Option<Instant>,
+}
+
+impl Schedule {
+    fn pause_after(&mut self, walk: Duration) {
+        self.paused_until = Some(Instant::now() + PAUSE_MIN.max(PAUSE_WALKS * walk));
+    }
 }
 
 #[derive(Default)]
@@ -96,6 +109,10 @@ pub(super) fn slack_bytes(room: Room) -> u64 {
     SLACK_BYTES_MAX.min(room.share / SLACK_DIVISOR)
 }
 
+fn has_margin(share: u64) -> bool {
+    share / MARGIN_DIVISOR >= MARGIN_BYTES_MIN
+}
+
 impl Evictor {
     pub(super) fn request_shrink(&self) {
         self.request(|requests| requests.shrink = true);
@@ -114,7 +131,7 @@ impl Evictor {
     /// Starts the work ahead of need, for a shard that will have `free_bytes` after its admitted writes.
     pub(super) fn keep_margin(&self, room: Room, free_bytes: u64, may_evict: impl FnOnce() -> bool) {
         let margin = room.share / MARGIN_DIVISOR;
-        if margin < MARGIN_BYTES_MIN || free_bytes > FIRST_WALK_MARGINS * margin {
+        if !has_margin(room.share) || free_bytes > FIRST_WALK_MARGINS * margin {
             return;
         }
         let has_walked = self.schedule.lock().next_measurement.is_some();
@@ -126,8 +143,8 @@ impl Evictor {
     }
 
     pub(super) fn is_worth_waiting_for(&self, room: Room) -> bool {
-        let is_behind = self.schedule.lock().is_behind;
-        !(self.is_paused() || (is_behind && room.has_last_resort))
+        let schedule = self.schedule.lock();
+        !(schedule.is_behind || (schedule.is_sparse && has_margin(room.share)))
     }
 
     /// Evicts until `bytes` are free, and returns whether they are. At the deadline the task takes over.
@@ -179,7 +196,6 @@ impl Evictor {
                 Goal::Shrunk if room.excess == 0 => return true,
                 Goal::Shrunk => room.excess,
                 Goal::Free(bytes) if bytes <= room.free => return true,
-                Goal::Free(_) if self.is_paused() => return false,
                 Goal::Free(bytes) => {
                     let missing = room.excess + bytes - room.free;
                     if missing <= search.cold.evictable_bytes { missing + slack_bytes(room) } else { 0 }
@@ -197,14 +213,21 @@ impl Evictor {
                     Some(_) => fresh_walk = None,
                 }
             } else if let Some(took) = fresh_walk {
-                self.schedule.lock().paused_until = Some(Instant::now() + PAUSE_MIN.max(PAUSE_WALKS * took));
+                self.schedule.lock().pause_after(took);
                 if matches!(goal, Goal::Shrunk) {
                     // Apply tries by expiry, and so learns that nothing is left, which lets the group hibernate.
                     propose(writes, Vec::new()).await;
                 }
                 return false;
+            } else if self.is_paused() {
+                return false;
             } else {
-                fresh_walk = Some(self.walk(core, &mut search).await);
+                let took = self.walk(core, &mut search).await;
+                fresh_walk = Some(took);
+                let mut schedule = self.schedule.lock();
+                if schedule.is_sparse && matches!(goal, Goal::Free(_)) {
+                    schedule.pause_after(took);
+                }
             }
         }
         false
@@ -236,7 +259,10 @@ impl Evictor {
         core.store.shard.set_measured_ages(now_ms, ages);
         let age = Duration::from_millis(ages.map_or(0, |ages| now_ms - ages.oldest_ms));
         let interval = MEASURE_INTERVAL_MIN.max(MEASURE_WALKS * took).max(age / 4);
-        self.schedule.lock().next_measurement = Some(started + interval);
+        let fill = core.store.shard.bound_fill();
+        let mut schedule = self.schedule.lock();
+        schedule.next_measurement = Some(started + interval);
+        schedule.is_sparse = has_margin(fill.share) && search.cold.evictable_bytes < fill.used / SPARSE_DIVISOR;
         took
     }
 }

@@ -15,11 +15,9 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-/// From a write's arrival: how long it waits for a larger share, for an eviction, and for one without which apply would
-/// refuse it.
+/// From a write's arrival: how long it waits for a larger share, and for an eviction.
 const SHARE_WAIT_MAX: Duration = Duration::from_secs(1);
 const EVICTION_WAIT_MAX: Duration = Duration::from_secs(2);
-const WAIT_MAX: Duration = Duration::from_secs(5);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -65,7 +63,7 @@ impl ShareGate {
         let started = Instant::now();
         let core = &*writes.core;
         let deadline = |wait_max: Duration| started + wait_max.min(time_limit / 2);
-        let _turn = timeout_at(deadline(WAIT_MAX), self.turn.lock()).await;
+        let _turn = timeout_at(deadline(EVICTION_WAIT_MAX), self.turn.lock()).await;
         let mut has_waited = false;
         while let Some(limit) = self.request_room(core, bytes, has_waited) {
             if Instant::now() >= deadline(SHARE_WAIT_MAX) || !core.is_leading() {
@@ -75,15 +73,15 @@ impl ShareGate {
             has_waited = true;
             sleep(POLL_INTERVAL).await;
         }
+        // Read before the room, or a write that ends in between would count in neither.
+        let needed = bytes + self.admitted_bytes.load(Ordering::Relaxed);
         if let Some(room) = core.store.shard.room()
             && commands.iter().any(needs_disk_space)
         {
-            let needed = bytes + self.admitted_bytes.load(Ordering::Relaxed);
-            writes.evictor.keep_margin(room, room.free.saturating_sub(needed), || may_evict(core, room));
-            if needed > room.free && may_evict(core, room) && writes.evictor.is_worth_waiting_for(room) {
+            writes.evictor.keep_margin(room, room.free.saturating_sub(needed), || may_evict_early(core, room));
+            if needed > room.free && has_disk_space(core) && writes.evictor.is_worth_waiting_for(room) {
                 let growth = if bytes > slack_bytes(room) { Box::pin(net_growth(core, commands)).await } else { bytes };
-                let wait_max = if room.has_last_resort { EVICTION_WAIT_MAX } else { WAIT_MAX };
-                Box::pin(self.evict_for(writes, growth, deadline(wait_max))).await;
+                Box::pin(self.evict_for(writes, growth, deadline(EVICTION_WAIT_MAX))).await;
             }
         }
         self.admitted_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -92,11 +90,10 @@ impl ShareGate {
 
     /// Evicts until `growth` fits beside the writes in flight.
     async fn evict_for(&self, writes: &WritePath, growth: u64, deadline: Instant) {
-        while let Some(room) = writes.core.store.shard.room()
-            && (1..=room.share).contains(&growth)
-        {
+        loop {
             let in_flight = self.admitted_bytes.load(Ordering::Relaxed);
-            if growth + in_flight <= room.free {
+            let Some(room) = writes.core.store.shard.room() else { return };
+            if !(1..=room.share).contains(&growth) || growth + in_flight <= room.free {
                 return;
             }
             let wanted = room.share.min(growth + in_flight.min(room.share / IN_FLIGHT_DIVISOR));
@@ -135,11 +132,15 @@ impl ShareGate {
     }
 }
 
-/// Not while other shards may give room, nor for writes that a full disk refuses.
-fn may_evict(core: &GroupState, room: Room) -> bool {
+/// Not while other shards may give room.
+fn may_evict_early(core: &GroupState, room: Room) -> bool {
+    has_disk_space(core) && (!room.is_shared || core.context.demands.is_denied(core.shard_id(), Limit::Bound))
+}
+
+/// Nothing is evicted for writes that a full disk refuses.
+fn has_disk_space(core: &GroupState) -> bool {
     let health = &core.context.health;
-    let has_disk_space = health.is_clear() || (health.causes().disk_full.is_none() && core.no_space_reason().is_none());
-    has_disk_space && (!room.is_shared || core.context.demands.is_denied(core.shard_id(), Limit::Bound))
+    health.is_clear() || (health.causes().disk_full.is_none() && core.no_space_reason().is_none())
 }
 
 /// Reads what large writes replace, since they must not evict rows that fit. An error is left to apply.

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! **Invariant.** A row is not evicted while a transaction holds it, nor by a command that names it. The rows that an
-//! entry evicts by expiry are bounded by the bytes that it adds, and those that it passes over by its commands.
+//! entry evicts for writes are bounded by the bytes that it adds, and those that it passes over by its commands.
 
 use super::{ApplyContext, history};
 use crate::{
@@ -133,7 +133,11 @@ pub(super) fn find_room(
     }
     let slack = (bytes_max / SLACK_DIVISOR).min(SLACK_BYTES_MAX);
     context.skips_left = context.skips_left.max(SKIPPED_PER_WRITE_MIN);
-    let selection = select(context, wanted, slack, usize::MAX, &own())?;
+    let own = own();
+    let mut selection = select(context, wanted, slack, usize::MAX, &own)?;
+    if selection.bytes < needed && context.state.bound_settings().eviction == EvictionPolicy::AllKeysLru {
+        select_without_expiry(context, needed.saturating_add(slack), &own, &mut selection)?;
+    }
     if selection.bytes >= needed {
         return Ok(Some(selection.rows));
     }
@@ -311,6 +315,41 @@ fn select(
     }
     keep_candidates(context, &held);
     Ok(selection)
+}
+
+/// Adds rows that the expiry index does not list, until the selection has `wanted` bytes. It goes round the shard from
+/// the command's first key, so that evictions do not all pass the same tombstones.
+fn select_without_expiry(
+    context: &mut ApplyContext<'_>,
+    wanted: u64,
+    own: &Footprint,
+    selection: &mut Selection,
+) -> Result<(), StorageError> {
+    let Some(owned) = context.state.range().cloned() else { return Ok(()) };
+    let first = own.keys.first().map_or_else(Bytes::new, |(key, _)| key.1.clone());
+    let above = PlacementRange { start: first.clone(), end: None };
+    let below = PlacementRange { start: Bytes::new(), end: Some(first) };
+    for part in [above, below] {
+        let range = keys::data_range(context.spec.keyspace, &owned.intersection(&part));
+        let mut cursor = context.overlay.cursor(ColumnFamily::Data, range);
+        while let Some((data_key, value)) = cursor.next(&mut context.overlay)? {
+            if selection.bytes >= wanted || context.skips_left == 0 {
+                return Ok(());
+            }
+            let key = keys::placement_key(&data_key);
+            let entry = Entry::decode(value)?;
+            if entry.expires_ms.is_none()
+                && usage_mut(context).is_evictable(EvictionPolicy::AllKeysLru, &entry)
+                && !is_held(context, &key, own)
+            {
+                selection.bytes = selection.bytes.saturating_add(row_bytes(&key, Some(&entry)));
+                selection.rows.push(Row { key, entry });
+            } else {
+                context.skips_left -= 1;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// The stored entry of a key, if the shard owns it and its policy may evict it.

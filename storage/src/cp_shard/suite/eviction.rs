@@ -4,7 +4,7 @@ use super::{
     Case, Fixture,
     bounds::put_ttl_if,
     collections::{audit, paged, put_ok, stored_rows},
-    fixture::{SPEC, TestReplica, put, put_ttl, settings},
+    fixture::{SPEC, TestReplica, put, put_if, put_ttl, settings},
     history::{HOUR_MS, keeping, last, pass, read},
     splits::seal,
     transactions::{get, id, prepare},
@@ -22,6 +22,11 @@ pub(super) const CASES: &[Case] = &[
     (
         "late_evict_does_nothing_without_a_bound_or_after_a_split",
         late_evict_does_nothing_without_a_bound_or_after_a_split,
+    ),
+    ("allkeys_takes_a_write_that_no_evict_made_room_for", allkeys_takes_a_write_that_no_evict_made_room_for),
+    (
+        "shard_of_locks_and_queues_is_neither_walked_nor_evicted",
+        shard_of_locks_and_queues_is_neither_walked_nor_evicted,
     ),
     ("walk_chooses_by_use_and_not_by_expiry", walk_chooses_by_use_and_not_by_expiry),
 ];
@@ -108,6 +113,33 @@ fn late_evict_does_nothing_without_a_bound_or_after_a_split(fixture: &mut dyn Fi
     assert!(!replica.shard.evicts_by_use());
     assert_eq!(replica.apply(vec![Command::Configure(bounded(1, AllKeysLru)), seal("m", 20), late])[2], nothing);
     assert!(replica.shard.room().is_none());
+}
+
+/// Rows from before the bound have no expiry.
+fn allkeys_takes_a_write_that_no_evict_made_room_for(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::new(fixture);
+    replica.write_ok(["a", "b", "c", "d", "e"].map(|key| put(key, "1")).into());
+    replica.apply(vec![Command::Configure(bounded(5 * (ROW_OVERHEAD_BYTES + 2), AllKeysLru))]);
+    let txn = id(&replica, 100);
+    prepare(&mut replica, txn, vec![get("d")]);
+    assert_eq!(replica.write(vec![put("c", &"v".repeat(250))]), Outcome::OutOfMemory);
+    replica.write_ok(vec![put("c", &"v".repeat(100))]);
+    audit(&replica.shard);
+    assert_eq!(joined(&all_victims(&replica)), "bcd");
+}
+
+/// The locks are from before the bound, without a timeout, and ordinary.
+fn shard_of_locks_and_queues_is_neither_walked_nor_evicted(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::new(fixture);
+    replica.write_ok(vec![put_ttl_if("l", "1", 60_000, Condition::Absent)]);
+    replica.apply(vec![Command::Configure(bounded(1 << 20, AllKeysLru))]);
+    replica.write_ok(vec![put_if("m", "1", Condition::Absent), put_ttl_if("n", "1", HOUR_MS, Condition::Absent)]);
+    put_ok(&mut replica, paged("q", 1, &[], &[1, 2]));
+    assert!(replica.shard.room().is_some());
+    let late = all_victims(&replica);
+    replica.apply(vec![Command::Configure(bounded(1, Safe))]);
+    assert!(replica.shard.room().is_none());
+    assert_eq!(evict(&mut replica, late), "lmnq");
 }
 
 fn walk_chooses_by_use_and_not_by_expiry(fixture: &mut dyn Fixture) {
