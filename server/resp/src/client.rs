@@ -4,13 +4,13 @@
 
 use super::{
     Server,
-    blocking::{self, Blocked},
+    blocking::{self, Blocked, Presence},
     commands::{self, Command, Flag, Handler, Shortcut, Spec, numbers},
     group_commit::{self, Pipelined},
     many_keys,
     pipeline::{Answer, Run, Write},
     pubsub::{self, Subscriptions},
-    reply::{Code, ELEMENT_BYTES, Error, Output, Reply, Result},
+    reply::{Code, ELEMENT_BYTES, Error, Output, REPLY_BYTES_MAX, Reply, Result},
     store::Store,
     tracking::{self, Tracking, redirect::Inbox},
     transaction::{self, Watches},
@@ -66,8 +66,9 @@ pub struct Client {
     pub is_closing: bool,
     /// Set while a blocking pop waits. No further command runs meanwhile.
     pub blocked: Option<Blocked>,
-    /// At most one of these two has commands.
+    pub presence: Arc<Presence>,
     pub pipelined: Pipelined,
+    /// The same commands, while all are `GET`s or all are blind writes.
     run: Run,
     /// The command that follows a paused run.
     next_step: Option<Step>,
@@ -77,8 +78,8 @@ pub struct Client {
 
 /// How a command is executed.
 enum Step {
-    Get(Bytes),
-    Write(Write),
+    Get(Command),
+    Write(Write, Command),
     /// It may share a transaction with others.
     Shared(Command),
     Blocking(Command),
@@ -105,6 +106,7 @@ impl Client {
             library: Library::default(),
             is_closing: false,
             blocked: None,
+            presence: Arc::default(),
             pipelined: Pipelined::default(),
             run: Run::default(),
             next_step: None,
@@ -118,7 +120,8 @@ impl Client {
         let first_outage = self.output.first_outage;
         let first_gap = self.output.first_gap;
         let library = std::mem::take(&mut self.library);
-        *self = Client { library, ..Client::new(self.store.server.clone(), self.store.link.clone()) };
+        let presence = self.presence.clone();
+        *self = Client { library, presence, ..Client::new(self.store.server.clone(), self.store.link.clone()) };
         self.output.buffer = buffer;
         self.output.first_outage = first_outage;
         self.output.first_gap = first_gap;
@@ -182,11 +185,11 @@ impl Client {
     async fn run_step(&mut self, step: Step) {
         let joins_run = match &step {
             Step::Get(_) => !self.run.is_empty() && self.run.takes_get(&self.store, self.db),
-            Step::Write(write) => !self.run.is_empty() && self.run.takes(write),
-            Step::Shared(command) => self.pipelined.takes(command),
-            Step::Blocking(_) | Step::Done(_) | Step::Alone(_) => false,
+            Step::Write(write, _) => !self.run.is_empty() && self.run.takes(write),
+            Step::Shared(_) | Step::Blocking(_) | Step::Done(_) | Step::Alone(_) => false,
         };
-        if !joins_run || self.is_paused() {
+        let joins_batch = !joins_run && self.joins_batch(&step);
+        if !(joins_run || joins_batch) || self.is_paused() {
             self.finish_run().await;
             if self.is_closing {
                 return;
@@ -198,16 +201,28 @@ impl Client {
         }
         if let Some(tracking) = &mut self.tracking {
             match &step {
-                Step::Get(key) => tracking.note_key(self.db, key),
+                Step::Get(command) => tracking.note_key(self.db, &command.args[1]),
                 Step::Shared(command) | Step::Blocking(command) | Step::Alone(command) => {
                     tracking.note_read(self.db, command)
                 }
-                Step::Write(_) | Step::Done(_) => {}
+                Step::Write(..) | Step::Done(_) => {}
             }
         }
         match step {
-            Step::Get(key) => self.run.gets.push(key),
-            Step::Write(write) => self.run.add(write),
+            Step::Get(command) | Step::Write(_, command) | Step::Shared(command) | Step::Alone(command)
+                if joins_batch =>
+            {
+                self.run = Run::default();
+                self.pipelined.add(command);
+            }
+            Step::Get(command) => {
+                self.run.gets.push(command.args[1].clone());
+                self.pipelined.add(command);
+            }
+            Step::Write(write, command) => {
+                self.run.add(write);
+                self.pipelined.add(command);
+            }
             Step::Shared(command) => self.pipelined.add(command),
             Step::Blocking(command) => {
                 if let Some(result) = Box::pin(blocking::start(self, command)).await.transpose() {
@@ -231,13 +246,50 @@ impl Client {
         }
     }
 
+    fn joins_batch(&self, step: &Step) -> bool {
+        let command = match step {
+            Step::Get(command) | Step::Write(_, command) | Step::Shared(command) => command,
+            Step::Alone(command) if command.spec.has(Flag::ReadsTtl) => command,
+            Step::Blocking(_) | Step::Done(_) | Step::Alone(_) => return false,
+        };
+        self.pipelined.takes(&self.store, self.db, command)
+    }
+
+    /// Runs the pipelined commands together, or else each as if it had come alone.
+    async fn finish_batch(&mut self) {
+        for Command { spec, args } in group_commit::run_pipelined(self).await {
+            if self.is_closing {
+                break;
+            }
+            // The connection sends nothing until all of them are answered.
+            let step = if self.output.buffer.len() > 2 * REPLY_BYTES_MAX {
+                Step::Done(Err(Error::fixed("the replies to pipelined commands exceed 128 MiB: send this one again")))
+            } else {
+                self.plan(spec, args)
+            };
+            match step {
+                Step::Get(command) => self.run.gets.push(command.args[1].clone()),
+                Step::Write(write, _) => self.run.add(write),
+                Step::Done(result) => self.output.reply(&result.into()),
+                Step::Shared(command) | Step::Blocking(command) | Step::Alone(command) => {
+                    let result = group_commit::run_alone(self, &command).await;
+                    self.output.reply(&result.into());
+                }
+            }
+            if !self.run.is_empty() {
+                Box::pin(self.run.finish(&mut self.store, self.db, &mut self.output)).await;
+            }
+        }
+    }
+
     /// Also sends the invalidations and messages that are waiting, among them those of the connection's own commands.
     pub async fn finish_run(&mut self) {
         if !self.run.is_empty() {
+            self.pipelined.clear();
             self.run.finish(&mut self.store, self.db, &mut self.output).await;
         }
         if !self.pipelined.is_empty() {
-            Box::pin(group_commit::finish_pipelined(self)).await;
+            Box::pin(self.finish_batch()).await;
         }
         tracking::deliver_waiting(self);
         if !self.subscriptions.is_empty() {
@@ -259,7 +311,7 @@ impl Client {
         error
     }
 
-    fn plan(&mut self, spec: &'static Spec, mut args: Vec<Bytes>) -> Step {
+    fn plan(&mut self, spec: &'static Spec, args: Vec<Bytes>) -> Step {
         if !self.subscriptions.is_empty() && !self.output.is_resp3 {
             return self.plan_subscribed(spec, args);
         }
@@ -267,15 +319,17 @@ impl Client {
             return Step::Done(self.enqueue(spec, &args).map_err(|error| self.refuse(&args[0], error)));
         }
         match (spec.shortcut, spec.handler) {
-            (Shortcut::Get, _) if view::can_exist(&args[1]) => Step::Get(args.swap_remove(1)),
+            (Shortcut::Get, _) if view::can_exist(&args[1]) => Step::Get(Command { spec, args }),
             (Shortcut::Add(sign), _) => match numbers::delta(&args, sign) {
                 Ok(delta) => {
-                    let increment = Operation::Increment { key: args.swap_remove(1), delta, return_previous: false };
-                    Step::Write(Write { operations: vec![increment], answer: Answer::Sum })
+                    let increment = Operation::Increment { key: args[1].clone(), delta, return_previous: false };
+                    Step::Write(Write { operations: vec![increment], answer: Answer::Sum }, Command { spec, args })
                 }
                 Err(error) => Step::Done(Err(error)),
             },
-            (Shortcut::Delete, _) if args.len() <= 1 + TXN_OPERATIONS_MAX => Step::Write(Write::delete(&args[1..])),
+            (Shortcut::Delete, _) if args.len() <= 1 + TXN_OPERATIONS_MAX => {
+                Step::Write(Write::delete(&args[1..]), Command { spec, args })
+            }
             (Shortcut::Put, Handler::Write(run)) => {
                 if let Err(error) = self.store.check_time(|| spec.uses_unix_time(&args)) {
                     return Step::Done(Err(error));
@@ -284,17 +338,21 @@ impl Client {
                 let mut view = View::new(self.db, self.store.server.databases.len(), self.store.now_ms(), &nothing);
                 let result = run(&mut view, &args);
                 if !view.reads.is_empty() {
-                    return Step::Alone(Command { spec, args });
+                    return Step::Shared(Command { spec, args });
                 }
                 let Ok(reply) = result else { return Step::Done(result) };
                 let writes = view.writes.into_iter();
                 let writes = writes.map(|((_, key), item)| view::operation(key, item.as_ref(), Condition::None));
-                Step::Write(Write { operations: writes.collect(), answer: Answer::Fixed(reply) })
+                Step::Write(
+                    Write { operations: writes.collect(), answer: Answer::Fixed(reply) },
+                    Command { spec, args },
+                )
             }
-            (Shortcut::Expire, _) if self.pipelined.has_collections() => Step::Shared(Command { spec, args }),
             _ if spec.is_eval() && self.tracking.is_none() => Step::Shared(Command { spec, args }),
             _ if spec.may_block(&args) => Step::Blocking(Command { spec, args }),
-            _ if spec.is_collection() => Step::Shared(Command { spec, args }),
+            _ if spec.is_collection() || (spec.is_write() && !spec.has(Flag::ManyKeys)) => {
+                Step::Shared(Command { spec, args })
+            }
             _ => Step::Alone(Command { spec, args }),
         }
     }

@@ -10,7 +10,7 @@
 
 use super::{
     Server,
-    blocking::{self, Wake},
+    blocking::{self, Presence, Wake},
     client::Client,
     parse::{COMMAND_BYTES_MAX, Parser},
     pubsub::{Subscriptions, subscribe},
@@ -21,9 +21,11 @@ use bytes::{Buf as _, BytesMut};
 use futures::FutureExt as _;
 use kvorum_server_core::{access::Credential, connection::Connection, memory::Charge, tls::ClientConnection};
 use std::{
+    future::poll_fn,
     io,
-    pin::pin,
+    pin::{Pin, pin},
     sync::{Arc, atomic::Ordering},
+    task::Poll,
     time::Duration,
 };
 use tokio::{
@@ -50,22 +52,24 @@ const LINGER_MAX: Duration = Duration::from_secs(2);
 /// How long a stopping node waits for a client to close its side. The idle connections of a pool never do.
 const STOP_LINGER_MAX: Duration = Duration::from_millis(100);
 
-/// A connection's place in the port's counts, which ends when it is dropped.
+/// A connection's place in the port's counts, and its pending pop. Both end when it is dropped.
 struct Share {
     server: Arc<Server>,
+    presence: Arc<Presence>,
 }
 
 impl Share {
-    fn new(server: Arc<Server>) -> Self {
+    fn new(server: Arc<Server>, presence: Arc<Presence>) -> Self {
         server.connections.fetch_add(1, Ordering::Relaxed);
         server.statistics.connections.add(1);
         metrics::counter!("kv_server_redis_connections_total").increment(1);
-        Share { server }
+        Share { server, presence }
     }
 }
 
 impl Drop for Share {
     fn drop(&mut self) {
+        self.presence.leave();
         self.server.connections.fetch_sub(1, Ordering::Relaxed);
     }
 }
@@ -85,7 +89,8 @@ struct Peer {
 
 pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mut stop: watch::Receiver<bool>) {
     let client = Client::new(server.clone(), socket.info.clone());
-    let share = Share::new(server.clone());
+    let presence = client.presence.clone();
+    let share = Share::new(server.clone(), presence.clone());
     if matches!(client.store.caller.credential, Credential::Certificate(_))
         && let Ok(authorizer) = client.store.caller.authorizer()
     {
@@ -104,7 +109,8 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
     let mut is_stopping = false;
     while !peer.client.is_closing {
         if peer.can_run() {
-            peer.run_commands().await;
+            let arrived = watch_departure(pin!(peer.run_commands()), &mut reader, &presence).await;
+            peer.add_input(&arrived);
         }
         let output = &mut peer.client.output.buffer;
         if let Some(Err(_)) = send(&mut writer, output, &mut is_flushed).now_or_never() {
@@ -156,7 +162,8 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
                     Some(Ok(count)) => server.statistics.input_bytes.add(count),
                     None => {}
                 }
-                peer.resume(wake).await;
+                let arrived = watch_departure(pin!(peer.resume(wake)), &mut reader, &presence).await;
+                peer.add_input(&arrived);
             }
             () = yield_now(), if can_run => {}
             () = &mut drained, if is_stopping || is_blocked => break,
@@ -177,6 +184,28 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
     blocking::end(&mut peer.client).await;
     let limit = if is_stopping || server.frontend.is_draining() { STOP_LINGER_MAX } else { LINGER_MAX };
     drop(timeout(LINGER_MAX, linger(reader, writer, &peer.client.output.buffer, limit)).await);
+}
+
+/// Runs `work`, and meanwhile notices the end of the input of a client that pops. Returns the input that it has read.
+async fn watch_departure(
+    mut work: Pin<&mut impl Future<Output = ()>>,
+    reader: &mut (impl AsyncRead + Unpin),
+    presence: &Presence,
+) -> BytesMut {
+    let mut arrived = BytesMut::new();
+    poll_fn(|context| {
+        let progress = work.as_mut().poll(context);
+        while progress.is_pending() && presence.is_watched() && arrived.len() < READ_BYTES {
+            match pin!(reader.read_buf(&mut arrived)).poll(context) {
+                Poll::Ready(Ok(0) | Err(_)) => presence.leave(),
+                Poll::Ready(Ok(_)) => {}
+                Poll::Pending => break,
+            }
+        }
+        progress
+    })
+    .await;
+    arrived
 }
 
 /// Sends the last replies, and waits up to `limit` for the client to close its side.
@@ -213,6 +242,14 @@ impl Peer {
         let has_room = unsent_bytes <= FREE_BYTES
             || (unsent_bytes < OUTPUT_BYTES_MAX && !self.share.server.frontend.memory.is_scarce());
         self.has_commands && self.client.blocked.is_none() && has_room
+    }
+
+    fn add_input(&mut self, arrived: &[u8]) {
+        if !arrived.is_empty() {
+            self.share.server.statistics.input_bytes.add(arrived.len());
+            self.input.extend_from_slice(arrived);
+            self.has_commands = true;
+        }
     }
 
     async fn run_commands(&mut self) {

@@ -143,10 +143,11 @@ fn splice_base(old: &Entry, write: &CollectionWrite, fetched: &PageMap) -> Optio
 impl Replies {
     /// Adds the reply to the command that has just run. Its error fails all commands.
     pub fn add(&mut self, view: &mut View<'_>, command: &Command, reply: Reply) -> Result<()> {
-        if let Some(publication) = view.publications.get_mut(self.publications)
-            && !command.spec.is_eval()
-        {
-            publication.reply = Some(self.replies.len());
+        for publication in view.publications.iter_mut().skip(self.publications) {
+            publication.command = self.replies.len();
+            if !command.spec.is_eval() {
+                publication.reply = Some(self.replies.len() as u32);
+            }
         }
         self.publications = view.publications.len();
         self.bytes += reply.bytes();

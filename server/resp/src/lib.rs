@@ -3,7 +3,8 @@
 //! ```text
 //!   connection ─▶ parse ─▶ client ─┬─ pipeline     runs of GETs, or of blind writes ────┬─▶ store ─▶ services
 //!                                  ├─ transaction  pure commands over a view; MULTI ────┘
-//!                                  ├─ group_commit one transaction for the collections and scripts of many clients
+//!                                  ├─ group_commit one transaction for the commands of many clients
+//!                                  ├─ forward      sends them to their shard's leader
 //!                                  ├─ blocking     pops and reads of streams that wait
 //!                                  ├─ scripts      Lua, as one more command of a transaction
 //!                                  ├─ pubsub       messages between connections and nodes
@@ -20,6 +21,7 @@ mod connection;
 mod contention;
 mod cursors;
 mod evaluation;
+mod forward;
 mod glob;
 mod group_commit;
 mod key_counts;
@@ -37,14 +39,15 @@ mod tracking;
 mod transaction;
 mod view;
 
+use bytes::Bytes;
 use cursors::Cursors;
 use futures::{Stream, StreamExt as _};
 use key_counts::KeyCounts;
-use kvorum_api::{EvictionPolicy, Mode};
+use kvorum_api::{EvictionPolicy, Mode, NodeId, limits::TXN_OPERATIONS_MAX};
 use kvorum_server_core::{
     access::Caller,
     connection::Connection,
-    frontend::Frontend,
+    frontend::{Frontend, router::ShardRoute},
     services::{ServerContext, pages::PageCache, readiness::Readiness, session::RequestIds},
     tls::ClientConnection,
 };
@@ -53,6 +56,7 @@ use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use reply::Code;
 use statistics::{Lookups, Statistics};
 use std::{
+    collections::BTreeSet,
     pin::pin,
     sync::{Arc, atomic::AtomicUsize},
 };
@@ -76,6 +80,7 @@ struct Server {
     broker: Arc<pubsub::Broker>,
     scripts: scripts::Scripts,
     queues: group_commit::Queues,
+    forwarding: forward::Forwarding,
     contention: contention::Contention,
     blocking: blocking::BlockedClients,
     pages: PageCache,
@@ -131,6 +136,26 @@ impl Server {
         }
     }
 
+    /// The shard of a key, if its database is CP.
+    fn route_of(&self, db: usize, key: &Bytes) -> Option<Arc<ShardRoute>> {
+        let table = self.frontend.router.table();
+        let keyspace = table.keyspace(&self.databases[db]).ok().filter(|keyspace| keyspace.row.mode == Mode::Cp)?;
+        Some(keyspace.shard_of(&keyspace.row.sharding.placement_key(key)).clone())
+    }
+
+    fn leader_of(&self, route: &ShardRoute) -> Option<NodeId> {
+        self.frontend.node.transactions().leader_of(&route.row)
+    }
+
+    /// Whether the replicas here probably have the current rows: they lead, and no transaction has left an intent.
+    fn can_read_locally(&self, keys: &BTreeSet<view::Key>) -> bool {
+        let is_current = |route: Arc<ShardRoute>| {
+            self.leader_of(&route) == Some(self.frontend.id) && route.replicator().is_ok_and(|it| !it.has_locks())
+        };
+        (1..=TXN_OPERATIONS_MAX).contains(&keys.len())
+            && keys.iter().all(|(db, key)| self.route_of(*db, key).is_some_and(is_current))
+    }
+
     fn random(&self) -> u64 {
         self.rng.lock().random()
     }
@@ -151,6 +176,7 @@ pub async fn serve(
     let server = Arc::new(Server {
         frontend: context.frontend.clone(),
         readiness: context.readiness.clone(),
+        forwarding: forward::Forwarding::new(&context, &databases),
         databases,
         started: context.started,
         connections: AtomicUsize::new(0),
@@ -170,6 +196,7 @@ pub async fn serve(
         statistics: Statistics::default(),
         key_counts: KeyCounts::default(),
     });
+    forward::serve(&server);
     background.spawn(blocking::close_idle_feeds(server.clone()));
     let mut connections = JoinSet::new();
     let mut incoming = pin!(incoming);

@@ -2,7 +2,8 @@
 //!
 //! A run holds either `GET`s, or writes that need no read first. In a CP keyspace it is atomic, so no client can see
 //! its commands out of order. A run that is refused is halved until the command at fault is alone. A run of `GET`s
-//! whose values turn out to be large pauses between its parts, so that their replies are sent first.
+//! whose values turn out to be large pauses between its parts, so that their replies are sent first. A command of
+//! another kind may turn a short run into a batch of `group_commit`.
 //!
 //! **Invariant.** A run starts only after the one before it has been answered.
 

@@ -14,7 +14,7 @@ use kvorum_api::{
     limits::{BATCH_OPERATIONS_MAX, TXN_OPERATIONS_MAX},
     proto::{self, operation_result::Status},
 };
-use kvorum_consensus::txn::yield_if_large;
+use kvorum_consensus::txn::{Note, yield_if_large};
 use kvorum_server_core::{
     access::Caller,
     error::Reason,
@@ -45,6 +45,8 @@ pub struct WriteResult {
     pub number: i64,
     /// For a delete that asks for the previous entry: whether there was one.
     pub has_removed: bool,
+    /// The version of its transaction, if it was part of one.
+    pub commit: Option<Version>,
 }
 
 /// Writes to CP keyspaces that are applied together or not at all.
@@ -61,6 +63,8 @@ pub struct Commit {
     pub watches: Vec<(Key, Version)>,
     /// Absent keys whose delete stands for a put and a delete, which their watchers must notice.
     pub discarded: Vec<Key>,
+    /// The replies to forwarded batches.
+    pub notes: Vec<(usize, Arc<Note>)>,
     pub reservation: Option<Bytes>,
 }
 
@@ -71,6 +75,8 @@ pub enum Outcome {
     Conflict,
     /// One of the commit's `watches` failed.
     WatchBroken,
+    /// The request id of the note with this index is used, or has expired.
+    NoteRefused(usize),
 }
 
 /// A key that a commit writes, as tracking connections must learn of it.
@@ -287,6 +293,7 @@ impl Store {
         let is_plain = commit.checks.is_empty() && commit.watches.is_empty() && commit.discarded.is_empty();
         if is_plain
             && commit.collections.is_empty()
+            && commit.notes.is_empty()
             && commit.range_checks.is_empty()
             && commit.writes.len() <= BATCH_OPERATIONS_MAX
             && commit.reservation.is_none()
@@ -358,6 +365,10 @@ impl Store {
         for (db, key) in commit.discarded {
             operations.push(self.operation(db, Step::BreakWatches(key)));
         }
+        let first_note = operations.len();
+        for (db, note) in commit.notes {
+            operations.push(self.operation(db, Step::Note(note)));
+        }
         let reservation = commit.reservation;
         let request = TxnRequest { operations, reservation, omits_deleted_values: true, ..TxnRequest::default() };
         let reply = match self.session.transact(&self.caller, request).await {
@@ -368,13 +379,20 @@ impl Store {
             if (failure.operation as usize) < watch_count {
                 return Ok(Outcome::WatchBroken);
             }
+            if let Some(index) = (failure.operation as usize).checked_sub(first_note) {
+                return Ok(Outcome::NoteRefused(index));
+            }
             return outcome_of_failure(failure.status());
         }
         self.note_own(reply.version);
         self.cache_pages(&commit.collections);
         let mut results = Vec::with_capacity(reply.results.len());
         for result in reply.results.iter().skip(first_write) {
-            results.push(WriteResult { number: result.number.unwrap_or(0), has_removed: result.entry.is_some() });
+            results.push(WriteResult {
+                number: result.number.unwrap_or(0),
+                has_removed: result.entry.is_some(),
+                commit: reply.version.as_ref().map(from_proto::version),
+            });
         }
         let mut changes = Vec::new();
         for (target, result) in targets.iter().zip(&results) {
@@ -448,7 +466,11 @@ impl Store {
         let mut results = Vec::with_capacity(reply.results.len());
         for result in reply.results {
             self.note_own(result.version);
-            results.push(WriteResult { number: result.number.unwrap_or(0), has_removed: result.version.is_some() });
+            results.push(WriteResult {
+                number: result.number.unwrap_or(0),
+                has_removed: result.version.is_some(),
+                commit: None,
+            });
         }
         Ok(Outcome::Committed(results))
     }

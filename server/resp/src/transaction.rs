@@ -4,8 +4,10 @@
 //! are evaluated on a snapshot.
 
 use super::{
-    commands::Command,
+    commands::{Command, Shortcut},
     evaluation::{Evaluation, Replies, edits_in_place, has_expiry, needs_time, run_pure, version_of},
+    forward,
+    group_commit::{Batch, WITHDRAWN},
     large_reads::{fetch_apart, fetch_together},
     pages::PageReads,
     pubsub,
@@ -15,8 +17,12 @@ use super::{
     view::{Entries, Fetched, Key, View, can_exist},
 };
 use bytes::Bytes;
-use kvorum_api::{Feature, Mode, ReadLevel, Version, frame::Entry, limits::TXN_OPERATIONS_MAX};
-use kvorum_consensus::txn::yield_if_large;
+use kvorum_api::{
+    Feature, Mode, ReadLevel, Version,
+    frame::{Condition, Entry, Operation},
+    limits::TXN_OPERATIONS_MAX,
+};
+use kvorum_consensus::txn::{Note, yield_if_large};
 use kvorum_server_core::{
     frontend::KeyRange,
     services::txn::{
@@ -24,7 +30,11 @@ use kvorum_server_core::{
         optimistic::{self, Attempt, Optimistic},
     },
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+use tokio::time::timeout_at;
 
 /// What `WATCH` found.
 #[derive(Clone, Copy, Debug)]
@@ -45,6 +55,23 @@ pub struct Transaction<'a> {
     pub commands: &'a [Command],
     /// `None` outside `MULTI`: for one command, or for those that are committed together.
     pub watches: Option<&'a Watches>,
+    /// The batches whose commands these are, in order; none for a command that needs no queue.
+    pub batches: &'a [Arc<Batch>],
+}
+
+/// A transaction that has committed, or had nothing to commit.
+pub struct Execution {
+    pub evaluation: Evaluation,
+    /// One for each forwarded batch.
+    pub notes: Vec<Arc<Note>>,
+    /// Empty unless there are notes.
+    pub written: Written,
+}
+
+#[derive(Default)]
+pub struct Written {
+    pub keys: BTreeSet<Bytes>,
+    pub version: Option<Version>,
 }
 
 /// The refusal of `what` in an AP keyspace.
@@ -55,12 +82,12 @@ pub fn needs_cp(what: &str, keyspace: &str) -> Error {
 /// Runs a command outside `MULTI`.
 pub async fn run_one(store: &mut Store, db: usize, command: Command) -> Result<Evaluation> {
     let commands = [command];
-    let evaluation = Transaction { store, db, commands: &commands, watches: None }.run().await?;
-    Ok(evaluation.expect("no key is watched"))
+    let execution = Transaction { store, db, commands: &commands, watches: None, batches: &[] }.run().await?;
+    Ok(execution.expect("no key is watched").evaluation)
 }
 
 impl Optimistic for Transaction<'_> {
-    type Output = Result<Option<Evaluation>>;
+    type Output = Result<Option<Execution>>;
 
     fn call(&self) -> TxnCall<'_> {
         TxnCall::new(&self.store.server.frontend, &self.store.caller)
@@ -77,7 +104,7 @@ impl Optimistic for Transaction<'_> {
     async fn attempt(&mut self, reservation: &mut Option<Bytes>) -> Attempt<Self::Output> {
         let mut pages = PageReads::new();
         match self.read_and_commit(&mut pages, reservation).await {
-            Ok(Attempt::Done(evaluation)) => Attempt::Done(Ok(evaluation)),
+            Ok(Attempt::Done(execution)) => Attempt::Done(Ok(execution)),
             Ok(Attempt::Conflict(keys)) => Attempt::Conflict(keys),
             Err(error) => match pages.changed {
                 Some((db, key)) => Attempt::Conflict(vec![self.store.operation(db, Step::Get(key))]),
@@ -89,12 +116,12 @@ impl Optimistic for Transaction<'_> {
 
 impl Transaction<'_> {
     /// `None` if a watched key has changed.
-    pub async fn run(mut self) -> Result<Option<Evaluation>> {
+    pub async fn run(mut self) -> Result<Option<Execution>> {
         let timeout = self.store.timeout();
         let Some(mut output) = optimistic::run(&mut self, timeout).await else {
             return Err(Error::coded(Code::TryAgain, "other clients kept changing its keys: send the command again"));
         };
-        if let Ok(Some(evaluation)) = &mut output {
+        if let Ok(Some(Execution { evaluation, .. })) = &mut output {
             self.store.server.add_lookups(evaluation.db, evaluation.lookups);
             if !evaluation.publications.is_empty() {
                 let publications = std::mem::take(&mut evaluation.publications);
@@ -108,32 +135,48 @@ impl Transaction<'_> {
         &mut self,
         pages: &mut PageReads,
         reservation: &mut Option<Bytes>,
-    ) -> Result<Attempt<Option<Evaluation>>> {
-        let (mut evaluation, fetched) = if scripts::is_among(self.commands) {
-            let (evaluation, fetched) = Box::pin(scripts::read_and_evaluate(self, pages, reservation)).await?;
-            self.check_keyspaces(&evaluation, true).await?;
-            (evaluation, fetched)
-        } else {
-            self.read_and_evaluate(pages, reservation).await?
+    ) -> Result<Attempt<Option<Execution>>> {
+        let deadline = self.batches.iter().filter_map(|batch| batch.deadline()).min();
+        let (mut evaluation, fetched) = match deadline {
+            Some(deadline) => {
+                timeout_at(deadline, Box::pin(self.read(pages, reservation))).await.unwrap_or(Err(WITHDRAWN))?
+            }
+            None => Box::pin(self.read(pages, reservation)).await?,
         };
         if self.has_watched_change(&fetched.entries) {
             return Ok(Attempt::Done(None));
         }
         pubsub::authorize(self.store, &mut evaluation.publications)?;
+        let notes = forward::take_notes(&self.store.server, self.batches, &mut evaluation, &fetched)?;
+        let mut written = Written::default();
         let watches = self.absent_watches();
         if !evaluation.has_writes() && watches.is_empty() {
-            return Ok(Attempt::Done(Some(evaluation)));
+            return Ok(Attempt::Done(Some(Execution { evaluation, notes, written })));
         }
         let writes = evaluation.commit(&fetched, &self.store.server);
         let mut commit = Commit { watches, reservation: reservation.clone(), ..writes };
         if !self.store.can_watch_absent() {
             commit.discarded.clear();
         }
+        self.keep_plain_writes_evictable(&mut commit);
+        if evaluation.has_writes() && !notes.is_empty() {
+            commit.notes = notes.iter().map(|note| (self.db, note.clone())).collect();
+            written.keys.extend(commit.writes.iter().map(|(_, write)| write.key().clone()));
+            written.keys.extend(commit.collections.iter().map(|(_, write)| write.operation.key().clone()));
+        }
+        if self.batches.iter().any(|batch| batch.is_withdrawn()) {
+            return Err(WITHDRAWN);
+        }
         match self.store.commit(commit).await? {
-            Outcome::Committed(_) => {
+            Outcome::Committed(results) => {
                 // The commit has released it.
                 *reservation = None;
-                Ok(Attempt::Done(Some(evaluation)))
+                written.version = results.first().and_then(|result| result.commit);
+                Ok(Attempt::Done(Some(Execution { evaluation, notes, written })))
+            }
+            Outcome::NoteRefused(index) => {
+                forward::withdraw_settled(self.batches, index);
+                Err(WITHDRAWN)
             }
             Outcome::WatchBroken => Ok(Attempt::Done(None)),
             Outcome::Conflict => {
@@ -141,6 +184,15 @@ impl Transaction<'_> {
                 Ok(Attempt::Conflict(self.to_reserve(&evaluation, &fetched)))
             }
         }
+    }
+
+    async fn read(&mut self, pages: &mut PageReads, reservation: &mut Option<Bytes>) -> Result<(Evaluation, Fetched)> {
+        if !scripts::is_among(self.commands) {
+            return self.read_and_evaluate(pages, reservation).await;
+        }
+        let (evaluation, fetched) = Box::pin(scripts::read_and_evaluate(self, pages, reservation)).await?;
+        self.check_keyspaces(&evaluation, true).await?;
+        Ok((evaluation, fetched))
     }
 
     /// Returns what the commands do, and the rows that they have seen.
@@ -154,6 +206,9 @@ impl Transaction<'_> {
     /// cheap, because their commit checks every read. If they turn out to write nothing, no commit follows, so the keys
     /// are fetched once more at a snapshot and evaluated again. Commands that only read fetch at a snapshot at once,
     /// unless they hold a reservation or their level is weaker than linearizable. One key needs no snapshot.
+    ///
+    /// At the leader, commands that may write fetch without a read round. Such rows may be stale, so nothing but a
+    /// commit is derived from them: any other result is discarded, and the keys are fetched again with a round.
     async fn read_and_evaluate(
         &mut self,
         pages: &mut PageReads,
@@ -162,6 +217,8 @@ impl Transaction<'_> {
         let may_write = self.commands.iter().any(|command| command.spec.is_write());
         let mut stored = Entries::new();
         let mut is_snapshot = true;
+        let mut may_be_local = self.may_read_locally();
+        let mut is_local = false;
         loop {
             yield_if_large(self.commands.len().max(stored.len())).await;
             let evaluation = self.evaluate(&stored, pages, reservation.as_ref()).await?;
@@ -174,6 +231,10 @@ impl Transaction<'_> {
             if evaluation.reads.iter().any(|key| !stored.contains_key(key)) {
                 // Keys of earlier passes stay, so that the passes end however the values change.
                 let keys: BTreeSet<Key> = evaluation.reads.into_iter().chain(stored.into_keys()).collect();
+                is_local = may_be_local && self.store.server.can_read_locally(&keys);
+                if is_local {
+                    level = Some(ReadLevel::Local);
+                }
                 // A snapshot would wait for the reservation, under which a large read gets its pages first.
                 is_snapshot = keys.len() == 1 || (!may_write && reservation.is_none());
                 stored = if keys.len() > 1 && is_snapshot && level.is_some() {
@@ -181,18 +242,67 @@ impl Transaction<'_> {
                 } else {
                     fetch_apart(self.store, self.commands, keys, level).await?
                 };
+            } else if is_local && (!evaluation.has_writes() || self.has_watched_change(&stored)) {
+                may_be_local = false;
+                is_local = false;
+                let keys: BTreeSet<Key> = stored.into_keys().collect();
+                stored = if is_snapshot {
+                    Box::pin(fetch_apart(self.store, self.commands, keys, level)).await?
+                } else {
+                    self.fetch_snapshot(keys, reservation).await?
+                };
+                is_snapshot = true;
             } else if is_snapshot || evaluation.has_writes() || self.has_watched_change(&stored) {
                 return Ok((evaluation, Fetched { entries: stored, ..Fetched::default() }));
             } else {
-                // The snapshot would wait for the reservation.
-                optimistic::release(&self.call(), reservation).await;
-                stored = fetch_together(self.store, self.commands, stored.into_keys().collect()).await?;
+                stored = self.fetch_snapshot(stored.into_keys().collect(), reservation).await?;
                 is_snapshot = true;
             }
         }
     }
 
-    /// The first keys that scripts and writes of collections name.
+    async fn fetch_snapshot(&mut self, keys: BTreeSet<Key>, reservation: &mut Option<Bytes>) -> Result<Entries> {
+        // The snapshot would wait for the reservation.
+        optimistic::release(&self.call(), reservation).await;
+        fetch_together(self.store, self.commands, keys).await
+    }
+
+    /// Whether a commit is likely to check the reads. A blocking pop takes its read round all the same: a leader
+    /// without a majority would propose it at once, and could commit it long after its client has left.
+    pub fn may_read_locally(&self) -> bool {
+        self.commands.iter().any(|command| command.spec.may_contend())
+            && self.batches.iter().all(|batch| batch.pops.is_empty())
+    }
+
+    /// A bounded keyspace may take a put on condition of absence for a lock, and never evict it. A `SET` or an `INCR`
+    /// must not become one because a neighbour in its pipeline has read the key.
+    fn keep_plain_writes_evictable(&self, commit: &mut Commit) {
+        if self.watches.is_some() || self.commands.len() == 1 || self.store.server.max_bytes(self.db) == 0 {
+            return;
+        }
+        let mut plain: BTreeSet<&Bytes> = BTreeSet::new();
+        let mut others: BTreeSet<&Bytes> = BTreeSet::new();
+        for Command { spec, args } in self.commands {
+            let has_nx = args.iter().skip(3).any(|argument| argument.eq_ignore_ascii_case(b"nx"));
+            match spec.shortcut {
+                Shortcut::Put | Shortcut::Add(_) if !has_nx => plain.extend(spec.keys_in(args)),
+                Shortcut::Put | Shortcut::None if spec.may_contend() => others.extend(spec.keys_in(args)),
+                _ => {}
+            }
+        }
+        for (db, operation) in &mut commit.writes {
+            if let Operation::Put { key, condition, .. } = operation
+                && *condition == Condition::Absent
+                && *db == self.db
+                && plain.contains(&*key)
+                && !others.contains(&*key)
+            {
+                commit.checks.push(((*db, key.clone()), std::mem::replace(condition, Condition::None)));
+            }
+        }
+    }
+
+    /// The first keys that scripts and writes name.
     fn keys_to_write(&self) -> impl Iterator<Item = Key> {
         let writes = self.commands.iter().filter(|command| command.spec.may_contend());
         let keys = writes.flat_map(|command| command.spec.keys_in(&command.args));

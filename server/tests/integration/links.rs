@@ -11,15 +11,19 @@ use kvorum_client::{Client, Options, Routing};
 use std::{collections::BTreeSet, fs};
 
 /// A cluster whose nodes advertise the ports of proxies.
-struct ProxiedCluster {
-    cluster: Cluster,
+pub struct ProxiedCluster {
+    pub cluster: Cluster,
     clients: Vec<Proxy>,
-    peers: Vec<Proxy>,
+    pub peers: Vec<Proxy>,
 }
 
 async fn start(count: u64) -> ProxiedCluster {
+    start_with(count, "").await
+}
+
+pub async fn start_with(count: u64, extra: &str) -> ProxiedCluster {
     let mut cluster = Cluster::prepare(tempfile::tempdir().unwrap(), count);
-    let mut configuration = cluster.configuration("[balance]\nenabled = false\n");
+    let mut configuration = cluster.configuration(&format!("[balance]\nenabled = false\n{extra}"));
     let mut clients = Vec::new();
     let mut peers = Vec::new();
     for node in &cluster.nodes {

@@ -314,6 +314,9 @@ impl CpShard {
                         })
                     }),
                     other => other.part().iter().flat_map(|part| &part.steps).all(|(_, step)| {
+                        if let Step::Note(note) = step {
+                            return is_known(&Some(note.request));
+                        }
                         matches!(step.target(), Target::Row { table: Table::Data, key, .. } if is_cached(key))
                             && !matches!(step, Step::PutCollection(put) if reads_pages(&put.edits))
                             && !matches!(step, Step::SpliceCollection(splice) if !expands_inline(splice))

@@ -5,9 +5,11 @@
 //!
 //! **Invariant.** While a client waits, the feed of its database is open. Its command runs only while it waits.
 
+mod presence;
 mod streams;
 mod wait_queues;
 
+pub use presence::{PendingPop, Presence};
 pub use wait_queues::WaitQueues;
 
 use super::{
@@ -15,11 +17,10 @@ use super::{
     client::Client,
     commands::Command,
     evaluation::run_pure,
-    group_commit::{self, Group, Retries},
+    group_commit::{self, Batch, Group, Retries},
     reply::{Code, ELEMENT_BYTES, Error, Reply, Result},
     store::Store,
     tracking::feed::Feed,
-    transaction::Transaction,
     view::{Entries, View},
 };
 use bytes::Bytes;
@@ -117,8 +118,14 @@ pub async fn start(client: &mut Client, command: Command) -> Result<Option<Reply
     streams::resolve_ids(&mut client.store, client.db, blocking, &mut command.args).await?;
     // Otherwise it would take an element from those who came first.
     let has_tried = !server.blocking.queues.is_serving(client.db, blocking);
+    let pop = client.presence.start_pop(deadline);
     let reply = if has_tried {
-        group_commit::run(client, &command).await?
+        let Some(reply) = group_commit::pop(client, &command, &pop).await? else {
+            // The rest of its pipeline must not run as if the pop had timed out.
+            client.is_closing |= client.presence.has_left();
+            return Ok(Some(Reply::NullArray));
+        };
+        reply
     } else {
         // Only its arguments are checked.
         run_pure(&mut View::new(client.db, server.databases.len(), client.store.now_ms(), &Entries::new()), &command)
@@ -132,8 +139,14 @@ pub async fn start(client: &mut Client, command: Command) -> Result<Option<Reply
     let bytes = args.iter().map(|argument| ARGUMENT_BYTES + argument.len()).sum();
     let wake = Arc::new(Notify::new());
     let group = Group::of(&client.store, client.db)?;
-    let ticket =
-        server.blocking.queues.join(Request { command: command.clone(), group, keys, has_tried, wake: wake.clone() });
+    let ticket = server.blocking.queues.join(Request {
+        command: command.clone(),
+        pop,
+        group,
+        keys,
+        has_tried,
+        wake: wake.clone(),
+    });
     client.blocked =
         Some(Blocked { bytes, server, ticket, command, wake, deadline, paused_until: None, revoked, _feed: feed });
     Ok(None)
@@ -223,13 +236,18 @@ pub async fn resume(client: &mut Client, wake: Wake) {
         (Departure::Unserved { .. }, Some(denial)) => Reply::Error(denial.into()),
         (Departure::Unserved { has_tried: true }, None) => Reply::NullArray,
         // Only a read can show that its keys are empty.
-        (Departure::Unserved { has_tried: false }, None) => group_commit::run(client, &blocked.command).await.into(),
+        (Departure::Unserved { has_tried: false }, None) => {
+            let pop = client.presence.start_pop(blocked.deadline);
+            let result = group_commit::pop(client, &blocked.command, &pop).await;
+            Reply::from(result.map(|reply| reply.unwrap_or(Reply::NullArray)))
+        }
     };
     client.output.reply(if is_empty(&reply) { &Reply::NullArray } else { &reply });
 }
 
 /// Ends the wait of a connection that closes. It gets a reply only if an element has been popped for it.
 pub async fn end(client: &mut Client) {
+    client.presence.leave();
     if let Some(mut blocked) = client.blocked.take()
         && let Departure::Served(reply, _) = depart(&mut blocked).await
     {
@@ -251,7 +269,7 @@ async fn lead_round(client: &mut Client) {
     let store = &mut client.store;
     let server = store.server.clone();
     let Some(mut round) = server.blocking.queues.start_round(blocked.ticket) else { return };
-    let replies = match run_round(store, client.db, &round.commands).await {
+    let replies = match run_round(store, client.db, &round.commands, &round.pops).await {
         Ok(replies) => replies,
         Err(error) if error.code == Code::TryAgain => {
             blocked.paused_until = Some(Instant::now() + OUTAGE_PAUSE);
@@ -268,13 +286,15 @@ async fn lead_round(client: &mut Client) {
     round.tokens = store.session.tokens();
 }
 
-/// The replies to all of the commands, or only to the first if they cannot run together.
-async fn run_round(store: &mut Store, db: usize, commands: &[Command]) -> Result<Vec<Reply>> {
+/// The replies to all of the commands, or only to the first if they cannot run together. None if that one is withdrawn.
+async fn run_round(store: &mut Store, db: usize, commands: &[Command], pops: &[PendingPop]) -> Result<Vec<Reply>> {
     let deadline = Instant::now() + store.timeout();
-    if let Some(replies) = Box::pin(group_commit::attempt_shared(store, db, commands, deadline)).await? {
-        return Ok(replies);
+    for (count, is_exclusive) in [(commands.len(), false), (1, true)] {
+        let batch = Batch { is_exclusive, pops: pops[..count].to_vec(), ..Batch::new(db, commands[..count].to_vec()) };
+        let outcome = Box::pin(group_commit::attempt(store, &Arc::new(batch), deadline)).await?;
+        if let group_commit::Outcome::Replies { replies, .. } = outcome {
+            return Ok(replies);
+        }
     }
-    let transaction = Transaction { store, db, commands: &commands[..1], watches: None };
-    let evaluation = Box::pin(group_commit::attempt_in_turn(transaction, deadline)).await?;
-    Ok(evaluation.expect("no key is watched").replies)
+    Ok(Vec::new())
 }

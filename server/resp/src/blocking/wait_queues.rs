@@ -6,6 +6,7 @@
 //! **Invariant.** A queue is due, or in a round, unless one of its commands has found nothing since the last notice of
 //! its key.
 
+use super::PendingPop;
 use crate::{
     commands::{Awaited, Blocking, Command},
     group_commit::Group,
@@ -62,6 +63,7 @@ pub fn queue_keys(db: usize, blocking: Blocking<'_>) -> BTreeSet<QueueKey> {
 /// What a blocked client waits for.
 pub struct Request {
     pub command: Command,
+    pub pop: PendingPop,
     pub group: Group,
     pub keys: BTreeSet<QueueKey>,
     /// Whether its command has run, and found nothing.
@@ -130,7 +132,8 @@ pub struct Round<'a> {
     /// The keys of the due queues that it has taken over.
     keys: Vec<QueueKey>,
     pub commands: Vec<Command>,
-    /// One for each command.
+    /// This and the next have one for each command.
+    pub pops: Vec<PendingPop>,
     pub outcomes: Vec<Outcome>,
     pub tokens: Tokens,
 }
@@ -263,6 +266,7 @@ impl WaitQueues {
         let group = table.waiters[&ticket].request.group;
         let mut members = Vec::new();
         let mut commands = Vec::new();
+        let mut pops = Vec::new();
         for member in queue.tickets.iter().take(queue.round_commands) {
             let Some(waiter) = table.waiters.get_mut(member) else { break };
             if !matches!(waiter.state, State::Parked) || waiter.request.group != group {
@@ -271,6 +275,7 @@ impl WaitQueues {
             waiter.state = State::InRound;
             members.push(*member);
             commands.push(waiter.request.command.clone());
+            pops.push(waiter.request.pop.clone());
         }
         for key in &keys {
             if let Some(queue) = table.queues.get_mut(key) {
@@ -278,7 +283,7 @@ impl WaitQueues {
             }
         }
         let outcomes = vec![Outcome::Served(Reply::Error(ABANDONED)); members.len()];
-        Some(Round { queues: self, members, keys, commands, outcomes, tokens: Tokens::new() })
+        Some(Round { queues: self, members, keys, commands, pops, outcomes, tokens: Tokens::new() })
     }
 
     /// Ends a wait. `None` while its command is in a round, whose end wakes the client.

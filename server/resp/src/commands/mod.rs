@@ -423,7 +423,7 @@ pub static COMMANDS: &[Spec] = &[
     spec("script|load", 3, NONE, Script(ScriptCommand::Load)),
     spec("script|exists", -3, NONE, Script(ScriptCommand::Exists)),
     spec("script|flush", -2, NONE, Script(ScriptCommand::Flush)),
-    spec("script|kill", 2, NONE, Session(scripts::kill)),
+    spec("script|kill", 2, NONE, Waiting(boxed!(scripts::kill))),
     spec("scan", -2, NONE, Waiting(boxed!(scan::scan))).flag(Flag::WholeDatabase),
     spec("keys", 2, NONE, Waiting(boxed!(scan::keys))),
     spec("randomkey", 1, NONE, Waiting(boxed!(scan::randomkey))).flag(Flag::WholeDatabase),
@@ -549,9 +549,9 @@ impl Spec {
         matches!(self.handler, Script(ScriptCommand::Eval(..)))
     }
 
-    /// Whether it is a script that may write, or a write of a collection. Clients often contend for their keys.
+    /// Whether it is a script that may write, or a write. Clients may contend for their keys.
     pub fn may_contend(&self) -> bool {
-        matches!(self.handler, Script(ScriptCommand::Eval(_, ReadWrite))) || (self.is_write() && self.is_collection)
+        matches!(self.handler, Script(ScriptCommand::Eval(_, ReadWrite))) || self.is_write()
     }
 
     /// Whether it is a command of hashes, sets, sorted sets, lists or streams.

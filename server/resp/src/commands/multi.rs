@@ -44,7 +44,7 @@ pub async fn exec(client: &mut Client, _: &[Bytes]) -> Result {
         let writes: Vec<Write> = queue.commands.iter().map(|command| Write::delete(&command.args[1..])).collect();
         return Ok(Reply::Array(pipeline::write(&mut client.store, client.db, &writes).await?));
     }
-    group_commit::exec(client, &queue.commands, &watches).await
+    group_commit::exec(client, queue.commands, watches).await
 }
 
 /// Whether the commands only delete, as when a cache is cleared by a pattern. The shards then count the keys, so the

@@ -1,23 +1,23 @@
 //! The queues of hot keys, whose commands would only conflict if they ran at once.
 //!
-//! They wait in turn. The connection whose turn it is runs the waiting commands of its user after its own, and commits
+//! They wait in turn. The batch whose turn it is runs the waiting batches of its user after its own, and commits
 //! them as one transaction. The queue only saves work: the commit still checks every read.
 //!
 //! **Invariant.** Commands are combined only if their callers have the same grants, and only before their reads.
 
-use super::weight;
+use super::{Batch, Outcome, WITHDRAWN};
 use crate::{
     commands::Command,
-    evaluation::Evaluation,
-    reply::{Code, Error, Reply, Result},
+    reply::{Code, Error, Result},
     store::Store,
-    transaction::Transaction,
+    transaction::{Execution, Transaction},
     view::Key,
 };
 use bytes::Bytes;
 use kvorum_api::{SessionToken, frame::Operation};
 use parking_lot::Mutex;
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     pin::pin,
     sync::Arc,
@@ -28,7 +28,7 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-/// The [`weight`] of the commands of several connections in one commit.
+/// The weight of the commands of several connections in one commit.
 const COMBINED_WEIGHT_MAX: usize = 1_024;
 /// A transaction that takes longer goes on beside the next one.
 const TURN_TIME_MAX: Duration = Duration::from_secs(1);
@@ -56,20 +56,21 @@ impl Group {
         let connection = if is_alone { Some(store.link.id) } else { None };
         Ok(Group { id_space: authorizer.id_space(), connection })
     }
+
+    pub fn is_shared(self) -> bool {
+        self.connection.is_none()
+    }
 }
 
-/// The commands of one connection.
 struct Waiter {
-    connection: u64,
     group: Group,
-    commands: Vec<Command>,
+    batch: Arc<Batch>,
     weight: usize,
     answer: oneshot::Sender<Answer>,
 }
 
 struct Answer {
-    /// As [`run_together`] returns it.
-    result: Result<Option<Vec<Reply>>>,
+    result: Result<Outcome>,
     /// The tokens of the session that has committed.
     tokens: BTreeMap<String, Arc<SessionToken>>,
 }
@@ -88,7 +89,7 @@ pub struct Queues {
 }
 
 /// Keeps the queues of some keys in existence, and waits in one of them.
-pub struct Place<'a> {
+struct Place<'a> {
     queues: &'a Queues,
     db: usize,
     keys: BTreeSet<Bytes>,
@@ -108,7 +109,7 @@ impl Default for Queues {
 impl Queues {
     /// Chooses the key that most connections want, so that a job's own key does not hide the list that all jobs share.
     /// `None` if there are no keys.
-    pub fn enter(&self, db: usize, keys: BTreeSet<Bytes>) -> Option<Place<'_>> {
+    fn enter(&self, db: usize, keys: BTreeSet<Bytes>) -> Option<Place<'_>> {
         let mut queues = self.by_key.lock();
         let mut busiest = None;
         let mut most_places = 0;
@@ -138,84 +139,70 @@ impl Drop for Place<'_> {
     }
 }
 
-impl Place<'_> {
-    /// Runs a transaction that cannot be combined with others.
-    pub async fn run_in_turn(self, transaction: Transaction<'_>, deadline: Instant) -> Result<Option<Evaluation>> {
-        let turn = timeout_at(deadline, self.queue.turn.lock()).await.map_err(|_| NO_TURN)?;
-        during_turn(turn, Box::pin(transaction.run())).await
-    }
-
-    /// As [`run_together`], but in one transaction with the waiting commands of the same group.
-    pub async fn combine(
-        self,
-        store: &mut Store,
-        group: Group,
-        commands: &[Command],
-        deadline: Instant,
-    ) -> Result<Option<Vec<Reply>>> {
-        let connection = store.link.id;
-        let (answer, mut answered) = oneshot::channel();
-        let weight = commands.iter().map(weight).sum();
-        self.queue.waiters.lock().push(Waiter { connection, group, commands: commands.to_vec(), weight, answer });
-        let answer = tokio::select! {
-            biased;
-            answer = &mut answered => answer,
-            turn = timeout_at(deadline, self.queue.turn.lock()) => {
-                match (self.withdraw(connection), turn) {
-                    (Some(own), Ok(turn)) => during_turn(turn, self.lead(store, own)).await,
-                    (Some(_), Err(_)) => return Err(NO_TURN),
-                    // Another connection is running them.
-                    (None, turn) => drop(turn),
-                }
-                answered.await
-            }
-        };
-        let answer =
-            answer.map_err(|_| Error::coded(Code::Unknown, "the connection that ran the command has ended"))?;
-        store.session.adopt(answer.tokens);
-        answer.result
-    }
-
-    fn withdraw(&self, connection: u64) -> Option<Waiter> {
-        let mut waiters = self.queue.waiters.lock();
-        let index = waiters.iter().position(|waiter| waiter.connection == connection)?;
+impl Queue {
+    fn remove(&self, batch: &Arc<Batch>) -> Option<Waiter> {
+        let mut waiters = self.waiters.lock();
+        let index = waiters.iter().position(|waiter| Arc::ptr_eq(&waiter.batch, batch))?;
         Some(waiters.remove(index))
     }
 
     /// `own`, and the waiters that join it.
     fn take_group(&self, own: Waiter) -> Vec<Waiter> {
+        if own.batch.is_exclusive {
+            return vec![own];
+        }
         let group = own.group;
         let mut weight = own.weight;
         let joins = |waiter: &mut Waiter| {
-            let is_taken = waiter.group == group && weight + waiter.weight <= COMBINED_WEIGHT_MAX;
+            let is_taken =
+                waiter.group == group && !waiter.batch.is_exclusive && weight + waiter.weight <= COMBINED_WEIGHT_MAX;
             if is_taken {
                 weight += waiter.weight;
             }
             is_taken
         };
         let mut members = vec![own];
-        members.extend(self.queue.waiters.lock().extract_if(.., joins));
+        members.extend(self.waiters.lock().extract_if(.., joins));
         members
     }
+}
 
-    /// Runs the commands of a group, and answers each of its members.
-    async fn lead(&self, store: &mut Store, own: Waiter) {
-        let mut commands = Vec::new();
-        let mut members = Vec::new();
-        for waiter in self.take_group(own) {
-            members.push((waiter.answer, waiter.commands.len()));
-            commands.extend(waiter.commands);
-        }
-        let mut result = run_together(store, self.db, &commands).await.map(|replies| replies.map(Vec::into_iter));
-        for (answer, count) in members {
-            let result = match &mut result {
-                Ok(Some(replies)) => Ok(Some(replies.take(count).collect())),
-                Ok(None) => Ok(None),
-                Err(error) => Err(error.clone()),
-            };
-            drop(answer.send(Answer { result, tokens: store.session.tokens() }));
-        }
+impl Waiter {
+    fn finish(self, store: &Store, result: Result<Outcome>) {
+        drop(self.answer.send(Answer { result, tokens: store.session.tokens() }));
     }
+}
+
+/// Runs a batch on this node, in the queue of one of `keys`.
+pub async fn run(store: &mut Store, batch: &Arc<Batch>, keys: BTreeSet<Bytes>, deadline: Instant) -> Result<Outcome> {
+    let server = store.server.clone();
+    let (answer, mut answered) = oneshot::channel();
+    let own = Waiter { group: Group::of(store, batch.db)?, batch: batch.clone(), weight: batch.weight(), answer };
+    let place = server.queues.enter(batch.db, keys);
+    let answer = if let Some(Place { queue, .. }) = &place {
+        queue.waiters.lock().push(own);
+        let deadline = deadline.min(batch.deadline().unwrap_or(deadline));
+        tokio::select! {
+            biased;
+            answer = &mut answered => answer,
+            turn = timeout_at(deadline, queue.turn.lock()) => {
+                match (queue.remove(batch), turn) {
+                    (Some(own), Ok(turn)) => during_turn(turn, run_group(store, queue.take_group(own))).await,
+                    (Some(_), Err(_)) if batch.is_withdrawn() => return Ok(Outcome::Withdrawn),
+                    (Some(_), Err(_)) => return Err(NO_TURN),
+                    // Another connection is running it.
+                    (None, turn) => drop(turn),
+                }
+                answered.await
+            }
+        }
+    } else {
+        run_group(store, vec![own]).await;
+        answered.await
+    };
+    let answer = answer.map_err(|_| Error::coded(Code::Unknown, "the connection that ran the command has ended"))?;
+    store.session.adopt(answer.tokens);
+    answer.result
 }
 
 async fn during_turn<T>(turn: MutexGuard<'_, ()>, work: impl Future<Output = T>) -> T {
@@ -227,21 +214,67 @@ async fn during_turn<T>(turn: MutexGuard<'_, ()>, work: impl Future<Output = T>)
     work.await
 }
 
-/// Runs commands as one transaction, and returns their replies. `None` if it was refused, which may be the fault of one
-/// of them: nothing is written, and each must run alone.
-pub async fn run_together(store: &mut Store, db: usize, commands: &[Command]) -> Result<Option<Vec<Reply>>> {
-    let is_combined = commands.len() > 1;
-    let transaction = Transaction { store: &mut *store, db, commands, watches: None };
-    match Box::pin(transaction.run()).await {
-        Ok(evaluation) => {
-            if is_combined {
-                let scripts = commands.iter().filter(|command| command.spec.is_eval()).count();
-                store.server.queues.combined_scripts.increment(scripts as u64);
-                store.server.queues.combined_commands.increment((commands.len() - scripts) as u64);
+/// Runs the batches of a group as one transaction, and answers each. If one is withdrawn, the others run again.
+async fn run_group(store: &mut Store, mut members: Vec<Waiter>) {
+    loop {
+        let batches = remaining_batches(store, &mut members);
+        let Some(first) = batches.first() else { return };
+        let commands = commands_of(&batches);
+        let watches = first.watches.as_ref();
+        let is_combined = watches.is_none() && commands.len() > 1;
+        let transaction =
+            Transaction { store: &mut *store, db: first.db, commands: &commands, watches, batches: &batches };
+        let result = Box::pin(transaction.run()).await;
+        let error = match result {
+            Ok(Some(execution)) => {
+                if is_combined {
+                    let scripts = commands.iter().filter(|command| command.spec.is_eval()).count();
+                    store.server.queues.combined_scripts.increment(scripts as u64);
+                    store.server.queues.combined_commands.increment((commands.len() - scripts) as u64);
+                }
+                return distribute(store, members, execution);
             }
-            Ok(Some(evaluation.expect("no key is watched").replies))
+            Ok(None) => return members.remove(0).finish(store, Ok(Outcome::WatchBroken)),
+            Err(error) => error,
+        };
+        if error != WITHDRAWN {
+            let is_refused = is_combined && !matches!(error.code, Code::TryAgain | Code::Unknown);
+            for member in members {
+                member.finish(store, if is_refused { Ok(Outcome::Refused) } else { Err(error.clone()) });
+            }
+            return;
         }
-        Err(error) if is_combined && !matches!(error.code, Code::TryAgain | Code::Unknown) => Ok(None),
-        Err(error) => Err(error),
+    }
+}
+
+/// Answers and removes the members that are withdrawn.
+fn remaining_batches(store: &Store, members: &mut Vec<Waiter>) -> Vec<Arc<Batch>> {
+    for member in members.extract_if(.., |member| member.batch.is_withdrawn()) {
+        member.finish(store, Ok(Outcome::Withdrawn));
+    }
+    members.iter().map(|member| member.batch.clone()).collect()
+}
+
+fn commands_of(batches: &[Arc<Batch>]) -> Cow<'_, [Command]> {
+    match batches {
+        [only] => Cow::Borrowed(only.commands.as_slice()),
+        _ => Cow::Owned(batches.iter().flat_map(|batch| &batch.commands).cloned().collect()),
+    }
+}
+
+fn distribute(store: &Store, members: Vec<Waiter>, execution: Execution) {
+    let Execution { mut evaluation, notes, written } = execution;
+    let written = Arc::new(written);
+    let mut all_replies = std::mem::take(&mut evaluation.replies).into_iter();
+    let mut notes = notes.iter();
+    for member in members {
+        let replies = all_replies.by_ref().take(member.batch.commands.len()).collect();
+        let outcome = if member.batch.origin.is_some() {
+            Outcome::Encoded(notes.next().expect("a forwarded batch has a note").body.clone(), written.clone())
+        } else {
+            // A batch that selects a database, or tracks keys, has no other beside it.
+            Outcome::Replies { replies, db: evaluation.db, tracked: std::mem::take(&mut evaluation.tracked) }
+        };
+        member.finish(store, Ok(outcome));
     }
 }

@@ -30,10 +30,12 @@ const PAYLOAD_BYTES_MAX: usize = 1 << 20;
 #[derive(Debug)]
 pub struct Publication {
     /// The index of the reply that becomes the number of receivers. `None` in a script.
-    pub reply: Option<usize>,
-    db: usize,
+    pub reply: Option<u32>,
+    /// The index of its command or script.
+    pub command: usize,
+    pub(super) db: usize,
     /// Without a keyspace and an audience until it is authorized.
-    message: Message,
+    pub(super) message: Message,
 }
 
 /// Also `SPUBLISH`.
@@ -52,7 +54,7 @@ pub fn publish(view: &mut View<'_>, args: &[Bytes], kind: Kind) -> Result {
     let channel = Bytes::copy_from_slice(channel);
     let payload = Bytes::copy_from_slice(payload);
     let message = Message { kind, keyspace: String::new(), audience: Vec::new(), channel, payload };
-    view.publications.push(Publication { reply: None, db: view.db, message });
+    view.publications.push(Publication { reply: None, command: 0, db: view.db, message });
     Ok(Reply::Integer(0))
 }
 
@@ -112,8 +114,10 @@ pub async fn send(store: &Store, publications: Vec<Publication>, replies: &mut [
                 receivers += count;
             }
         }
-        if let Some(index) = reply {
-            replies[index] = Reply::Integer(receivers as i64);
+        if let Some(index) = reply
+            && let Some(reply) = replies.get_mut(index as usize)
+        {
+            *reply = Reply::Integer(receivers as i64);
         }
     }
 }

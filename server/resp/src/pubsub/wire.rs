@@ -1,5 +1,6 @@
 //! The Pub/Sub messages between nodes. `docs/internals/peers.md` lists their bytes.
 
+use super::Publication;
 use bytes::Bytes;
 use kvorum_api::{NodeId, StartCount};
 use kvorum_storage::{message, record, tagged};
@@ -104,6 +105,7 @@ pub enum Request {
 
 tagged!(Kind { 0 => Channel {}, 1 => Pattern {}, 2 => Shard {} });
 record!(Message { kind, keyspace, audience, channel, payload });
+record!(Publication { reply, message } skip { command: 0, db: 0 });
 record!(Position { start, number });
 record!(Batch { from, first, confirmed, messages });
 record!(Receipt { receivers, is_idle });

@@ -10,6 +10,7 @@ use super::{
     cache::{Cache, NO_SCRIPT, parse_digest},
     count_failure, declared_keys,
     large_runs::LargeRuns,
+    reads::LocalReader,
     wire::Class,
 };
 use crate::{
@@ -59,6 +60,7 @@ pub struct Job {
     pub user: u128,
     pub seed: u64,
     pub fetched: Fetched,
+    pub local_reader: Option<Arc<LocalReader>>,
     pub cache: Arc<Cache>,
     pub large_runs: Option<Arc<LargeRuns>>,
     pub has_started: Arc<AtomicBool>,
@@ -217,9 +219,13 @@ impl Interpreter {
                 return Ok(reply);
             }
             view.rewind();
-            let (answer, answered) = oneshot::channel();
             let rows = std::mem::take(&mut view.missing);
             let pages = std::mem::take(&mut view.missing_pages);
+            if let Some(fetched) = self.job.local_reader.as_ref().and_then(|reader| reader.read(&rows)) {
+                self.add(view, fetched);
+                continue;
+            }
+            let (answer, answered) = oneshot::channel();
             let wanted = if rows.is_empty() { Wanted::Pages(pages) } else { Wanted::Rows(rows) };
             self.job.events.blocking_send(Event::Fetch(wanted, answer)).map_err(|_| KILLED)?;
             self.add(view, answered.blocking_recv().map_err(|_| KILLED)?);

@@ -25,6 +25,7 @@ pub use supervisor::read_and_evaluate;
 use super::{
     client::Client,
     commands::{Access, Command, Handler, integer},
+    forward,
     reply::{Code, Error, OK, Result},
 };
 use bytes::Bytes;
@@ -73,6 +74,11 @@ impl Scripts {
         }
     }
 
+    /// Returns whether there was one.
+    pub fn stop_slow_runs(&self, only_user: Option<u128>) -> bool {
+        self.slow_runs.stop(only_user)
+    }
+
     pub fn count_calls(&self, commands: &[Command]) {
         self.calls.increment(commands.iter().filter(|command| command.spec.is_eval()).count() as u64);
     }
@@ -109,12 +115,14 @@ pub fn declared_keys(args: &[Bytes]) -> Result<&[Bytes]> {
     args[3..].get(..count).ok_or(Error::fixed("Number of keys can't be greater than number of args"))
 }
 
-/// `SCRIPT KILL` ends the caller's slow scripts on this node. An administrator ends those of all users.
-pub fn kill(client: &mut Client, _: &[Bytes]) -> Result {
+/// `SCRIPT KILL` ends the caller's slow scripts on this node, or if there are none, on the others. An administrator
+/// ends those of all users.
+pub async fn kill(client: &mut Client, _: &[Bytes]) -> Result {
     let authorizer = client.store.caller.authorizer()?;
     let only_user =
         if authorizer.allows(Need::cluster(Permission::Admin)) { None } else { Some(authorizer.id_space()) };
-    if client.store.server.scripts.slow_runs.stop(only_user) {
+    let server = &client.store.server;
+    if server.scripts.stop_slow_runs(only_user) || forward::kill_scripts(server, only_user).await {
         Ok(OK)
     } else {
         Err(Error::coded(Code::NotBusy, "No scripts in execution right now."))

@@ -1,9 +1,10 @@
 //! What one attempt at a script has fetched, and whether that was one state of the database.
 
 use crate::{
+    Server,
     commands::{Command, Handler},
     evaluation::{Evaluation, run_pure, version_of},
-    reply::{Error, REPLY_BYTES_MAX, Result},
+    reply::{ELEMENT_BYTES, Error, REPLY_BYTES_MAX, Result},
     store::Store,
     transaction::{fetch_each, needs_cp},
     view::{Entries, Fetch, Fetched, Key, Listing, View, can_exist},
@@ -11,11 +12,16 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{Mode, ReadLevel};
 use kvorum_server_core::{
-    access::Need,
-    frontend::{KeyRange, convert::from_proto},
+    access::{Caller, Need},
+    frontend::{KeyRange, MultiGetRequest, RequestHeader, convert::from_proto},
     services::txn::{Step, TxnRequest, check_count},
 };
-use std::collections::BTreeSet;
+use parking_lot::Mutex;
+use std::{collections::BTreeSet, slice, sync::Arc};
+use tokio::runtime::Handle;
+
+/// What a script's thread reads before it leaves a fetch to its supervisor, which checks the limits.
+const LOCAL_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Default)]
 pub struct Reads {
@@ -24,7 +30,42 @@ pub struct Reads {
     wanted: BTreeSet<Fetch>,
     /// Whether all of it was read at one point in time.
     is_snapshot: bool,
+    /// Whether rows that this node leads are read without a read round.
+    may_be_local: bool,
+    /// Whether one was, so that it may be stale.
+    has_local: bool,
     bytes: usize,
+}
+
+/// Lets one run read the rows that this node leads on its own thread. Handing each key to the supervisor would cost far
+/// more than reading it.
+pub struct LocalReader {
+    server: Arc<Server>,
+    caller: Arc<Caller>,
+    runtime: Handle,
+    /// What [`Reads`] does not have yet, and its size.
+    unreported: Mutex<(Entries, usize)>,
+}
+
+impl LocalReader {
+    /// Blocks. `None` if the supervisor must fetch them, which also reports any error.
+    pub fn read(&self, wanted: &[Fetch]) -> Option<Fetched> {
+        let [Fetch::Key(key), rest @ ..] = wanted else { return None };
+        if rest.iter().any(|other| *other != wanted[0])
+            || self.unreported.lock().1 > LOCAL_BYTES_MAX
+            || !self.server.can_read_locally(&BTreeSet::from([key.clone()]))
+        {
+            return None;
+        }
+        let header = RequestHeader::of(&self.server.databases[key.0]);
+        let request = MultiGetRequest { header, keys: slice::from_ref(&key.1), level: Some(ReadLevel::Local) };
+        let reply = self.runtime.block_on(Box::pin(self.server.frontend.get_many(&self.caller, request)));
+        let entry = reply.ok()?.entries.pop()?;
+        let mut unreported = self.unreported.lock();
+        unreported.1 += ELEMENT_BYTES + key.1.len() + entry.as_ref().map_or(0, |entry| entry.value.len());
+        unreported.0.insert(key.clone(), entry.clone());
+        Some(Fetched { entries: Entries::from([(key.clone(), entry)]), ..Fetched::default() })
+    }
 }
 
 /// The keys that commands are likely to read: the `KEYS` of scripts, and what the others read first.
@@ -57,6 +98,36 @@ async fn require_cp(store: &Store, db: usize) -> Result<()> {
 }
 
 impl Reads {
+    pub fn new(may_be_local: bool) -> Reads {
+        Reads { may_be_local, ..Reads::default() }
+    }
+
+    pub fn local_reader(&self, store: &Store) -> Option<Arc<LocalReader>> {
+        if !self.may_be_local {
+            return None;
+        }
+        let server = store.server.clone();
+        let caller = store.new_caller();
+        Some(Arc::new(LocalReader { server, caller, runtime: Handle::current(), unreported: Mutex::default() }))
+    }
+
+    /// Adds what a run has read by itself. This must precede any use of its events.
+    pub fn add_local(&mut self, reader: &LocalReader) {
+        let (entries, bytes) = std::mem::take(&mut *reader.unreported.lock());
+        self.bytes += bytes - ELEMENT_BYTES * entries.len();
+        self.has_local |= !entries.is_empty();
+        self.wanted.extend(entries.keys().cloned().map(Fetch::Key));
+        self.fetched.extend(Fetched { entries, ..Fetched::default() });
+    }
+
+    pub fn check_limits(&self) -> Result<()> {
+        check_count(self.wanted.len())?;
+        if self.bytes > REPLY_BYTES_MAX {
+            return Err(Error::fixed("a script may read at most 64 MiB: read fewer values"));
+        }
+        Ok(())
+    }
+
     /// Fetches more, and returns what was added.
     pub async fn fetch(
         &mut self,
@@ -81,7 +152,9 @@ impl Reads {
         for db in databases {
             require_cp(store, db).await?;
         }
-        let entries = fetch_each(store, keys, Some(ReadLevel::Linearizable)).await.map_err(Error::without_effect)?;
+        let is_local = self.may_be_local && store.server.can_read_locally(&keys);
+        let level = if is_local { ReadLevel::Local } else { ReadLevel::Linearizable };
+        let entries = fetch_each(store, keys, Some(level)).await.map_err(Error::without_effect)?;
         let mut more = Fetched { entries, ..Fetched::default() };
         if !prefixes.is_empty() {
             more.extend(read_together(store, prefixes, reservation).await?);
@@ -89,9 +162,8 @@ impl Reads {
         for ((_, key), entry) in &more.entries {
             self.bytes += key.len() + entry.as_ref().map_or(0, |entry| entry.value.len());
         }
-        if self.bytes > REPLY_BYTES_MAX {
-            return Err(Error::fixed("a script may read at most 64 MiB: read fewer values"));
-        }
+        self.check_limits()?;
+        self.has_local |= is_local;
         self.fetched.extend(more.clone());
         Ok(more)
     }
@@ -99,7 +171,7 @@ impl Reads {
     /// Whether the result of a run is valid without a commit that checks its reads. `None` if the run has failed.
     pub fn is_consistent(&self, evaluation: Option<&Evaluation>) -> bool {
         let has_one_read = evaluation.is_some_and(|it| it.reads.len() <= 1) && self.fetched.listings.is_empty();
-        self.is_snapshot || has_one_read
+        !self.has_local && (self.is_snapshot || has_one_read)
     }
 
     /// Reads everything again, at one point in time. Returns whether it was unchanged.
@@ -114,6 +186,7 @@ impl Reads {
         });
         self.fetched = snapshot;
         self.is_snapshot = true;
+        self.has_local = false;
         Ok(is_unchanged)
     }
 

@@ -90,7 +90,8 @@ impl Drop for StopOnDrop {
 ///
 /// Keys that were fetched one by one need not come from one state. A result with writes is valid all the same, because
 /// its commit checks every read. Any other result of several reads, an error too, is confirmed: everything is read
-/// again at a snapshot, and if a version differs the scripts run again on that snapshot.
+/// again at a snapshot, and if a version differs the scripts run again on that snapshot. The same holds for any row
+/// that the leader has read without a read round.
 pub async fn read_and_evaluate(
     transaction: &mut Transaction<'_>,
     pages: &mut PageReads,
@@ -110,7 +111,8 @@ pub async fn read_and_evaluate(
     let user = transaction.store.caller.authorizer()?.id_space();
     let changes = transaction.store.server.scripts.replication.prepare(user, transaction.commands).await;
     yield_if_large(transaction.commands.len()).await;
-    let mut reads = Reads::default();
+    // A stale row must not break a watch.
+    let mut reads = Reads::new(transaction.may_read_locally() && transaction.watched_keys().next().is_none());
     reads.fetch(transaction.store, keys.into_iter().map(Fetch::Key).collect(), None).await?;
     loop {
         let result = run(transaction, &mut reads, pages, reservation.clone(), deadline).await;
@@ -175,7 +177,9 @@ async fn run(
     let stop = StopOnDrop::default();
     let has_started = Arc::new(AtomicBool::new(false));
     let (sender, mut events) = mpsc::channel(1);
+    let local_reader = reads.local_reader(store);
     let job = Job {
+        local_reader: local_reader.clone(),
         commands: transaction.commands.to_vec(),
         db: transaction.db,
         databases: server.databases.len(),
@@ -202,6 +206,10 @@ async fn run(
             event = events.recv() => Some(event.ok_or(Error::fixed("the script's thread failed: see the node's log"))?),
             _ = ticks.tick() => None,
         };
+        if let Some(reader) = &local_reader {
+            reads.add_local(reader);
+            reads.check_limits()?;
+        }
         match event {
             Some(Event::Done(result)) => {
                 let mut evaluation = (*result)?;

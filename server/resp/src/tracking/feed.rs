@@ -102,6 +102,11 @@ impl Announcer {
         }
     }
 
+    /// Any key of the database may have changed.
+    pub fn announce_gap(&self, db: usize) {
+        self.send(Notice::Gap(db));
+    }
+
     fn send(&self, notice: Notice) {
         match &notice {
             Notice::Changes(db, changes) => {

@@ -18,6 +18,8 @@ pub struct Link {
     pub bytes_per_second: Option<u32>,
     /// The process whose connections carry nothing.
     pub cut_off: Option<u32>,
+    /// Whether only the replies to that process are held back.
+    pub passes_requests: bool,
     /// What has passed in both directions.
     pub bytes: usize,
 }
@@ -61,20 +63,26 @@ async fn serve(mut near: TcpStream, target: u16, link: Arc<Mutex<Link>>) -> io::
     let (from_near, to_near) = near.split();
     let (from_far, to_far) = far.split();
     tokio::select! {
-        ended = copy(from_near, to_far, &link, &dialler) => ended,
-        ended = copy(from_far, to_near, &link, &dialler) => ended,
+        ended = copy(from_near, to_far, &link, &dialler, true) => ended,
+        ended = copy(from_far, to_near, &link, &dialler, false) => ended,
     }
 }
 
-async fn copy(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, link: &Mutex<Link>, dialler: &str) -> io::Result<()> {
+async fn copy(
+    mut from: ReadHalf<'_>,
+    mut to: WriteHalf<'_>,
+    link: &Mutex<Link>,
+    dialler: &str,
+    is_request: bool,
+) -> io::Result<()> {
     let mut buffer = vec![0; 8 << 10];
     loop {
         let count = from.read(&mut buffer).await?;
         if count == 0 {
             return Ok(());
         }
-        let Link { bytes_per_second, cut_off, .. } = *link.lock();
-        if cut_off.is_some_and(|process| has_open(process, dialler)) {
+        let Link { bytes_per_second, cut_off, passes_requests, .. } = *link.lock();
+        if !(is_request && passes_requests) && cut_off.is_some_and(|process| has_open(process, dialler)) {
             while link.lock().cut_off.is_some() {
                 sleep(Duration::from_millis(100)).await;
             }

@@ -1,6 +1,7 @@
 //! The Redis protocol against real nodes: a small blocking client, and a cluster with a database of each kind.
 
 mod access;
+mod at_leader;
 mod backups;
 mod bad_input;
 mod blocking;

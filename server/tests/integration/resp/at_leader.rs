@@ -1,0 +1,249 @@
+//! Commands that run at their shard's leader: what they cost, who judges them, and what happens without an answer.
+
+use super::{Redis, encode, metric, tcp};
+use crate::{
+    cluster::{Cluster, Kvd, certificates::TestCa, wait_until},
+    links,
+    splits::split_at,
+};
+use kvorum_api::proto::Action;
+use kvorum_client::{Client, Options, Security, auth::grant};
+use rustix::process::Signal;
+use std::{
+    net::Shutdown,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+/// A busy machine must not turn into an error reply.
+const TIMEOUTS: &str = "[limits]\nrequest_timeout_default = \"30s\"\n[redis]\nscript_time_max = \"60s\"\n";
+const READ_ROUNDS: &str = "kv_consensus_read_rounds_total";
+const PROPOSALS: &str = "kv_consensus_proposals_total";
+
+async fn start() -> Cluster {
+    Cluster::start_with(3, |_| format!("[balance]\nenabled = false\n{TIMEOUTS}")).await
+}
+
+fn forwarded(node: &Kvd, outcome: &str) -> u64 {
+    metric(node, &format!("kv_server_redis_forwarded_total{{outcome=\"{outcome}\"}}"))
+}
+
+/// The leader, and then its followers.
+async fn by_role(cluster: &Cluster) -> [&Kvd; 3] {
+    Redis::connect(&cluster.nodes[0], 0).expect("RPUSH awake x", ":");
+    let leader = cluster.leader().await as usize - 1;
+    [0, 1, 2].map(|offset| &cluster.nodes[(leader + offset) % 3])
+}
+
+/// Returns once the signal has taken effect.
+async fn pause(node: &Kvd) {
+    node.signal(Signal::STOP);
+    let is_stopped = || std::fs::read_to_string(format!("/proc/{}/stat", node.pid())).unwrap().contains(") T ");
+    wait_until("the pause", || async { is_stopped().then_some(()) }).await;
+}
+
+/// A connection to a follower, once that forwards.
+fn connect_forwarding(node: &Kvd) -> Redis {
+    let mut redis = Redis::connect(node, 0);
+    let before = forwarded(node, "answered");
+    redis.wait_until("RPUSH awake x", |_| forwarded(node, "answered") > before);
+    redis
+}
+
+#[tokio::test]
+async fn write_takes_one_log_entry_and_no_read_round() {
+    let cluster = start().await;
+    let [leader, follower, _] = by_role(&cluster).await;
+    for mut redis in [Redis::connect(leader, 0), connect_forwarding(follower)] {
+        for commands in [
+            &["LPUSH list x"][..],
+            &["APPEND text x"],
+            &["EVAL return(redis.call('incr',KEYS[1]..redis.call('incr',KEYS[1]))) 1 id"],
+            &["MULTI", "INCR a", "HINCRBY h f 1", "EXEC"],
+            &["INCR hits", "EXPIRE hits 600", "SET page x", "SADD tag page", "GET hits", "TTL hits"],
+        ] {
+            let rounds = metric(leader, READ_ROUNDS);
+            let proposals = metric(leader, PROPOSALS);
+            for _ in 0..40 {
+                let replies = redis.pipeline(commands);
+                assert!(replies.iter().all(|reply| !reply.starts_with('-')), "{replies:?}");
+            }
+            // The metadata group counts too.
+            assert!(metric(leader, READ_ROUNDS) - rounds < 20, "{commands:?}");
+            assert!(metric(leader, PROPOSALS) - proposals < 60, "{commands:?}");
+        }
+        // What commits nothing needs a round.
+        for command in ["RPOP none", "SET text y NX", "EVAL return(redis.call('get',KEYS[1])) 1 none"] {
+            let rounds = metric(leader, READ_ROUNDS);
+            redis.expect(command, "$-1");
+            assert!(metric(leader, READ_ROUNDS) > rounds, "{command}");
+        }
+    }
+    script_reads_many_keys_without_rounds(leader, follower);
+    sender_publishes_and_invalidates(follower);
+    large_reply_and_slow_script_are_served(follower);
+    pushes_count_once_across_a_split(&cluster).await;
+}
+
+fn script_reads_many_keys_without_rounds(leader: &Kvd, follower: &Kvd) {
+    let mut redis = connect_forwarding(follower);
+    let rounds = metric(leader, READ_ROUNDS);
+    redis.expect("EVAL for\ti=1,2000\tdo\tredis.call('incr',KEYS[1]..i)end 1 many", "$-1");
+    assert!(metric(leader, READ_ROUNDS) - rounds < 100);
+    redis.expect("GET many2000", "$1 1");
+}
+
+fn sender_publishes_and_invalidates(follower: &Kvd) {
+    let mut redis = connect_forwarding(follower);
+    let mut subscriber = Redis::connect(follower, 0);
+    subscriber.expect("SUBSCRIBE news", "*3");
+    assert_eq!(redis.exec(&["RPUSH events x", "PUBLISH news a"]), "*2 :1 :1");
+    assert_eq!(subscriber.read(), "*3 $7 message $4 news $1 a");
+
+    let mut tracker = Redis::connect(follower, 0);
+    tracker.pipeline(&["HELLO 3", "CLIENT TRACKING ON", "GET computed"]);
+    redis.expect("EVAL return(redis.call('incr','computed')) 1 declared", ":1");
+    tracker.expect("PING", ">2 $10 invalidate *1 $8 computed");
+}
+
+fn large_reply_and_slow_script_are_served(follower: &Kvd) {
+    let mut redis = connect_forwarding(follower);
+    redis.expect(&format!("RPUSH large small {}", "v".repeat(100_000)), ":2");
+    let declined = forwarded(follower, "declined");
+    redis.expect("RPOP large", "$100000 v");
+    assert!(forwarded(follower, "declined") > declined);
+    redis.expect("LLEN large", ":1");
+
+    redis.send(encode("EVAL while(true)do\tend 1 endless"));
+    Redis::connect(follower, 0).wait_for("SCRIPT KILL", "+OK");
+    assert!(redis.read().starts_with("-ERR Script killed"));
+}
+
+/// The split separates the two keys of each transaction.
+async fn pushes_count_once_across_a_split(cluster: &Cluster) {
+    let is_over = Arc::new(AtomicBool::new(false));
+    let mut pushers = Vec::new();
+    for node in &cluster.nodes {
+        let mut redis = Redis::connect(node, 0);
+        let is_over = is_over.clone();
+        pushers.push(tokio::task::spawn_blocking(move || {
+            let mut count = 0_u64;
+            while !is_over.load(Ordering::Relaxed) {
+                let reply = redis.exec(&["RPUSH left x", "RPUSH right x"]);
+                assert!(reply.starts_with("*2 :"), "{reply}");
+                count += 1;
+            }
+            count
+        }));
+    }
+    split_at(cluster, "default", "m").await;
+    is_over.store(true, Ordering::Relaxed);
+    let mut total = 0_u64;
+    for pusher in pushers {
+        total += pusher.await.unwrap();
+    }
+    let lengths = Redis::connect(&cluster.nodes[0], 0).exec(&["LLEN left", "LLEN right"]);
+    assert_eq!(lengths, format!("*2 :{total} :{total}"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn popped_job_survives_a_lost_answer_and_the_leader() {
+    let proxied = links::start_with(3, TIMEOUTS).await;
+    let [leader, follower, _] = by_role(&proxied.cluster).await;
+    let mut worker = connect_forwarding(follower);
+    let mut observer = Redis::connect(leader, 0);
+    worker.expect("RPUSH jobs a b", ":2");
+    let link = &proxied.peers[leader.id as usize - 1].link;
+    link.lock().passes_requests = true;
+    link.lock().cut_off = Some(follower.pid());
+    worker.send(encode("LPOP jobs"));
+    observer.wait_for("LLEN jobs", ":1");
+    leader.signal(Signal::KILL);
+    assert_eq!(worker.read(), "$1 a");
+    worker.expect("LRANGE jobs 0 -1", "*1 $1 b");
+    assert_eq!(forwarded(follower, "recovered"), 1);
+}
+
+#[tokio::test]
+async fn late_batch_and_pop_of_a_departed_worker_have_no_effect() {
+    let cluster = start().await;
+    let [leader, follower, _] = by_role(&cluster).await;
+    let mut redis = connect_forwarding(follower);
+    pause(leader).await;
+    redis.expect("RPUSH jobs a", ":1");
+    leader.signal(Signal::CONT);
+    assert!(forwarded(follower, "cancelled") > 0);
+    Redis::connect(leader, 0).expect("RPUSH jobs b", ":2");
+
+    let [leader, follower, other] = by_role(&cluster).await;
+    let mut timed = Redis::connect(leader, 0);
+    let socket = tcp(leader);
+    let mut departing = Redis::over(socket.try_clone().unwrap());
+    pause(follower).await;
+    pause(other).await;
+    departing.send(encode("BRPOP jobs 0"));
+    socket.shutdown(Shutdown::Write).unwrap();
+    timed.expect("BRPOP jobs 0.1", "*-1");
+    follower.signal(Signal::CONT);
+    other.signal(Signal::CONT);
+    assert!(!departing.read().contains("jobs"));
+    timed.expect("RPUSH jobs c", ":3");
+}
+
+#[tokio::test]
+async fn leader_with_other_databases_leaves_commands_to_their_node() {
+    let settings = |id: u64| {
+        let databases = if id == 1 { r#"["other", "default"]"# } else { r#"["default"]"# };
+        format!("{TIMEOUTS}databases = {databases}\n[[keyspaces]]\nname = \"other\"\n")
+    };
+    let cluster = Cluster::start_with(3, settings).await;
+    let mut clients = [Redis::connect(&cluster.nodes[0], 1), Redis::connect(&cluster.nodes[1], 0)];
+    for length in 1..=10 {
+        clients[length % 2].expect("RPUSH list x", &format!(":{length}"));
+    }
+    Redis::connect(&cluster.nodes[0], 0).expect("EXISTS list", ":0");
+    assert!(cluster.nodes.iter().any(|node| forwarded(node, "declined") > 0));
+}
+
+#[tokio::test]
+async fn leader_judges_the_grants_of_a_forwarded_caller() {
+    let ca = TestCa::new();
+    let files = tempfile::tempdir().unwrap();
+    let tls = ca.tls_config(files.path());
+    let cluster = Cluster::start_with(3, |_| format!("{tls}\n{TIMEOUTS}")).await;
+    let root = ca.issue("root", &[]);
+    let security = Security::default().ca_pem(ca.pem()).identity_pem(root.0.clone(), root.1.clone());
+    let options = Options { timeout: Duration::from_secs(30), ..Options::default() };
+    let admin = Client::new_secure(cluster.endpoints(), options, security).unwrap();
+    let auth = admin.auth();
+    auth.enable().await.unwrap();
+    auth.add_role("app").await.unwrap();
+    let grants = vec![grant(Action::Read, "default", "app/"), grant(Action::Write, "default", "app/")];
+    auth.grant("app", grants).await.unwrap();
+    auth.add_user("app", &["app"], Some("a-long-password")).await.unwrap();
+    let token = auth.create_token(Some("app"), Duration::from_secs(3_600), Vec::new()).await.unwrap().secret;
+    let identity = ca.issue("app", &[]);
+    let by_token = format!("AUTH {token}");
+    let mut length = 0;
+    for node in &cluster.nodes {
+        // A node that knows the token knows the rest.
+        for (identity, sign_in) in
+            [(None, by_token.as_str()), (None, "AUTH app a-long-password"), (Some(&identity), "PING")]
+        {
+            let config = ca.connector(identity, &rustls::version::TLS13).config().clone();
+            let session = rustls::ClientConnection::new(config, "127.0.0.1".try_into().unwrap()).unwrap();
+            let mut app = Redis::over(rustls::StreamOwned::new(session, tcp(node)));
+            app.wait_for(sign_in, "+");
+            for denied in ["'get','secret'", "'set','secret',1", "'publish','secret',1"] {
+                app.expect(&format!("EVAL redis.call('rpush',KEYS[1],1)redis.call({denied}) 1 app/list"), "-NOPERM");
+            }
+            length += 1;
+            let replies = app.pipeline(&["RPUSH app/list x", "SET secret 1"]);
+            assert!(replies[0] == format!(":{length}") && replies[1].starts_with("-NOPERM"), "{replies:?}");
+        }
+    }
+    assert!(cluster.nodes.iter().any(|node| forwarded(node, "answered") > 10));
+}
