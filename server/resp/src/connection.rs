@@ -12,6 +12,7 @@ use super::{
     Server,
     blocking::{self, Presence, Wake},
     client::Client,
+    client_list,
     parse::{COMMAND_BYTES_MAX, Parser},
     pubsub::{Subscriptions, subscribe},
     reply::{Error, Reply},
@@ -88,6 +89,7 @@ struct Peer {
 }
 
 pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mut stop: watch::Receiver<bool>) {
+    let _registration = server.clients.register(&socket.info);
     let client = Client::new(server.clone(), socket.info.clone());
     let presence = client.presence.clone();
     let share = Share::new(server.clone(), presence.clone());
@@ -95,6 +97,7 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
         && let Ok(authorizer) = client.store.caller.authorizer()
     {
         authorizer.record_sign_in();
+        client_list::update(&client);
     }
     let input = BytesMut::new();
     let parser = Parser::default();

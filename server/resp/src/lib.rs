@@ -16,6 +16,7 @@
 
 mod blocking;
 mod client;
+mod client_list;
 mod commands;
 mod connection;
 mod contention;
@@ -74,6 +75,7 @@ struct Server {
     databases: Vec<String>,
     started: Instant,
     connections: AtomicUsize,
+    clients: client_list::ClientList,
     cursors: Cursors,
     feeds: tracking::feed::Feeds,
     inboxes: tracking::redirect::Inboxes,
@@ -180,6 +182,7 @@ pub async fn serve(
         databases,
         started: context.started,
         connections: AtomicUsize::new(0),
+        clients: client_list::ClientList::default(),
         cursors: Cursors::serve(&context.frontend),
         feeds,
         inboxes: Default::default(),

@@ -3,6 +3,7 @@
 use super::{keyword, server::REDIS_VERSION};
 use crate::{
     client::{Client, Library},
+    client_list::{self, DEFAULT_USER},
     parse,
     pubsub::Kind,
     reply::{Code, Error, OK, Reply, Result, SYNTAX, shown},
@@ -12,8 +13,6 @@ use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
 use kvorum_server_core::access::Denial;
 
-/// What Redis calls the user of a connection that names none.
-const DEFAULT_USER: &str = "default";
 const LABEL_BYTES_MAX: usize = 1 << 10;
 const WRONG_PASSWORD: Error = Error::coded(Code::WrongPass, "invalid username-password pair or user is disabled.");
 
@@ -38,6 +37,7 @@ pub async fn quit(client: &mut Client, _: &[Bytes]) -> Result {
 
 pub async fn reset(client: &mut Client, _: &[Bytes]) -> Result {
     client.reset();
+    client_list::update(client);
     Ok(Reply::Status("RESET"))
 }
 
@@ -70,6 +70,7 @@ async fn sign_in(client: &mut Client, user: &[u8], secret: &[u8]) -> Result<()> 
     authorizer.record_sign_in();
     drop(authorizer);
     client.change_caller(caller);
+    client_list::update(client);
     Ok(())
 }
 
@@ -103,6 +104,7 @@ pub async fn hello(client: &mut Client, args: &[Bytes]) -> Result {
     client.output.is_resp3 = is_resp3;
     if let Some(name) = name {
         client.name = name;
+        client_list::update(client);
     }
     // Clients enable features by this name and version.
     Ok(Reply::map([
@@ -138,6 +140,7 @@ pub fn getname(client: &mut Client, _: &[Bytes]) -> Result {
 
 pub fn setname(client: &mut Client, args: &[Bytes]) -> Result {
     client.name = label("Client names", &args[2])?;
+    client_list::update(client);
     Ok(OK)
 }
 

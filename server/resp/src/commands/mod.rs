@@ -28,7 +28,7 @@ pub use scan::check_pattern;
 
 use super::{
     client::Client,
-    parse,
+    client_list, parse,
     pubsub::{
         self,
         Kind::{Channel, Pattern, Shard},
@@ -455,6 +455,7 @@ pub static COMMANDS: &[Spec] = &[
     spec("pubsub|help", 2, NONE, Session(listing::help)),
     spec("client|id", 2, NONE, Session(connection::id)),
     spec("client|info", 2, NONE, Session(connection::info)),
+    spec("client|list", -2, NONE, Session(client_list::list)),
     spec("client|getname", 2, NONE, Session(connection::getname)),
     spec("client|setname", 3, NONE, Session(connection::setname)),
     spec("client|setinfo", 4, NONE, Session(connection::setinfo)),

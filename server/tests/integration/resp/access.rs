@@ -70,7 +70,14 @@ async fn grants_apply_and_a_revocation_ends_tracking() {
     assert!(!app.call("INFO keyspace").contains("db0"), "the count includes keys that it may not read");
     let redirect = format!("CLIENT TRACKING ON REDIRECT {}", &operator.call("CLIENT ID")[1..]);
     app.expect(&redirect, "-ERR The client ID you want redirect to does not exist");
+    app.expect("CLIENT SETNAME worker", "+OK");
+    let own = app.call("CLIENT LIST");
+    assert!(own.matches("addr=").count() == 1 && own.ends_with(" user=app\n"), "{own}");
+    let all = operator.call("CLIENT LIST");
+    assert!(all.contains(" name=worker ") && all.contains(" user=root\n"), "{all}");
     assert_eq!(app.pipeline(&["RESET", "GET app/a"]), ["+RESET", "-NOAUTH Authentication required."]);
+    app.expect("CLIENT LIST", "-NOAUTH");
+    assert!(!operator.call("CLIENT LIST").contains("user=app"));
 
     app.expect(&format!("HELLO 3 AUTH default {token}"), "%7");
     app.expect("CLIENT TRACKING ON BCAST", "-NOPERM");
@@ -81,4 +88,6 @@ async fn grants_apply_and_a_revocation_ends_tracking() {
     assert_eq!(app.read(), ">2 $10 invalidate _");
     assert!(app.read().starts_with("-NOPERM"));
     assert_eq!(app.read(), "");
+    drop(app);
+    operator.wait_until("CLIENT LIST", |reply| reply.matches("addr=").count() == 1);
 }

@@ -17,6 +17,7 @@ for protocol in (2, 3):
     assert client.pipeline().incr("a").incrby("b", 5).get("a").execute() == [2, 7, "2"]
     assert sorted(client.scan_iter(count=2)) == ["a", "b", "name"]
     assert client.info()["server_name"] == "kvorum" and client.client_info()["db"] == 1
+    assert "test" in [connection["name"] for connection in client.client_list()]
     assert client.command()["get"]["arity"] == 2 and client.config_get("maxmemory") == {"maxmemory": "0"}
 
     with client.pipeline() as transaction:
