@@ -82,6 +82,8 @@ pub struct Blocked {
     command: Command,
     wake: Arc<Notify>,
     deadline: Option<Instant>,
+    /// Whether it reads a stream from `$`.
+    is_from_last_id: bool,
     /// After an outage.
     paused_until: Option<Instant>,
     revoked: BoxFuture<'static, Denial>,
@@ -147,8 +149,19 @@ pub async fn start(client: &mut Client, command: Command) -> Result<Option<Reply
         has_tried,
         wake: wake.clone(),
     });
-    client.blocked =
-        Some(Blocked { bytes, server, ticket, command, wake, deadline, paused_until: None, revoked, _feed: feed });
+    let is_from_last_id = command.args != args;
+    client.blocked = Some(Blocked {
+        bytes,
+        server,
+        ticket,
+        command,
+        wake,
+        deadline,
+        is_from_last_id,
+        paused_until: None,
+        revoked,
+        _feed: feed,
+    });
     Ok(None)
 }
 
@@ -234,6 +247,10 @@ pub async fn resume(client: &mut Client, wake: Wake) {
             reply
         }
         (Departure::Unserved { .. }, Some(denial)) => Reply::Error(denial.into()),
+        // The feed may be late, as after a failover, and the client's next `$` would skip what it has not reported.
+        (Departure::Unserved { .. }, None) if blocked.is_from_last_id => {
+            Box::pin(group_commit::run_alone(client, &blocked.command)).await.into()
+        }
         (Departure::Unserved { has_tried: true }, None) => Reply::NullArray,
         // Only a read can show that its keys are empty.
         (Departure::Unserved { has_tried: false }, None) => {

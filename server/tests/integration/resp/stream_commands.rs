@@ -3,9 +3,12 @@
 use super::{
     Redis,
     blocking::{block, leader_of_default, replies, wait_for_blocked},
-    start, strings,
+    encode, start, strings,
 };
 use crate::cluster::{Cluster, wait_until};
+use rustix::process::Signal;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
 
 /// The reply with one entry, whose id has one digit and whose only field is `f v`.
 fn one_entry(key: &str, id: u8) -> String {
@@ -20,9 +23,11 @@ async fn stream_readers_wake_through_any_node() {
     changes_of_a_group_end_its_waits(&cluster);
     idle_polls_write_nothing(&cluster);
     backlog_comes_in_parts_and_is_trimmed(&cluster);
+    one_command_reads_the_pages_of_many_streams(&cluster);
     let mut ap = Redis::connect(&cluster.nodes[0], 2);
     ap.expect("XADD s * f v", "-ERR XADD needs consensus");
     ap.expect("XREAD BLOCK 0 STREAMS s $", "-ERR XREAD needs consensus");
+    timeout_skips_no_entry_that_the_feed_reports_late(&cluster).await;
 
     let leader = wait_until("a leader", || leader_of_default(&cluster)).await;
     let survivors: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
@@ -34,6 +39,39 @@ async fn stream_readers_wake_through_any_node() {
     writer.wait_for("XLEN after", ":1");
     writer.expect("XADD after 2 f v", "$3 2-0");
     assert_eq!(replies(&mut readers), vec![one_entry("after", 2); 2]);
+}
+
+async fn timeout_skips_no_entry_that_the_feed_reports_late(cluster: &Cluster) {
+    let timeout = Duration::from_secs(1);
+    let leader = wait_until("a leader", || leader_of_default(cluster)).await as usize;
+    let follower = &cluster.nodes[leader % 3];
+    let mut observer = Redis::connect(follower, 0);
+    let mut reader = Redis::connect(follower, 0);
+    let sent = Instant::now();
+    reader.send(encode(&format!("XREAD BLOCK {} STREAMS late $", timeout.as_millis())));
+    observer.wait_until("INFO clients", |reply| reply.contains("blocked_clients:1\r") || sent.elapsed() >= timeout);
+    follower.signal(Signal::STOP);
+    Redis::connect(&cluster.nodes[leader - 1], 0).expect("XADD late 1 f v", "$3 1-0");
+    // On a busy machine the wait may have ended first.
+    let was_waiting = sent.elapsed() < timeout;
+    sleep(timeout).await;
+    follower.signal(Signal::CONT);
+    let reply = reader.read();
+    assert!(reply == one_entry("late", 1) || !was_waiting, "{reply}");
+}
+
+/// The first stream has no pages, so it is changed before the command finds that the others lack theirs.
+fn one_command_reads_the_pages_of_many_streams(cluster: &Cluster) {
+    let mut redis = Redis::connect(&cluster.nodes[0], 1);
+    for (key, bytes) in [("m1", 1), ("m2", 9_000), ("m3", 9_000)] {
+        redis.expect(&format!("XGROUP CREATE {key} g 0 MKSTREAM"), "+OK");
+        redis.exec(&Vec::from_iter((1..=5).map(|id| format!("XADD {key} {id} f {}", "v".repeat(bytes)))));
+    }
+    let all = redis.call("XREAD STREAMS m1 m2 m3 0 0 0");
+    assert_eq!(all.matches(" f ").count(), 15);
+    redis.expect("XREADGROUP GROUP g c STREAMS m1 m2 absent > > >", "-NOGROUP");
+    assert!(redis.call("XREADGROUP GROUP g c STREAMS m1 m2 m3 > > >") == all);
+    assert!(redis.call("XREADGROUP GROUP g c STREAMS m1 m2 m3 0 0 0") == all);
 }
 
 fn one_entry_wakes_every_reader_and_group(cluster: &Cluster) {
@@ -121,7 +159,10 @@ fn backlog_comes_in_parts_and_is_trimmed(cluster: &Cluster) {
     let oversized = redis.call(&format!("XADD log MAXLEN 1 * f {}", "v".repeat(2 << 20)));
     assert!(oversized.contains("value_bytes_max"), "{oversized}");
 
-    redis.expect(&format!("XADD wide 1 f {}", "v".repeat(1_000_000)), "$3 1-0");
+    for _ in 0..5 {
+        redis.expect(&format!("XADD wide * f {}", "v".repeat(1_000_000)), "$");
+    }
+    redis.expect("XREAD STREAMS wide 0", "*1 *2 $4 wide *4 ");
     let repeated = format!("XREAD STREAMS{}{}", " wide".repeat(100), " 0".repeat(100));
     redis.expect(&repeated, "-ERR this needs more than 64 MiB");
 }

@@ -1,9 +1,11 @@
 //! `XINFO`, which describes a stream, its consumer groups and their consumers. Pure.
 
-use super::{entries_reply, entry_reply, idle_ms, ids, lag::StreamExtent, no_group, subcommand_syntax};
+use super::{
+    PENDING_ROWS_MAX, entries_reply, entry_reply, idle_ms, ids, lag::StreamExtent, no_group, subcommand_syntax,
+};
 use crate::{
     commands::{integer, keys::NO_SUCH_KEY, keyword},
-    reply::{Reply, Result},
+    reply::{REPLY_TOO_LARGE, Reply, Result},
     view::View,
 };
 use bytes::Bytes;
@@ -90,7 +92,11 @@ pub fn of_stream(view: &mut View<'_>, args: &[Bytes]) -> Result {
         if let Some(count) = count {
             fields.push(("entries", entries_reply(stream.range(pages, ids::ALL, End::Front, count)?)));
             let mut groups = Vec::new();
-            for info in stream.groups(pages)? {
+            let infos = stream.groups(pages)?;
+            if infos.iter().map(|info| info.pending.min(count)).sum::<u64>() > PENDING_ROWS_MAX as u64 {
+                return Err(REPLY_TOO_LARGE);
+            }
+            for info in infos {
                 groups.push(full_group(stream, pages, &extent, &info, count)?);
             }
             fields.push(("groups", Reply::Array(groups)));

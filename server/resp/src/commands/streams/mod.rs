@@ -11,9 +11,12 @@ pub mod pending;
 pub mod reads;
 
 use super::{elements::bulks, keyword};
-use crate::reply::{Code, Error, Reply, shown};
+use crate::reply::{Code, ELEMENT_BYTES, Error, REPLY_BYTES_MAX, Reply, shown};
 use bytes::Bytes;
 use kvorum_collections::StreamEntry;
+
+/// The pending entries that fit into a reply. They are far larger there than in their pages.
+const PENDING_ROWS_MAX: usize = REPLY_BYTES_MAX / (5 * ELEMENT_BYTES);
 
 fn entry_reply(entry: StreamEntry) -> Reply {
     Reply::Array(vec![Reply::text(entry.id), Reply::Array(bulks(entry.fields))])

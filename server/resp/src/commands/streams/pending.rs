@@ -1,10 +1,10 @@
 //! The commands that acknowledge, list and claim the pending entries of a consumer group. Pure.
 
-use super::{entry_reply, groups::Recipient, idle_ms, ids, no_key_or_group};
+use super::{PENDING_ROWS_MAX, entry_reply, groups::Recipient, idle_ms, ids, no_key_or_group};
 use crate::{
     commands::{elements::chunks, integer, keyword},
     parse,
-    reply::{Error, Reply, Result, SYNTAX, shown},
+    reply::{Error, REPLY_TOO_LARGE, Reply, Result, SYNTAX, shown},
     view::View,
 };
 use bytes::Bytes;
@@ -61,6 +61,9 @@ pub fn xpending(view: &mut View<'_>, args: &[Bytes]) -> Result {
                     let row = vec![Reply::text(id), Reply::Bulk(consumer), Reply::Integer(idle), deliveries.into()];
                     rows.push(Reply::Array(row));
                 }
+            }
+            if rows.len() > PENDING_ROWS_MAX {
+                return Err(REPLY_TOO_LARGE);
             }
             match next {
                 Some(next) if rows.len() < count => range = next..=*range.end(),
@@ -220,7 +223,7 @@ pub fn xautoclaim(view: &mut View<'_>, args: &[Bytes]) -> Result {
 /// Claims idle entries and drops the records of deleted ones, `count` in all. The reply starts with the next cursor.
 fn claim_from(stream: &mut Stream, pages: &mut dyn Pages, claim: &Claim<'_>, start: StreamId, count: usize) -> Result {
     let group = claim.recipient.group;
-    let examined_max = count.saturating_mul(EXAMINED_PER_CLAIM);
+    let examined_max = count.saturating_mul(EXAMINED_PER_CLAIM).min(PENDING_ROWS_MAX);
     let pending = stream.pending(pages, group, None, start..=StreamId::MAX, End::Front, examined_max as u64 + 1)?;
     // Only the entries up to the last possible claim are read.
     let last_claim = (0..pending.len()).filter(|index| claim.may_take(&pending[*index])).nth(count - 1);

@@ -22,6 +22,8 @@ use std::time::Duration;
 /// The entries of each stream in a reply without `COUNT`. A reader that is far behind gets its backlog in parts, since
 /// the whole might never fit into a reply.
 const COUNT_DEFAULT: u64 = 10_000;
+/// The size of such a part, if the entries are of the stream's average size.
+const PART_BYTES: u64 = 4 << 20;
 
 /// Tells `XREAD` from `XREADGROUP`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,7 +40,7 @@ pub struct StreamRead<'a> {
     /// One for each key.
     ids: &'a [Bytes],
     timeout: Option<Duration>,
-    count: u64,
+    count: Option<u64>,
     /// The group and the consumer.
     names: Option<(&'a Bytes, &'a Bytes)>,
     needs_ack: bool,
@@ -51,7 +53,7 @@ impl<'a> StreamRead<'a> {
             may_block: false,
             ids: &[],
             timeout: None,
-            count: COUNT_DEFAULT,
+            count: None,
             names: None,
             needs_ack: true,
         };
@@ -69,7 +71,7 @@ impl<'a> StreamRead<'a> {
                 }
                 ("count", [count, rest @ ..]) => {
                     let count = integer(count)?;
-                    read.count = if count > 0 { count as u64 } else { COUNT_DEFAULT };
+                    read.count = if count > 0 { Some(count as u64) } else { None };
                     rest
                 }
                 ("group", [_, _, ..]) | ("noack", _) if reader == Reader::Single => {
@@ -98,6 +100,13 @@ impl<'a> StreamRead<'a> {
         }
         let (keys, ids) = streams.split_at(streams.len() / 2);
         Ok(StreamRead { keys, ids, ..read })
+    }
+
+    fn count_in(&self, stream: &Stream) -> u64 {
+        self.count.unwrap_or_else(|| {
+            let entry_bytes = (stream.bytes() - stream.group_bytes()) / stream.len().max(1);
+            (PART_BYTES / entry_bytes.max(1)).clamp(1, COUNT_DEFAULT)
+        })
     }
 }
 
@@ -137,15 +146,30 @@ fn streams_reply(streams: Vec<Reply>) -> Reply {
     if streams.is_empty() { Reply::NullArray } else { Reply::Keyed(streams) }
 }
 
+/// Runs the part of a command that uses one key; `None` if that lacks a page. The command will be repeated then, but
+/// goes on to its other keys, so that the number of repetitions does not grow with the number of streams.
+fn try_key<T>(view: &mut View<'_>, key: &Bytes, run: impl FnOnce(&mut View<'_>) -> Result<T>) -> Result<Option<T>> {
+    let key = (view.db, key.clone());
+    if view.missing_pages.contains_key(&key) {
+        return Ok(None);
+    }
+    let result = run(view);
+    if view.missing_pages.contains_key(&key) { Ok(None) } else { result.map(Some) }
+}
+
 pub fn xread(view: &mut View<'_>, args: &[Bytes]) -> Result {
     let read = StreamRead::parse(args, Reader::Single)?;
     let mut streams = Vec::new();
     for (key, id) in read.keys.iter().zip(read.ids) {
-        let entries = view.read(key, |stream: &Stream, pages| {
-            let after = position_in(stream, id)?;
-            Ok(stream.range(pages, ids::after(after), End::Front, read.count)?)
+        let entries = try_key(view, key, |view| {
+            view.read(key, |stream: &Stream, pages| {
+                let after = position_in(stream, id)?;
+                Ok(stream.range(pages, ids::after(after), End::Front, read.count_in(stream))?)
+            })
         })?;
-        if !entries.is_empty() {
+        if let Some(entries) = entries
+            && !entries.is_empty()
+        {
             add_stream(view, &mut streams, key, entries_reply(entries))?;
         }
     }
@@ -162,18 +186,25 @@ pub fn xreadgroup(view: &mut View<'_>, args: &[Bytes]) -> Result {
     }
     let mut starts = Vec::new();
     for (key, id) in read.keys.iter().zip(read.ids) {
-        if view.read(key, |stream: &Stream, pages| Ok(stream.group(pages, group)?))?.is_none() {
+        let has_group = try_key(view, key, |view| {
+            view.read(key, |stream: &Stream, pages| Ok(stream.group(pages, group)?.is_some()))
+        })?;
+        if has_group == Some(false) {
             return Err(no_key_or_group(key, group, " in XREADGROUP with GROUP option"));
         }
         starts.push(history_start(id)?);
     }
     let mut streams = Vec::new();
     for (key, start) in read.keys.iter().zip(starts) {
-        let entries = view.edit(key, |stream: &mut Stream, pages| match start {
-            Some(after) => deliver_again(stream, pages, recipient, after, read.count),
-            None => deliver_new(stream, pages, recipient, &read),
+        let entries = try_key(view, key, |view| {
+            view.edit(key, |stream: &mut Stream, pages| match start {
+                Some(after) => deliver_again(stream, pages, recipient, after, &read),
+                None => deliver_new(stream, pages, recipient, &read),
+            })
         })?;
-        if start.is_some() || !entries.is_empty() {
+        if let Some(entries) = entries
+            && (start.is_some() || !entries.is_empty())
+        {
             add_stream(view, &mut streams, key, Reply::Array(entries))?;
         }
     }
@@ -203,7 +234,7 @@ fn deliver_new(
     read: &StreamRead<'_>,
 ) -> Result<Vec<Reply>> {
     let mut group = stream.group(pages, recipient.group)?.expect("the group was checked");
-    let entries = stream.range(pages, ids::after(group.last_delivered_id), End::Front, read.count)?;
+    let entries = stream.range(pages, ids::after(group.last_delivered_id), End::Front, read.count_in(stream))?;
     if entries.is_empty() {
         recipient.record(stream, pages, Activity::Idle)?;
         return Ok(Vec::new());
@@ -228,10 +259,11 @@ fn deliver_again(
     pages: &mut dyn Pages,
     recipient: Recipient<'_>,
     after: StreamId,
-    count: u64,
+    read: &StreamRead<'_>,
 ) -> Result<Vec<Reply>> {
     let owner = Some(&recipient.consumer[..]);
-    let pending = stream.pending(pages, recipient.group, owner, ids::after(after), End::Front, count)?;
+    let pending =
+        stream.pending(pages, recipient.group, owner, ids::after(after), End::Front, read.count_in(stream))?;
     let wanted: Vec<StreamId> = pending.iter().map(|old| old.id).collect();
     let mut replies = Vec::new();
     let mut delivered = Vec::new();
