@@ -120,7 +120,9 @@ pub async fn start(client: &mut Client, command: Command) -> Result<Option<Reply
     streams::resolve_ids(&mut client.store, client.db, blocking, &mut command.args).await?;
     // Otherwise it would take an element from those who came first.
     let has_tried = !server.blocking.queues.is_serving(client.db, blocking);
-    let pop = client.presence.start_pop(deadline);
+    // A read from `$` must not end with a null unless it has seen the stream.
+    let is_from_last_id = command.args != args;
+    let pop = client.presence.start_pop(if is_from_last_id { None } else { deadline });
     let reply = if has_tried {
         let Some(reply) = group_commit::pop(client, &command, &pop).await? else {
             // The rest of its pipeline must not run as if the pop had timed out.
@@ -149,7 +151,6 @@ pub async fn start(client: &mut Client, command: Command) -> Result<Option<Reply
         has_tried,
         wake: wake.clone(),
     });
-    let is_from_last_id = command.args != args;
     client.blocked = Some(Blocked {
         bytes,
         server,
