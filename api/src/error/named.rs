@@ -73,9 +73,9 @@ impl Refused {
     pub fn stream_not_accepted(key: &[u8]) -> Self {
         let shown = key[..key.len().min(KEY_BYTES_SHOWN)].escape_ascii();
         let problem = format!(
-            "key \"{shown}\" holds a stream, which this client would take for a string: upgrade kvctl or the client \
-             library, and opt in to collections (Rust: with_collections(); Python: collections=True; HTTP: \
-             ?collections=true; gRPC: the metadata {} and {} set to 1)",
+            "key \"{shown}\" holds a stream, which this client may take for another type: upgrade kvctl, or opt in to \
+             streams (Rust: with_streams(); Python: streams=True; HTTP: ?streams=true; gRPC: the metadata {} and {} \
+             set to 1)",
             collection::HEADER,
             collection::STREAMS_HEADER
         );
