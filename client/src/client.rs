@@ -9,7 +9,10 @@ use crate::{
     retry::{hedge::HedgeBudget, inflight::InflightWrites, request_id::CLIENT_BYTES},
     routing::refresh::Refreshes,
     security::Security,
-    transport::{channel::ChannelFactory, pool::ConnectionPool},
+    transport::{
+        channel::{AcceptedTypes, ChannelFactory},
+        pool::ConnectionPool,
+    },
     txn::ClientIdPool,
 };
 use bytes::Bytes;
@@ -111,7 +114,15 @@ impl Client {
     /// Without it, reading a collection fails, and watches and writes leave its value out.
     #[must_use]
     pub fn with_collections(self) -> Self {
-        self.inner.pool.accept_collections();
+        self.inner.pool.accept(AcceptedTypes::Collections);
+        self
+    }
+
+    /// As [`Client::with_collections`], and also accepts streams. Check
+    /// [`Collection::is_stream`](crate::Collection::is_stream) before using a collection's `kind`.
+    #[must_use]
+    pub fn with_streams(self) -> Self {
+        self.inner.pool.accept(AcceptedTypes::Streams);
         self
     }
 

@@ -598,6 +598,8 @@ class Keyspace(Resource[_native.Keyspace]):
         command["parameters"] = _parameters.to_json(rows.get("parameters")) or None
         if rows.get("raw") and self._client._settings.collections:
             command["collections"] = True
+        if rows.get("raw") and self._client._settings.streams:
+            command["streams"] = True
         return plan(self._flight_settings(), command | {"columns": None if columns is None else _listed(columns)})
 
     def _to_arrow(self, columns: Sequence[str] | None = None, **rows: Unpack[Selection]) -> pyarrow.Table:

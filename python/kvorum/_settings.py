@@ -30,6 +30,7 @@ class Settings:
     identity: tuple[bytes, bytes] | None = field(repr=False)
     token: str | None = field(repr=False)
     login: tuple[str, str] | None = field(repr=False)
+    streams: bool = False
 
 
 def settings(
@@ -38,6 +39,7 @@ def settings(
     timeout: Seconds = 5.0,
     routing: Literal["auto", "direct", "endpoints"] = "auto",
     collections: bool = False,
+    streams: bool = False,
     ca: File | None = None,
     certificate: File | None = None,
     key: File | None = None,
@@ -50,7 +52,8 @@ def settings(
     `timeout` bounds each call with all its retries; for scans, bulk reads and loads it bounds the wait for an answer.
     With `routing="endpoints"` no other address is used, as behind a load balancer. `ca` switches TLS on; it,
     `certificate` and `key` are paths of PEM files. With `collections`, reads return the hashes, sets, sorted sets and
-    lists of the Redis protocol as JSON, and streams as summaries (see `Entry.collection`); without it they fail.
+    lists of the Redis protocol as JSON (see `Entry.collection`); without it they fail. `streams` does the same, and
+    also accepts the summaries of streams.
     """
     if (certificate is None) != (key is None) or (user is None) != (password is None):
         raise ValueError("certificate goes with key, and user with password: give both or neither")
@@ -65,4 +68,5 @@ def settings(
         None if certificate is None or key is None else (Path(certificate).read_bytes(), Path(key).read_bytes()),
         None if token is None else token.strip(),
         None if user is None or password is None else (user, password),
+        streams,
     )

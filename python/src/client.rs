@@ -25,6 +25,7 @@ struct Settings {
     timeout: Seconds,
     routing: String,
     collections: bool,
+    streams: bool,
     ca: Option<Data>,
     identity: Option<(Data, Data)>,
     token: Option<String>,
@@ -119,10 +120,13 @@ impl Client {
         }
         let endpoints = settings.endpoints;
         let accepts_collections = settings.collections;
+        let accepts_streams = settings.streams;
         let options = Options { timeout: settings.timeout.0, ..Options::default() };
         Ok(Op::new(async move {
             let mut client = kvorum_client::Client::connect_secure(endpoints, options, security).await?;
-            if accepts_collections {
+            if accepts_streams {
+                client = client.with_streams();
+            } else if accepts_collections {
                 client = client.with_collections();
             }
             Ok(Client(Owned::new(client.with_routing(routing))))

@@ -11,6 +11,7 @@ import kvorum
 from kvorum import Client, Collection, Keyspace
 
 PREFIX = "collections/"
+STREAM = "collections-stream"
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -22,6 +23,7 @@ def _written() -> None:
                 port.hset(PREFIX + "a", "price", "1.50")
                 port.hset(PREFIX + "b", "price", "10")
                 port.hset(PREFIX + "wide", mapping=wide)
+                port.xadd(STREAM, {"a": "b"}, maxlen=1, approximate=False)
                 return
             except redis.RedisError:
                 # On a busy machine a command may time out. Each can be repeated.
@@ -64,3 +66,15 @@ def test_flight_has_fields_as_columns_and_raw_rows_with_their_type(client: Clien
     raw = accepting.to_arrow(prefix=PREFIX, raw=True).sort_by("key")
     assert raw["value"].to_pylist()[1:] == [b'{"price":"10"}', None]
     assert (raw["collection"].to_pylist(), raw["count"].to_pylist()) == (["hash"] * 3, [1, 1, 1_500])
+
+
+def test_streams_need_their_own_option(endpoints: list[str], accepting: Keyspace) -> None:
+    with pytest.raises(kvorum.InvalidRequest, match="streams=True"):
+        list(accepting.scan(STREAM))
+    with pytest.raises(kvorum.InvalidRequest, match="streams=True"):
+        accepting.to_arrow(prefix=STREAM, raw=True)
+    with kvorum.connect(endpoints, timeout=30, streams=True) as client:
+        keyspace = client.keyspace("default")
+        assert [entry.collection for entry in keyspace.scan(STREAM)] == [Collection("stream", 1, True)]
+        raw = keyspace.to_arrow(prefix=STREAM, raw=True)
+        assert (raw["collection"].to_pylist(), raw["value"].to_pylist()) == (["stream"], [None])

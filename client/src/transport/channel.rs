@@ -29,11 +29,19 @@ pub type Channel = InterceptedService<tonic::transport::Channel, CommonMetadata>
 #[derive(Clone, Debug, Default)]
 struct Authorization(Option<AsciiMetadataValue>);
 
+/// The types that replies may have. Each variant includes the earlier ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum AcceptedTypes {
+    Plain,
+    Collections,
+    Streams,
+}
+
 /// The metadata of every request.
 #[derive(Clone, Debug)]
 pub struct CommonMetadata {
     authorization: Authorization,
-    accepts_collections: bool,
+    accepted: AcceptedTypes,
 }
 
 impl Interceptor for CommonMetadata {
@@ -41,8 +49,10 @@ impl Interceptor for CommonMetadata {
         if let Some(value) = &self.authorization.0 {
             request.metadata_mut().insert("authorization", value.clone());
         }
-        if self.accepts_collections {
+        if self.accepted >= AcceptedTypes::Collections {
             request.metadata_mut().insert(collection::HEADER, AsciiMetadataValue::from_static("1"));
+        }
+        if self.accepted == AcceptedTypes::Streams {
             request.metadata_mut().insert(collection::STREAMS_HEADER, AsciiMetadataValue::from_static("1"));
         }
         Ok(request)
@@ -80,7 +90,7 @@ pub(crate) struct ChannelFactory {
     connector: Option<Connector>,
     authorization: Authorization,
     connect_timeout: Duration,
-    pub(crate) accepts_collections: bool,
+    pub(crate) accepted: AcceptedTypes,
 }
 
 impl ChannelFactory {
@@ -95,7 +105,7 @@ impl ChannelFactory {
             (None, None) => None,
         };
         let authorization = security.credentials.as_ref().map(Authorization::new).transpose()?.unwrap_or_default();
-        Ok(ChannelFactory { connector, authorization, connect_timeout, accepts_collections: false })
+        Ok(ChannelFactory { connector, authorization, connect_timeout, accepted: AcceptedTypes::Plain })
     }
 
     pub(crate) fn with_token(self, token: String) -> Result<Self, Refused> {
@@ -154,7 +164,7 @@ impl ChannelFactory {
             }
         };
         let authorization = self.authorization.clone();
-        let metadata = CommonMetadata { authorization, accepts_collections: self.accepts_collections };
+        let metadata = CommonMetadata { authorization, accepted: self.accepted };
         InterceptedService::new(channel, metadata)
     }
 }

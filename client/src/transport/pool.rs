@@ -13,7 +13,7 @@
 
 use super::{
     breaker::BreakerFailure,
-    channel::{Channel, ChannelFactory},
+    channel::{AcceptedTypes, Channel, ChannelFactory},
     connection::{Connection, Handshake},
     stream::{Stream, StreamContext},
     tasks::Tasks,
@@ -166,7 +166,7 @@ impl ConnectionPool {
     ) -> Result<(), Refused> {
         let mut known = self.known.lock();
         let mut channels = replace(known.channels.clone())?;
-        channels.accepts_collections = known.channels.accepts_collections;
+        channels.accepted = known.channels.accepted;
         for address in known.endpoints.iter() {
             channels.check(address)?;
         }
@@ -177,10 +177,10 @@ impl ConnectionPool {
     }
 
     /// Replaces every connection, because a stream keeps the metadata that it was opened with.
-    pub(crate) fn accept_collections(&self) {
+    pub(crate) fn accept(&self, types: AcceptedTypes) {
         let mut known = self.known.lock();
-        if !known.channels.accepts_collections {
-            known.channels.accepts_collections = true;
+        if known.channels.accepted < types {
+            known.channels.accepted = types;
             known.nodes.clear();
         }
     }

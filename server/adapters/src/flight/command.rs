@@ -10,7 +10,10 @@ use kvorum_api::{
     snapshot::time_text,
     units,
 };
-use kvorum_server_core::services::query::{NO_AGGREGATES, isolation::Scope};
+use kvorum_server_core::{
+    frontend::ReadOptions,
+    services::query::{NO_AGGREGATES, isolation::Scope},
+};
 use serde::{
     Deserialize, Serialize,
     de::{DeserializeOwned, IgnoredAny},
@@ -59,6 +62,9 @@ pub struct Read {
     /// Whether a raw read accepts collections, and has columns that describe them.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub collections: bool,
+    /// As `collections`, and with streams.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub streams: bool,
     /// In a ticket, a snapshot id. Older nodes refuse a field that they do not know, even if it is null.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
@@ -203,6 +209,12 @@ pub fn scope_json(scope: Scope) -> serde_json::Value {
 }
 
 impl Read {
+    /// Adds what the request's metadata accepts.
+    pub fn opt_in(&mut self, options: ReadOptions) {
+        self.collections |= self.raw && options.accepts_collections;
+        self.streams |= self.raw && options.accepts_all();
+    }
+
     /// The moment that the caller asked for.
     pub fn moment(&self) -> Result<Option<ReadAt>, Refused> {
         let at = self.at.as_deref().map(str::parse::<ReadAt>).transpose();

@@ -54,8 +54,8 @@ pub struct Layout {
     pub plan: Arc<Plan>,
     outputs: Vec<Output>,
     schema: SchemaRef,
-    /// Whether a raw read accepts collections.
-    has_collections: bool,
+    /// What a raw read accepts.
+    options: ReadOptions,
 }
 
 struct Output {
@@ -154,10 +154,15 @@ impl Layout {
         };
         let outputs: Option<Vec<Output>> = columns.iter().map(output).collect();
         let outputs = outputs.filter(|outputs| outputs.is_empty() == read.raw).ok_or_else(invalid)?;
-        let fields = if read.raw { raw_fields(read.collections) } else { outputs.iter().map(Output::field).collect() };
+        let options = ReadOptions::from_flags(read.collections, read.streams);
+        let fields = if read.raw {
+            raw_fields(options.accepts_collections)
+        } else {
+            outputs.iter().map(Output::field).collect()
+        };
         let plan = Arc::new(plan.with_typed_selection());
         let schema = Arc::new(arrow_schema::Schema::new(fields));
-        Ok(Layout { plan, outputs, schema, has_collections: read.collections })
+        Ok(Layout { plan, outputs, schema, options })
     }
 
     fn encoded_schema(&self) -> EncodedData {
@@ -240,6 +245,7 @@ impl Layout {
     /// # Errors
     /// It has a collection, and the read does not accept those.
     pub fn raw_message(&self, entries: &[proto::Entry]) -> Result<FlightData, Refused> {
+        self.options.check_entries(entries)?;
         let values = entries.iter().map(|it| if entry_kind(it).is_summary() { None } else { Some(&it.value[..]) });
         let versions = entries.iter().map(|it| from_proto::version(&it.version.unwrap_or_default()).to_string());
         let expiries = entries.iter().map(|entry| entry.expires_ms.map(u64::cast_signed));
@@ -249,13 +255,11 @@ impl Layout {
             Arc::new(StringArray::from_iter_values(versions)),
             Arc::new(expiries.collect::<TimestampMillisecondArray>().with_timezone(UTC)),
         ];
-        if self.has_collections {
+        if self.options.accepts_collections {
             let kinds = entries.iter().map(|entry| Some(entry.descriptor()?.kind.name()));
             let counts = entries.iter().map(|entry| Some(entry.descriptor()?.count.cast_signed()));
             arrays.push(Arc::new(kinds.collect::<StringArray>()));
             arrays.push(Arc::new(counts.collect::<Int64Array>()));
-        } else {
-            ReadOptions::default().check_entries(entries)?;
         }
         Ok(self.message(arrays))
     }

@@ -94,7 +94,7 @@ impl FlightService {
     ) -> Result<Replies<FlightInfo>, Error> {
         let (metadata, extensions, descriptor) = request.into_parts();
         let mut read: Read = command::parse(&descriptor)?;
-        read.collections |= read.raw && rpc::read_options(&metadata).accepts_collections;
+        read.opt_in(rpc::read_options(&metadata));
         let scan = read.scan()?;
         let caller = self.caller(&extensions);
         let timeout = rpc::timeout(&metadata)?;
@@ -116,7 +116,7 @@ impl FlightService {
         let mut request = GetRequest::parse(&ticket.bytes)?;
         // The columns of a shard's ticket are those that were planned.
         if let GetRequest::Whole(read) = &mut request {
-            read.collections |= read.raw && rpc::read_options(&metadata).accepts_collections;
+            read.opt_in(rpc::read_options(&metadata));
         }
         let scan = request.read().scan()?;
         let caller = self.caller(&extensions);

@@ -225,7 +225,7 @@ impl<'a> Request<'a> {
     }
 
     pub fn read_options(&self) -> Result<ReadOptions, Problem> {
-        Ok(ReadOptions::with_any_collection(self.flag("collections")?))
+        Ok(ReadOptions::from_flags(self.flag("collections")?, self.flag("streams")?))
     }
 
     pub fn timeout(&self) -> Result<Option<Duration>, Problem> {

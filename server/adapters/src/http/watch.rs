@@ -330,7 +330,7 @@ fn change_json(change: &Change, options: ReadOptions) -> Value {
             Image::Present(entry) if entry.values.is_empty() => document[value] = json::of_bytes(&entry.value),
             Image::Present(entry) => match entry.descriptor() {
                 None => document[values] = json::of_values(&entry.values),
-                Some(descriptor) if options.accepts_collections => {
+                Some(descriptor) if options.accepts(&descriptor) => {
                     json::add_collection(&mut document, [collection, value], &descriptor, &entry.value);
                 }
                 Some(_) => document[not_kept] = true.into(),

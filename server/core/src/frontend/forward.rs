@@ -135,7 +135,7 @@ impl Forwarder {
             client
         } else {
             let client = Client::new_secure(endpoints.clone(), self.options.clone(), self.security.clone())?;
-            self.client.get_or_init(|| client.with_routing(Routing::Direct).with_collections())
+            self.client.get_or_init(|| client.with_routing(Routing::Direct).with_streams())
         };
         if is_newer() {
             client.set_endpoints(&endpoints);

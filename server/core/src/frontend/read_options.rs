@@ -24,10 +24,10 @@ pub struct ReadOptions {
 }
 
 impl ReadOptions {
-    /// For a protocol in which the server names a collection's type and marks its summary, so that any type is safe.
+    /// From the flags of HTTP or Flight, where `streams` implies `collections`.
     #[must_use]
-    pub fn with_any_collection(accepts: bool) -> Self {
-        ReadOptions { accepts_collections: accepts, accepts_streams: accepts, ..ReadOptions::default() }
+    pub fn from_flags(collections: bool, streams: bool) -> Self {
+        ReadOptions { accepts_collections: collections || streams, accepts_streams: streams, ..ReadOptions::default() }
     }
 
     /// Whether no method here changes or refuses anything.
@@ -36,7 +36,8 @@ impl ReadOptions {
         self.accepts_collections && self.accepts_streams
     }
 
-    fn accepts(self, descriptor: &Descriptor) -> bool {
+    #[must_use]
+    pub fn accepts(self, descriptor: &Descriptor) -> bool {
         self.accepts_collections && (self.accepts_streams || !descriptor.is_stream())
     }
 

@@ -3,7 +3,10 @@
 use super::*;
 use crate::{
     cluster::Cluster,
-    resp::readers::{PATIENT, fill},
+    resp::{
+        Redis,
+        readers::{PATIENT, fill},
+    },
 };
 use serde_json::json;
 
@@ -42,4 +45,23 @@ async fn collections_need_the_parameter_and_then_have_their_type() {
     let delete = json!({ "operations": [{ "op": "del", "key": "d-list", "prev": true }] });
     let previous = curl.json("POST", "/v1/transactions", delete).json()["results"][0]["previous"].take();
     assert!(previous["value_forgotten"] == true && previous["value"].is_null(), "{previous}");
+}
+
+#[tokio::test]
+async fn streams_need_their_own_parameter() {
+    let cluster = Cluster::start_with(1, |_| PATIENT.to_owned()).await;
+    Redis::connect(&cluster.nodes[0], 0).wait_for("XADD events MAXLEN 1 * a b", "$");
+    let curl = Curl::of(&cluster.nodes[0]);
+    for path in [format!("{KEYS}/events?collections=true"), format!("{KEYS}?collections=true")] {
+        let problem = curl.get(&path).fails(400, "COLLECTION_NOT_ACCEPTED");
+        assert!(problem["detail"].as_str().unwrap().contains("streams=true"), "{problem}");
+    }
+    let stream = curl.get(&format!("{KEYS}/events?streams=true"));
+    assert_eq!(stream.header("kvorum-collection"), "type=stream, count=1, summary=?1");
+
+    let watch = "/v1/keyspaces/default/watch?key=events&initial=true";
+    let change = curl.watch(&format!("{watch}&collections=true")).next().unwrap().data;
+    assert!(change["value_not_kept"] == true && change["collection"].is_null(), "{change}");
+    let change = curl.watch(&format!("{watch}&streams=true")).next().unwrap().data;
+    assert_eq!(change["collection"], json!({ "type": "stream", "count": 1, "summary": true }));
 }

@@ -162,7 +162,7 @@ impl Redis {
 
     /// Repeats a command until its reply starts with `start`.
     #[track_caller]
-    fn wait_for(&mut self, command: &str, start: &str) {
+    pub fn wait_for(&mut self, command: &str, start: &str) {
         self.wait_until(command, |reply| reply.starts_with(start));
     }
 

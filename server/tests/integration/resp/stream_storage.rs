@@ -16,6 +16,7 @@ use crate::{
     splits::split_at,
 };
 use kvorum_api::proto::{self, watch_client::WatchClient};
+use kvorum_client::consumer::ConsumerSpec;
 use serde_json::{Value, json};
 use std::ops::Range;
 
@@ -138,7 +139,10 @@ async fn no_reader_takes_the_summary_of_a_stream_for_its_data() {
     };
     assert!(!event.has_value, "{event:?}");
 
-    let keyspace = bounded::connect(&cluster).with_collections().keyspace("default");
+    let client = bounded::connect(&cluster).with_collections();
+    let error = client.keyspace("default").get("events").await.unwrap_err();
+    assert!(error.to_string().contains("with_streams()"), "{error}");
+    let keyspace = client.with_streams().keyspace("default");
     let entry = keyspace.get("events").await.unwrap().entry.unwrap();
     assert!(entry.collection().unwrap().is_stream() && entry.whole_value().is_err());
     assert!(keyspace.read_collection("events", None).await.is_err());
@@ -146,6 +150,30 @@ async fn no_reader_takes_the_summary_of_a_stream_for_its_data() {
     assert!(run.code == 5 && run.out.is_empty() && run.err.contains("stream of 1 entry"), "{run:?}");
     let shown = kvctl_json(&cluster, &["get", "events"]).await;
     assert_eq!(shown["collection"], json!({ "type": "stream", "count": 1, "summary": true }));
+}
+
+#[tokio::test]
+async fn consumers_and_queries_pass_over_a_stream_without_an_opt_in() {
+    let cluster = start(1).await;
+    let client = bounded::connect(&cluster);
+    let mut redis = Redis::connect(&cluster.nodes[0], 0);
+    redis.wait_for("XADD events MAXLEN 1 * count 5", "$");
+    redis.wait_for("HSET item count 7", ":");
+    let answer = client.keyspace("default").query(r#"SELECT sum("count")"#).await.unwrap();
+    assert_eq!(answer.rows[0][0].as_f64(), Some(7.0), "{answer:?}");
+
+    client.admin().create_consumer(ConsumerSpec::new("mailer", "default")).await.unwrap();
+    redis.expect("XADD events MAXLEN 1 * count 6", "$");
+    let mailer = client.consumer("mailer");
+    let event = loop {
+        let batch = mailer.next_batch().await.unwrap();
+        mailer.ack(&batch.token).await.unwrap();
+        if let Some(event) = batch.events.into_iter().find(|event| event.key == "events") {
+            break event;
+        }
+    };
+    let summary = event.new.unwrap().collection.unwrap();
+    assert!(summary.is_stream() && summary.is_summary && summary.count == 1, "{summary:?}");
 }
 
 #[tokio::test]
