@@ -35,7 +35,7 @@ impl BatchWriter<'_> {
         for event in newest(events) {
             let value = event.new.as_ref().map(|image| image.value.clone());
             let row = TableRow { key: event.key.clone(), version: event.version, value };
-            if event.new.as_ref().is_some_and(is_summary) {
+            if event.new.as_ref().is_some_and(lacks_elements) {
                 summaries.push(row);
             } else {
                 rows.push(row);
@@ -79,9 +79,9 @@ impl BatchWriter<'_> {
         let row = match self.read(&key).await? {
             CurrentRow::Changing => return Ok(Outcome::Done),
             CurrentRow::Absent => TableRow { key, version: old.version, value: None },
-            CurrentRow::Present(image) if is_summary(&image) => {
-                let reason = "the key holds a stream, or a collection that is too large for a row, or has a field \
-                              that is not UTF-8: keep it under another prefix";
+            CurrentRow::Present(image) if lacks_elements(&image) => {
+                let reason = "the key holds a collection that is too large for a row, or has a field that is not \
+                              UTF-8: keep it under another prefix";
                 return Ok(Outcome::Rejected(reason.to_owned()));
             }
             CurrentRow::Present(image) => TableRow { key, version: image.version, value: Some(image.value) },
@@ -114,7 +114,7 @@ impl BatchWriter<'_> {
             holders += 1;
             match self.read(&key).await? {
                 CurrentRow::Present(image) if image.version == version => return Ok(Some(refusal)),
-                CurrentRow::Present(image) if !is_summary(&image) => {
+                CurrentRow::Present(image) if !lacks_elements(&image) => {
                     replacements.push(TableRow { key, version: image.version, value: Some(image.value) });
                 }
                 _ => {}
@@ -145,8 +145,9 @@ fn outcome_of(row: &TableRow, mut refusal: Refusal) -> Outcome {
     refusal.into_outcome()
 }
 
-fn is_summary(image: &Image) -> bool {
-    image.collection.is_some_and(|collection| collection.is_summary)
+/// A stream's row is its summary: rejecting it would stop the shard, or make a dead letter of each change.
+fn lacks_elements(image: &Image) -> bool {
+    image.collection.is_some_and(|collection| collection.is_summary && !collection.is_stream())
 }
 
 /// The last state of each key. Keys ascend, so concurrent statements lock rows in one order.
@@ -166,7 +167,10 @@ fn newest(events: &[Event]) -> Vec<&Event> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_api::{Stamp, Version};
+    use kvorum_api::{
+        Stamp, Version,
+        collection::{Descriptor, Paging, StoredKind},
+    };
 
     fn event(key: &'static str, stamp: u64, value: Option<&'static str>) -> Event {
         let mut event = Event::default();
@@ -174,6 +178,16 @@ mod tests {
         event.version = Version { stamp: Stamp(stamp), ..Version::default() };
         event.new = value.map(|value| Image::new(Bytes::from(value), event.version));
         event
+    }
+
+    #[test]
+    fn only_a_stream_is_written_as_its_summary() {
+        for kind in StoredKind::ALL {
+            let paging = Some(Paging { generation: 1, page_bytes: 0, root: Bytes::new() });
+            let mut image = Image::new(Bytes::new(), Version::default());
+            image.collection = Some((&Descriptor { kind, count: 1, paging }).into());
+            assert_eq!(lacks_elements(&image), kind != StoredKind::Stream);
+        }
     }
 
     #[test]
