@@ -6,7 +6,7 @@ use crate::{
         destination::Destination,
         inspect::window_text,
         inventory::{Inventory, State},
-        manifest::{KeyspaceBackup, LAG_MS_MAX, Manifest},
+        manifest::{DataFile, KeyspaceBackup, LAG_MS_MAX, Manifest},
         run::SAVE_INTERVAL,
         time_text,
     },
@@ -218,11 +218,11 @@ fn listed(times: &BTreeMap<&str, u64>) -> String {
 }
 
 impl Choice<'_> {
-    /// The first keyspace that is restored from a file with collections.
-    pub fn keyspace_with_collections(&self) -> Option<&str> {
+    /// The first keyspace that is restored from such a file.
+    pub fn keyspace_with(&self, is_wanted: fn(&DataFile) -> bool) -> Option<&str> {
         for (keyspace, _) in &self.keyspaces {
             let mut files = keyspace.files_in(&self.chain).into_iter().flat_map(|shard| shard.files);
-            if files.any(|file| file.has_collections && file.after_ms < self.time_ms) {
+            if files.any(|file| is_wanted(file) && file.after_ms < self.time_ms) {
                 return Some(&keyspace.name);
             }
         }

@@ -130,11 +130,13 @@ impl<'a> Restore<'a> {
             return Ok(restore);
         }
         let chosen = chosen?;
-        if !is_finalized && let Some(name) = chosen.keyspace_with_collections() {
-            let name = escaped(name.as_bytes());
-            let version = Feature::Collections.version();
-            let fix = "upgrade every node, then run `kvctl cluster upgrade finalize`";
-            anyhow::bail!(Usage(format!("{name} has collections, which need feature version {version}: {fix}")));
+        if let Some(name) = chosen.keyspace_with(|file| file.has_streams)
+            && !Feature::Streams.is_in(cluster.client.admin().upgrade_status().await?.behaviour)
+        {
+            anyhow::bail!(needs_upgrade(name, "streams", Feature::Streams));
+        }
+        if !is_finalized && let Some(name) = chosen.keyspace_with(|file| file.has_collections) {
+            anyhow::bail!(needs_upgrade(name, "collections", Feature::Collections));
         }
         let names = chosen.keyspaces.iter().map(|(_, name)| (*name, None)).collect();
         names::check(cluster, &catalog.keyspaces, &names).await?;
@@ -402,4 +404,11 @@ fn unfinished(error: anyhow::Error) -> anyhow::Error {
 fn counted(count: u64, noun: &str) -> String {
     let plural = if count == 1 { "" } else { "s" };
     format!("{} {noun}{plural}", HumanCount(count))
+}
+
+fn needs_upgrade(keyspace: &str, content: &str, feature: Feature) -> Usage {
+    let name = escaped(keyspace.as_bytes());
+    let version = feature.version();
+    let fix = "upgrade every node, then run `kvctl cluster upgrade finalize`";
+    Usage(format!("{name} has {content}, which need feature version {version}: {fix}"))
 }
