@@ -34,6 +34,10 @@ const FIELDS_MAX: usize = 4 << 20;
 const MANY_FIELDS: Error = Error::Refused("one read of a stream may return 4194304 fields and values: use COUNT");
 /// The entries in one of Redis's nodes. A leaf can have more, so a trim with such a limit may have to cut it.
 const REDIS_NODE_ENTRIES: u64 = 100;
+/// Of all trims of one write, in full pages. A shard that records history copies all that a write drops, in memory.
+const TRIM_PAGES_MAX: u64 = 32 << 10;
+const LARGE_TRIM: Error =
+    Error::Refused("one write may trim 128 MiB of a stream: repeat XTRIM with ~ until it returns 0, or use DEL");
 
 /// Which entries a stream keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,6 +63,8 @@ pub struct Stream {
     pending: u64,
     entries: RecordTree,
     groups: RecordTree,
+    /// The size of the entries' pages when it was opened.
+    opened_bytes: u64,
     pub(crate) generation: Option<u64>,
 }
 
@@ -156,17 +162,38 @@ impl Stream {
     /// Removes the oldest entries, and returns their number.
     pub fn trim(&mut self, pages: &mut dyn Pages, trim: Trim) -> Result<u64> {
         let excess = self.excess(pages, trim)?;
+        if self.is_trim_too_large(pages, excess)? {
+            return Err(LARGE_TRIM);
+        }
         self.entries.remove(pages, 0..excess)
     }
 
-    /// As [`Stream::trim`], but removes at most `limit` entries, and spares a leaf that would keep some.
+    /// As [`Stream::trim`], but removes at most `limit` entries, and spares a leaf that would keep some. Where that
+    /// would be refused as too large, it removes fewer.
     pub fn trim_leaves(&mut self, pages: &mut dyn Pages, trim: Trim, limit: u64) -> Result<u64> {
         let excess = self.excess(pages, trim)?;
-        let mut end = self.entries.leaf_start(pages, excess.min(limit))?;
+        let mut wanted = excess.min(limit);
+        while self.is_trim_too_large(pages, wanted)? {
+            wanted /= 2;
+        }
+        let (mut end, _) = self.entries.leaf_start(pages, wanted)?;
         if end == 0 && (REDIS_NODE_ENTRIES..=excess).contains(&limit) {
-            end = limit;
+            end = wanted;
         }
         self.entries.remove(pages, 0..end)
+    }
+
+    /// Whether [`Stream::trim`] would be within its limit.
+    pub fn can_trim(&self, pages: &mut dyn Pages, trim: Trim) -> Result<bool> {
+        let excess = self.excess(pages, trim)?;
+        Ok(!self.is_trim_too_large(pages, excess)?)
+    }
+
+    fn is_trim_too_large(&self, pages: &mut dyn Pages, count: u64) -> Result<bool> {
+        let bytes = self.entries.tree.root.bytes_below();
+        let trimmed_bytes = self.opened_bytes.saturating_sub(bytes);
+        let bytes_max = (TRIM_PAGES_MAX * self.entries.page_bytes as u64).saturating_sub(trimmed_bytes);
+        Ok(bytes > bytes_max && self.entries.leaf_start(pages, count)?.1 > bytes_max)
     }
 
     fn excess(&self, pages: &mut dyn Pages, trim: Trim) -> Result<u64> {
@@ -369,13 +396,14 @@ impl Stream {
             pending: take_u64(&mut root)?,
             entries: RecordTree::open(take_string(&mut root)?)?,
             groups: RecordTree::open(take_string(&mut root)?)?,
+            opened_bytes: 0,
             generation: Some(paging.generation),
         };
         let counts_agree = stream.len() == descriptor.count && stream.pending <= stream.groups.count() / 2;
         if !root.is_empty() || !counts_agree || stream.page_bytes() != paging.page_bytes {
             return Err(MISMATCH);
         }
-        Ok(stream)
+        Ok(Stream { opened_bytes: stream.entries.tree.root.bytes_below(), ..stream })
     }
 
     pub(crate) fn finish(&self, seed: u64) -> Option<Stored> {

@@ -94,20 +94,25 @@ impl RecordTree {
         Ok(elements)
     }
 
-    /// The first rank of the leaf that holds `rank`; the count if none does.
-    pub fn leaf_start(&self, pages: &mut dyn Pages, rank: u64) -> Result<u64> {
-        if rank == 0 || rank >= self.count() {
-            return Ok(rank.min(self.count()));
+    /// The first rank of the leaf that holds `rank`; the count if none does. Also the bytes of the pages before it.
+    pub fn leaf_start(&self, pages: &mut dyn Pages, rank: u64) -> Result<(u64, u64)> {
+        if rank == 0 {
+            return Ok((0, 0));
+        }
+        if rank >= self.count() {
+            return Ok((self.count(), self.tree.root.bytes_below()));
         }
         self.load_ranks(pages, rank..rank + 1, Purpose::Read)?;
         let mut node = &*self.tree.root;
         let mut start = 0;
+        let mut bytes = 0;
         while node.level > 0 {
             let index = node.locate(rank - start);
             start += count_of(&node.children[..index]);
+            bytes += node.children[..index].iter().map(|child| child.bytes + child.bytes_below).sum::<u64>();
             node = node.children[index].loaded()?;
         }
-        Ok(start)
+        Ok((start, bytes))
     }
 
     /// Adds or replaces records, and returns how many are new.

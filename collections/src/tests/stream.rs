@@ -290,6 +290,29 @@ fn long_unacknowledged_stream_costs_a_few_pages_for_each_operation() {
 }
 
 #[test]
+fn huge_stream_is_trimmed_in_steps() {
+    // With these pages, one trim may remove 5 MiB.
+    let mut database = Database::new(Kind::Stream, TINY, 1);
+    let fields = [text("f"), vec![0; 1 << 20].into()];
+    for number in 1..=12 {
+        apply(&mut database, |it, pages| it.add(pages, id(number), &fields));
+    }
+    let refused = apply(&mut database, |it, pages| Ok(it.trim(pages, Trim::MaxLen(0))));
+    assert!(matches!(refused, Err(Error::Refused(_))), "{refused:?}");
+    assert_eq!(apply(&mut database, |it, pages| it.trim(pages, Trim::MaxLen(8))), 4);
+    for _ in 0..2 {
+        let mut collection = database.open();
+        let stream = with!(&mut collection, Stream, it => it);
+        // The trims of one write share the limit.
+        for removed in [4, 0] {
+            assert_eq!(database.run(|pages| stream.trim_leaves(pages, Trim::MaxLen(0), u64::MAX)), removed);
+        }
+        database.commit(&collection);
+    }
+    assert!(database.pages.is_empty());
+}
+
+#[test]
 fn inconsistent_records_are_refused() {
     let mut all = records(1);
     all.push(records(2).remove(5));

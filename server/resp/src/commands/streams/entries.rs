@@ -111,6 +111,10 @@ pub fn xadd(view: &mut View<'_>, args: &[Bytes]) -> Result {
         }
         let id = new_id.choose(stream.header().last_id, now_ms)?;
         stream.add(pages, id, fields)?;
+        // The entry is added, so a trim that is too large must not fail the command.
+        if let Some(threshold) = trim.threshold {
+            trim.is_approximate = trim.is_approximate || !stream.can_trim(pages, threshold)?;
+        }
         trim.apply(stream, pages)?;
         Ok(Reply::text(id))
     })
