@@ -26,7 +26,7 @@ use std::{
     io,
     pin::{Pin, pin},
     sync::{Arc, atomic::Ordering},
-    task::Poll,
+    task::{Context, Poll},
     time::Duration,
 };
 use tokio::{
@@ -112,7 +112,8 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
     let mut is_stopping = false;
     while !peer.client.is_closing {
         if peer.can_run() {
-            let arrived = watch_departure(pin!(peer.run_commands()), &mut reader, &presence).await;
+            let buffered = peer.input.len();
+            let arrived = watch_departure(pin!(peer.run_commands()), &mut reader, &presence, buffered).await;
             peer.add_input(&arrived);
         }
         let output = &mut peer.client.output.buffer;
@@ -165,7 +166,8 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
                     Some(Ok(count)) => server.statistics.input_bytes.add(count),
                     None => {}
                 }
-                let arrived = watch_departure(pin!(peer.resume(wake)), &mut reader, &presence).await;
+                let buffered = peer.input.len();
+                let arrived = watch_departure(pin!(peer.resume(wake)), &mut reader, &presence, buffered).await;
                 peer.add_input(&arrived);
             }
             () = yield_now(), if can_run => {}
@@ -194,16 +196,26 @@ async fn watch_departure(
     mut work: Pin<&mut impl Future<Output = ()>>,
     reader: &mut (impl AsyncRead + Unpin),
     presence: &Presence,
+    buffered: usize,
 ) -> BytesMut {
+    let room = INPUT_BYTES_MAX.saturating_sub(buffered).min(READ_BYTES);
     let mut arrived = BytesMut::new();
-    poll_fn(|context| {
-        let progress = work.as_mut().poll(context);
-        while progress.is_pending() && presence.is_watched() && arrived.len() < READ_BYTES {
+    let mut poll_input = |context: &mut Context<'_>| {
+        while presence.is_watched() && arrived.len() < room {
             match pin!(reader.read_buf(&mut arrived)).poll(context) {
                 Poll::Ready(Ok(0) | Err(_)) => presence.leave(),
                 Poll::Ready(Ok(_)) => {}
                 Poll::Pending => break,
             }
+        }
+    };
+    poll_fn(|context| {
+        // After a pause of this node, the departure and the result of a read are ready together.
+        poll_input(context);
+        let progress = work.as_mut().poll(context);
+        if progress.is_pending() {
+            // The work may have started the connection's first pop.
+            poll_input(context);
         }
         progress
     })

@@ -120,16 +120,9 @@ pub async fn start(client: &mut Client, command: Command) -> Result<Option<Reply
     streams::resolve_ids(&mut client.store, client.db, blocking, &mut command.args).await?;
     // Otherwise it would take an element from those who came first.
     let has_tried = !server.blocking.queues.is_serving(client.db, blocking);
-    // A read from `$` must not end with a null unless it has seen the stream.
     let is_from_last_id = command.args != args;
-    let pop = client.presence.start_pop(if is_from_last_id { None } else { deadline });
     let reply = if has_tried {
-        let Some(reply) = group_commit::pop(client, &command, &pop).await? else {
-            // The rest of its pipeline must not run as if the pop had timed out.
-            client.is_closing |= client.presence.has_left();
-            return Ok(Some(Reply::NullArray));
-        };
-        reply
+        group_commit::pop(client, &command).await?
     } else {
         // Only its arguments are checked.
         run_pure(&mut View::new(client.db, server.databases.len(), client.store.now_ms(), &Entries::new()), &command)
@@ -145,7 +138,7 @@ pub async fn start(client: &mut Client, command: Command) -> Result<Option<Reply
     let group = Group::of(&client.store, client.db)?;
     let ticket = server.blocking.queues.join(Request {
         command: command.clone(),
-        pop,
+        pop: client.presence.start_pop(deadline),
         group,
         keys,
         has_tried,
@@ -254,11 +247,7 @@ pub async fn resume(client: &mut Client, wake: Wake) {
         }
         (Departure::Unserved { has_tried: true }, None) => Reply::NullArray,
         // Only a read can show that its keys are empty.
-        (Departure::Unserved { has_tried: false }, None) => {
-            let pop = client.presence.start_pop(blocked.deadline);
-            let result = group_commit::pop(client, &blocked.command, &pop).await;
-            Reply::from(result.map(|reply| reply.unwrap_or(Reply::NullArray)))
-        }
+        (Departure::Unserved { has_tried: false }, None) => group_commit::pop(client, &blocked.command).await.into(),
     };
     client.output.reply(if is_empty(&reply) { &Reply::NullArray } else { &reply });
 }

@@ -1,16 +1,10 @@
 //! Tells whether the client of a blocking pop still waits. An element that is popped for one that does not is lost.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
 };
 use tokio::time::Instant;
-
-/// However short its timeout, a pop has this long to take an element that is already there.
-const ATTEMPT_TIME_MIN: Duration = Duration::from_secs(2);
 
 /// What a connection shares with the transactions that pop for it.
 #[derive(Default)]
@@ -31,7 +25,6 @@ impl Presence {
     /// Starts a pop whose timeout ends at `deadline`.
     pub fn start_pop(self: &Arc<Self>, deadline: Option<Instant>) -> PendingPop {
         self.has_popped.store(true, Ordering::Relaxed);
-        let deadline = deadline.map(|deadline| deadline.max(Instant::now() + ATTEMPT_TIME_MIN));
         PendingPop { presence: Some(self.clone()), deadline }
     }
 

@@ -62,10 +62,10 @@ const IN_FLIGHT_MAX: usize = 1_024;
 /// Of one batch: about 1 MiB, or 1,000 commands.
 const WEIGHT_MAX: usize = 1_024;
 const WATCHES_MAX: usize = 64;
-/// The leader cannot see a connection close, so it proposes no blocking pop that was sent longer ago.
+/// The leader proposes no blocking pop that was sent longer ago, in case its sender cannot cancel it.
 const POP_AGE_MS_MAX: u64 = 1_000;
-/// How often a sender checks that the node that it waits for still leads.
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a sender checks that the node that it waits for still leads, and that the clients of its pops still wait.
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a reason to decline is expected to last.
 const DECLINE_MEMORY: Duration = Duration::from_secs(2);
 const DECLINES_MAX: usize = 1_024;
@@ -256,7 +256,7 @@ async fn call(store: &Store, batch: &Batch, to: &Destination, request: Bytes) ->
     }
     let given_up = async {
         loop {
-            sleep(LEADER_CHECK_INTERVAL).await;
+            sleep(CHECK_INTERVAL).await;
             if server.leader_of(&to.route) != Some(to.node) || batch.is_withdrawn() {
                 break;
             }

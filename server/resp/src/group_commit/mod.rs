@@ -15,7 +15,6 @@ pub use pipelined::Pipelined;
 pub use queue::{Group, Queues};
 
 use super::{
-    blocking::PendingPop,
     client::Client,
     commands::Command,
     forward,
@@ -69,15 +68,19 @@ fn are_few_scattered_reads(store: &Store, db: usize, commands: &[Command]) -> bo
     table.keyspace(&store.server.databases[db]).is_ok_and(|keyspace| only_shard(keyspace, keys).is_none())
 }
 
-/// Runs a blocking pop once. `None` if its client has stopped waiting before it was proposed.
-pub async fn pop(client: &mut Client, command: &Command, pending: &PendingPop) -> Result<Option<Reply>> {
+/// Runs a blocking pop once, unless its client leaves first. Its timeout does not apply: a null says that the keys were
+/// empty, which only a read can show.
+pub async fn pop(client: &mut Client, command: &Command) -> Result {
+    let pending = client.presence.start_pop(None);
     for is_exclusive in [false, true] {
         let batch = Batch { is_exclusive, pops: vec![pending.clone()], ..Batch::new(client.db, vec![command.clone()]) };
         if let Outcome::Replies { mut replies, .. } = run(client, &Arc::new(batch)).await? {
-            return Ok(replies.pop());
+            return Ok(replies.remove(0));
         }
     }
-    Ok(None)
+    // The rest of its pipeline must not run without it.
+    client.is_closing = true;
+    Err(Error::coded(Code::TryAgain, "the client closed its side during a blocking command: keep the connection open"))
 }
 
 /// Runs a command in a transaction of its own.

@@ -2,12 +2,13 @@
 
 use super::{Redis, encode, metric, tcp};
 use crate::{
-    cluster::{Cluster, Kvd, certificates::TestCa, wait_until},
+    cluster::{Cluster, Kvd, certificates::TestCa, first_data_replica, program::kvctl, wait_until},
     links,
     splits::split_at,
 };
+use futures::StreamExt as _;
 use kvorum_api::proto::Action;
-use kvorum_client::{Client, Options, Security, auth::grant};
+use kvorum_client::{Client, Options, Security, auth::grant, watch::Event};
 use rustix::process::Signal;
 use std::{
     net::Shutdown,
@@ -182,15 +183,52 @@ async fn late_batch_and_pop_of_a_departed_worker_have_no_effect() {
     let mut timed = Redis::connect(leader, 0);
     let socket = tcp(leader);
     let mut departing = Redis::over(socket.try_clone().unwrap());
+    let mut idle = Redis::connect(leader, 0);
+    idle.send(encode("BRPOP none 3"));
+    timed.wait_until("INFO clients", |reply| reply.contains("blocked_clients:1"));
     pause(follower).await;
     pause(other).await;
     departing.send(encode("BRPOP jobs 0"));
     socket.shutdown(Shutdown::Write).unwrap();
-    timed.expect("BRPOP jobs 0.1", "*-1");
+    // Only a pop that has found its list empty may time out.
+    timed.send(encode("BRPOP jobs 0.1"));
+    assert_eq!(idle.read(), "*-1");
     follower.signal(Signal::CONT);
     other.signal(Signal::CONT);
     assert!(!departing.read().contains("jobs"));
-    timed.expect("RPUSH jobs c", ":3");
+    assert_eq!(timed.read(), "*2 $4 jobs $1 b");
+    timed.expect("RPUSH jobs c", ":2");
+}
+
+#[tokio::test]
+async fn session_has_its_forwarded_writes_and_leader_needs_no_redis_port() {
+    let mut cluster = start().await;
+    kvctl(&cluster, &["keyspace", "alter", "default", "--read-level", "session"]).await.ok();
+    let [_, follower, other] = by_role(&cluster).await;
+    let follower_id = follower.id;
+    let other_id = other.id;
+    let mut redis = connect_forwarding(follower);
+    for length in 1..=100 {
+        redis.expect("RPUSH list x", &format!(":{length}"));
+        assert_eq!(redis.call("LLEN list"), format!(":{length}"));
+    }
+
+    let other = cluster.node(other_id);
+    other.kill();
+    other.shell_prefix = "unset KV__NODE__LISTEN_REDIS".to_owned();
+    other.start();
+    other.ready().await;
+    let shard = first_data_replica(&other.status().await).unwrap().shard.to_string();
+    let target = other_id.to_string();
+    wait_until("a leader without a Redis port", || async {
+        kvctl(&cluster, &["shard", "transfer-leader", &shard, "--to", &target]).await;
+        (cluster.leader().await == other_id).then_some(())
+    })
+    .await;
+    let follower = &*cluster.node(follower_id);
+    let declined = forwarded(follower, "declined");
+    redis.wait_until("RPUSH awake x", |_| forwarded(follower, "declined") > declined);
+    redis.expect("RPUSH list x", ":101");
 }
 
 #[tokio::test]
@@ -227,6 +265,7 @@ async fn leader_judges_the_grants_of_a_forwarded_caller() {
     let token = auth.create_token(Some("app"), Duration::from_secs(3_600), Vec::new()).await.unwrap().secret;
     let identity = ca.issue("app", &[]);
     let by_token = format!("AUTH {token}");
+    let mut changes = admin.keyspace("default").watch("app/list").await.unwrap();
     let mut length = 0;
     for node in &cluster.nodes {
         // A node that knows the token knows the rest.
@@ -246,4 +285,10 @@ async fn leader_judges_the_grants_of_a_forwarded_caller() {
         }
     }
     assert!(cluster.nodes.iter().any(|node| forwarded(node, "answered") > 10));
+    while length > 0 {
+        if let Event::Change(change) = changes.next().await.unwrap().unwrap() {
+            assert_eq!(change.principal, "app");
+            length -= 1;
+        }
+    }
 }
