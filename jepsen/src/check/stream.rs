@@ -33,6 +33,8 @@ pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHis
             checked += check_read(read, &entries, &mut findings)?;
         }
         let delivered = stream.check_deliveries(&mut findings);
+        stream.check_delivery_order(&entries, &delivered, &mut findings);
+        stream.check_ack_counts(&delivered, &mut findings)?;
         stream.check_pending(&entries, &delivered, &mut findings)?;
     }
     let coverage = Coverage::of(history, checked, "acknowledged entry before a read");
@@ -71,7 +73,7 @@ struct Stream<'a> {
     adds: BTreeMap<&'a Value, &'a Operation>,
     replies: Vec<Reply<'a>>,
     /// Without those that failed.
-    acks: BTreeMap<Id, &'a Operation>,
+    acks: BTreeMap<Id, Vec<&'a Operation>>,
     /// How many entries the deliveries of unknown outcome may have taken.
     excused: usize,
     last_pending: Option<&'a Operation>,
@@ -127,7 +129,7 @@ impl<'a> Stream<'a> {
             }
             "xack" if operation.may_have_happened() => {
                 for id in ids_of(operation, argument)? {
-                    self.acks.insert(id, operation);
+                    self.acks.entry(id).or_default().push(operation);
                 }
             }
             "xpending" if operation.is_ok() => self.last_pending = Some(operation),
@@ -183,6 +185,44 @@ impl<'a> Stream<'a> {
         delivered
     }
 
+    /// Checks that no entry is new after the group has delivered a higher id, or has had nothing to deliver.
+    fn check_delivery_order(
+        &self,
+        entries: &Entries<'_>,
+        delivered: &BTreeMap<Id, &Operation>,
+        findings: &mut Vec<Finding>,
+    ) {
+        let replies: Vec<_> = self.replies_to("xreadgroup").collect();
+        for (id, entry) in entries {
+            let Some(delivery) = delivered.get(id) else { continue };
+            let has_skipped = |reply: &Reply<'_>| match reply.entries.last() {
+                Some((last, _)) => last > id,
+                None => entry.witness.precedes(reply.operation),
+            };
+            if let Some(reply) = replies.iter().find(|it| it.operation.precedes(delivery) && has_skipped(it)) {
+                findings.push(finding(delivery, format!("{id} was new after the group passed it"), reply.operation));
+            }
+        }
+    }
+
+    /// Checks that the only acknowledgement of delivered entries finds them pending. Otherwise it would hide a loss.
+    fn check_ack_counts(
+        &self,
+        delivered: &BTreeMap<Id, &Operation>,
+        findings: &mut Vec<Finding>,
+    ) -> Result<(), InvalidOperation> {
+        let acks: BTreeMap<_, &Operation> = self.acks.values().flatten().map(|ack| (ack.id, *ack)).collect();
+        for ack in acks.into_values().filter(|ack| ack.is_ok()) {
+            let Some(count) = ack.result.as_int().and_then(|count| usize::try_from(count).ok()) else { continue };
+            let mut ids = ids_of(ack, &ack.argument)?;
+            ids.retain(|id| self.acks[id].len() == 1 && delivered.get(id).is_some_and(|it| it.precedes(ack)));
+            if count < ids.len() {
+                findings.push(finding(ack, format!("only {count} of {} delivered ids were pending", ids.len()), ack));
+            }
+        }
+        Ok(())
+    }
+
     /// Checks that each entry which the group has passed is pending until it is acknowledged.
     fn check_pending(
         &self,
@@ -202,7 +242,7 @@ impl<'a> Stream<'a> {
         }
         for (id, entry) in entries {
             let is_passed = Some(id) <= highest || last_empty.is_some_and(|empty| entry.witness.precedes(empty));
-            match self.acks.get(id) {
+            match self.acks.get(id).and_then(|acks| acks.last()) {
                 None if is_passed && !pending.contains(id) => {
                     let what = format!("the group lost {id}: it is neither new, pending nor acknowledged");
                     findings.push(finding(listing, what, entry.witness));
@@ -240,6 +280,9 @@ fn check_read(read: &Reply<'_>, entries: &Entries<'_>, findings: &mut Vec<Findin
     let operation = read.operation;
     let after = id_of(operation, &operation.argument)?;
     let found: BTreeSet<Id> = read.entries.iter().map(|(id, _)| *id).collect();
+    if let Some(id) = found.first().filter(|id| **id <= after) {
+        findings.push(finding(operation, format!("a read after {after} repeats {id}"), operation));
+    }
     let mut checked = 0;
     for (id, entry) in entries.range((Bound::Excluded(after), Bound::Unbounded)) {
         if Some(id) <= found.last() || entry.witness.precedes(operation) {
@@ -288,6 +331,7 @@ mod tests {
         assert_eq!(read(""), ["10-0 is missing in a read"]);
         assert_eq!(read("['10-0',2],['10-1',3],['10-2',3]"), ["3 has two ids, 10-1 and 10-2"]);
         assert_eq!(read("['10-0',2],['10-1',4]"), ["4 is stored but was not added"]);
+        assert_eq!(read("['9-0',1],['10-0',2]"), ["a read after 9-0 repeats 9-0"]);
         assert_eq!(read("['10-0',3]"), ["two values have the id 10-0"]);
         assert_eq!(read("['10-1',3],['10-0',2]"), ["the ids of one reply do not rise"]);
     }
@@ -308,8 +352,23 @@ mod tests {
             |outcome: &str, pending: &str| group(&format!("{first}; 12-13 c3 xack:s ['9-0'] {outcome}"), pending);
         assert!(acked("ok", "").is_empty() && acked("?", "").is_empty() && acked("?", "'9-0'").is_empty());
         assert_eq!(acked("ok", "'9-0'"), ["9-0 is pending after its acknowledgement"]);
+        assert!(acked("1", "").is_empty());
+        assert_eq!(acked("0", ""), ["only 0 of 1 delivered ids were pending"]);
+        assert!(acked("?; 14-15 c1 xack:s ['9-0'] 0", "").is_empty());
         let twice = format!("{first}; 12-13 c3 xreadgroup:s 1 [['9-0',1]]");
         assert_eq!(group(&twice, "'9-0'"), ["9-0 was delivered as new twice"]);
+    }
+
+    #[test]
+    fn only_a_concurrent_or_timed_out_delivery_may_skip_a_new_entry() {
+        let after = |times: &str, reply: &str| {
+            findings_of(&format!("{times} c3 xreadgroup:s 1 {reply}; 12-14 c1 xreadgroup:s 1 [['9-0',1]]"))
+        };
+        for reply in ["[]", "[['10-0',2]]"] {
+            assert_eq!(after("10-11", reply), ["9-0 was new after the group passed it"]);
+            assert!(after("10-13", reply).is_empty());
+        }
+        assert!(after("10-11", "fail").is_empty());
     }
 
     #[test]
