@@ -34,10 +34,11 @@ const FIELDS_MAX: usize = 4 << 20;
 const MANY_FIELDS: Error = Error::Refused("one read of a stream may return 4194304 fields and values: use COUNT");
 /// The entries in one of Redis's nodes. A leaf can have more, so a trim with such a limit may have to cut it.
 const REDIS_NODE_ENTRIES: u64 = 100;
-/// Of all trims of one write, in full pages. A shard that records history copies all that a write drops, in memory.
-const TRIM_PAGES_MAX: u64 = 32 << 10;
 const LARGE_TRIM: Error =
     Error::Refused("one write may trim 128 MiB of a stream: repeat XTRIM with ~ until it returns 0, or use DEL");
+const LARGE_GROUP: Error = Error::Refused(
+    "one write may remove 128 MiB of a stream's groups: first XACK what XPENDING lists, or delete consumers",
+);
 
 /// Which entries a stream keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,8 +64,6 @@ pub struct Stream {
     pending: u64,
     entries: RecordTree,
     groups: RecordTree,
-    /// The size of the entries' pages when it was opened.
-    opened_bytes: u64,
     pub(crate) generation: Option<u64>,
 }
 
@@ -191,8 +190,7 @@ impl Stream {
 
     fn is_trim_too_large(&self, pages: &mut dyn Pages, count: u64) -> Result<bool> {
         let bytes = self.entries.tree.root.bytes_below();
-        let trimmed_bytes = self.opened_bytes.saturating_sub(bytes);
-        let bytes_max = (TRIM_PAGES_MAX * self.entries.page_bytes as u64).saturating_sub(trimmed_bytes);
+        let bytes_max = self.entries.droppable_bytes().unwrap_or(0);
         Ok(bytes > bytes_max && self.entries.leaf_start(pages, count)?.1 > bytes_max)
     }
 
@@ -252,6 +250,9 @@ impl Stream {
         groups.remove_span(pages, &Prefix::new(CONSUMER, &[name]).all())?;
         groups.remove_span(pages, &Prefix::new(OWNER, &[name]).all())?;
         let pending = groups.remove_span(pages, &Prefix::new(PENDING, &[name]).all())?;
+        if groups.droppable_bytes().is_none() {
+            return Err(LARGE_GROUP);
+        }
         self.groups = groups;
         self.note_acknowledged(pending)?;
         Ok(true)
@@ -396,14 +397,13 @@ impl Stream {
             pending: take_u64(&mut root)?,
             entries: RecordTree::open(take_string(&mut root)?)?,
             groups: RecordTree::open(take_string(&mut root)?)?,
-            opened_bytes: 0,
             generation: Some(paging.generation),
         };
         let counts_agree = stream.len() == descriptor.count && stream.pending <= stream.groups.count() / 2;
         if !root.is_empty() || !counts_agree || stream.page_bytes() != paging.page_bytes {
             return Err(MISMATCH);
         }
-        Ok(Stream { opened_bytes: stream.entries.tree.root.bytes_below(), ..stream })
+        Ok(stream)
     }
 
     pub(crate) fn finish(&self, seed: u64) -> Option<Stored> {

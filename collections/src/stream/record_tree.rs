@@ -10,17 +10,22 @@ use crate::{
 use bytes::Bytes;
 use std::{ops::Range, slice};
 
+/// What one write may drop of a tree, in full pages. A shard that records history copies all of it, in memory.
+const DROPPED_PAGES_MAX: u64 = 32 << 10;
+
 #[derive(Clone, Debug)]
 pub struct RecordTree {
     pub tree: Tree,
     pub page_bytes: usize,
     pub changed: bool,
+    /// The size of its pages when it was opened.
+    opened_bytes: u64,
 }
 
 impl Default for RecordTree {
     fn default() -> RecordTree {
         let tree = Tree::open(Layout::Stream, Node::default());
-        RecordTree { tree, page_bytes: Sizes::default().page_bytes, changed: false }
+        RecordTree { tree, page_bytes: Sizes::default().page_bytes, changed: false, opened_bytes: 0 }
     }
 }
 
@@ -29,6 +34,7 @@ impl RecordTree {
         let mut records = RecordTree::default();
         if !root.is_empty() {
             records.tree = Tree::open(Layout::Stream, Node::decode(Layout::Stream, root)?);
+            records.opened_bytes = records.tree.root.bytes_below();
         }
         Ok(records)
     }
@@ -41,11 +47,17 @@ impl RecordTree {
 
     pub fn detach(&self, pages: &mut dyn Pages) -> Result<RecordTree> {
         self.load_ranks(pages, 0..u64::MAX, Purpose::Read)?;
-        Ok(RecordTree { tree: self.tree.detach()?, page_bytes: self.page_bytes, changed: true })
+        Ok(RecordTree { tree: self.tree.detach()?, changed: true, ..*self })
     }
 
     pub fn count(&self) -> u64 {
         self.tree.count()
+    }
+
+    /// How many more bytes of pages this write may drop. `None` if it has dropped too many.
+    pub fn droppable_bytes(&self) -> Option<u64> {
+        let dropped_bytes = self.opened_bytes.saturating_sub(self.tree.root.bytes_below());
+        (DROPPED_PAGES_MAX * self.page_bytes as u64).checked_sub(dropped_bytes)
     }
 
     pub fn get<T>(&self, pages: &mut dyn Pages, name: Bytes, decode: fn(&Element) -> Result<T>) -> Result<Option<T>> {

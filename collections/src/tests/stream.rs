@@ -313,6 +313,28 @@ fn huge_stream_is_trimmed_in_steps() {
 }
 
 #[test]
+fn huge_group_is_removed_only_after_acknowledgements() {
+    // With these pages, one write may remove 5 MiB. Each pending entry has the name four times.
+    let mut database = Database::new(Kind::Stream, TINY, 1);
+    let name = Bytes::from(vec![b'n'; 1_024]);
+    let group = Group { name: name.clone(), last_delivered_id: id(0), entries_read: None };
+    let consumer = Consumer { name: name.clone(), seen_ms: 0, active_ms: None };
+    let entries: Vec<_> = (1..=1_300).map(|it| PendingEntry { consumer: name.clone(), ..pending(it) }).collect();
+    apply(&mut database, |it, pages| it.put_group(pages, &group));
+    apply(&mut database, |it, pages| it.put_consumer(pages, &name, &consumer));
+    apply(&mut database, |it, pages| it.put_pending(pages, &name, &entries));
+    let remove = |stream: &mut Stream, pages: &mut dyn Pages| match stream.remove_group(pages, &name) {
+        Err(Error::Refused(_)) => Ok(false),
+        other => other,
+    };
+    assert!(!apply(&mut database, remove));
+    let ids: Vec<_> = (1..=1_200).map(id).collect();
+    assert_eq!(apply(&mut database, |it, pages| it.acknowledge(pages, &name, &ids)), 1_200);
+    assert!(apply(&mut database, remove));
+    assert!(database.pages.is_empty());
+}
+
+#[test]
 fn inconsistent_records_are_refused() {
     let mut all = records(1);
     all.push(records(2).remove(5));
