@@ -107,6 +107,10 @@ async fn types_and_expiry_are_copied_and_the_rest_is_named() {
         "ZADD scores -inf low 0.1 some inf high",
         "EXPIRE queue 5000",
         "EXPIRE string7 5000",
+        "XADD emptied 7-6 a b",
+        "XGROUP CREATE emptied rewound 0",
+        "XREADGROUP GROUP rewound ada STREAMS emptied >",
+        "XGROUP SETID emptied rewound 0",
         "XADD emptied MAXLEN 0 7-7 a b",
         "HSETEX volatile EX 5000 FIELDS 1 a b",
         "SET \"\" nameless",
@@ -138,6 +142,7 @@ async fn types_and_expiry_are_copied_and_the_rest_is_named() {
         "XRANGE events - +",
         "XINFO GROUPS events",
         "XPENDING events mail",
+        "XPENDING emptied rewound",
         "XADD emptied 7-* a b",
     ];
     for read in reads {
@@ -159,11 +164,15 @@ async fn keys_that_change_during_the_copy_are_of_one_state() {
     let source = Source::start(&cluster, |_| String::new()).await;
     let mut old = source.connect();
     fill(&mut old, "RPUSH ring", 14_000, |number| number.to_string());
+    old.expect("XGROUP CREATE jobs mail 0 MKSTREAM", "+OK");
+    old.pipeline(&vec!["XADD jobs * a b"; 5_000]);
+    let deliver = "XREADGROUP GROUP mail ada COUNT 1 STREAMS jobs >";
+    old.pipeline(&[deliver]);
     let is_done = Arc::new(AtomicBool::new(false));
     let stop = is_done.clone();
     let writer = tokio::task::spawn_blocking(move || {
         while !stop.load(Ordering::Relaxed) {
-            old.pipeline(&["LMOVE ring ring LEFT RIGHT", "SET brief 1 PX 1"]);
+            old.pipeline(&["LMOVE ring ring LEFT RIGHT", "SET brief 1 PX 1", deliver]);
             std::thread::park_timeout(std::time::Duration::from_millis(1));
         }
     });
@@ -171,7 +180,11 @@ async fn keys_that_change_during_the_copy_are_of_one_state() {
     is_done.store(true, Ordering::Relaxed);
     writer.await.unwrap();
     assert_run(&run, 0, &[]);
-    let copied = elements_of(&kvctl(&cluster, &["export"]).await.ok(), "ring");
+    let exported = kvctl(&cluster, &["export"]).await.ok();
+    let jobs = elements_of(&exported, "jobs");
+    let group = jobs.iter().find_map(|record| record.get("group")).unwrap();
+    assert_eq!(jobs.last().unwrap()["pending"]["id"], group["last_delivered_id"], "no entry is both pending and new");
+    let copied = elements_of(&exported, "ring");
     let first: usize = copied[0].as_str().unwrap().parse().unwrap();
     assert!(copied.into_iter().eq((0..14_000).map(|index| json!(((first + index) % 14_000).to_string()))));
 }

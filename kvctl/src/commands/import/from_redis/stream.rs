@@ -1,7 +1,8 @@
 //! Reads a stream with its consumer groups, in parts.
 //!
 //! **Invariant.** The last id and the groups' positions are of one moment, and the rest is read afterwards. So the
-//! copy lacks only what was added, removed or acknowledged after that moment.
+//! copy lacks only what was added, removed or acknowledged after that moment. An entry that was first delivered
+//! after it is new in the copy, and not also pending.
 
 use super::{
     connection::Connection,
@@ -12,7 +13,7 @@ use crate::commands::export::{elements::from_record, spool::Spool};
 use bytes::Bytes;
 use kvorum_collections::{Consumer, Group, Kind, PendingEntry, StreamEntry, StreamHeader, StreamId, StreamRecord};
 use redis::{Cmd, Value};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
 enum Failure {
@@ -55,6 +56,7 @@ pub async fn read(
 impl StreamReader<'_> {
     /// Returns the expiry.
     async fn read_all(&mut self) -> Result<Option<u64>, Failure> {
+        let last_pending_ids = self.last_pending_ids().await?;
         let mut command = redis::cmd("XINFO");
         command.arg("STREAM").arg(&self.key.name[..]).arg("FULL").arg("COUNT").arg(1);
         let reply = self.call(command).await?;
@@ -66,10 +68,28 @@ impl StreamReader<'_> {
         self.push(StreamRecord::Header(StreamHeader { last_id, max_deleted_id, entries_added }))?;
         self.read_entries(last_id).await?;
         for group in items(field(info, "groups"))? {
-            self.read_group(items(group)?, last_id).await?;
+            self.read_group(items(group)?, &last_pending_ids).await?;
         }
         let ttl = self.call(self.key.command("PTTL")).await?;
         Ok(keys::expires_ms(&ttl, self.now_ms())?)
+    }
+
+    /// By group. After `XGROUP SETID` or a forced claim, it may be above the group's position.
+    async fn last_pending_ids(&mut self) -> Result<BTreeMap<Bytes, StreamId>, Failure> {
+        let mut command = redis::cmd("XINFO");
+        command.arg("GROUPS").arg(&self.key.name[..]);
+        let groups = self.call(command).await?;
+        let mut ids = BTreeMap::new();
+        for info in items(&groups)? {
+            let group = string(field(items(info)?, "name"))?;
+            let mut command = self.key.command("XPENDING");
+            command.arg(&group[..]);
+            let summary = self.call(command).await?;
+            if let [Value::Int(1..), _, last, ..] = items(&summary)? {
+                ids.insert(group, id(last)?);
+            }
+        }
+        Ok(ids)
     }
 
     async fn read_entries(&mut self, last_id: StreamId) -> Result<(), Failure> {
@@ -88,7 +108,11 @@ impl StreamReader<'_> {
         Ok(())
     }
 
-    async fn read_group(&mut self, info: &[Value], last_id: StreamId) -> Result<(), Failure> {
+    async fn read_group(
+        &mut self,
+        info: &[Value],
+        last_pending_ids: &BTreeMap<Bytes, StreamId>,
+    ) -> Result<(), Failure> {
         let group = string(field(info, "name"))?;
         let last_delivered_id = id(field(info, "last-delivered-id"))?;
         let entries_read = number(field(info, "entries-read")).ok();
@@ -104,6 +128,7 @@ impl StreamReader<'_> {
             consumers.insert(consumer.name.clone());
             self.push(StreamRecord::Consumer { group: group.clone(), consumer })?;
         }
+        let last_id = last_delivered_id.max(last_pending_ids.get(&group).copied().unwrap_or_default());
         let mut next = Some(StreamId::MIN);
         while let Some(start) = next.take().filter(|start| *start <= last_id) {
             let mut command = self.key.command("XPENDING");
