@@ -162,6 +162,7 @@ async fn consumers_and_queries_pass_over_a_stream_without_an_opt_in() {
     let answer = client.keyspace("default").query(r#"SELECT sum("count")"#).await.unwrap();
     assert_eq!(answer.rows[0][0].as_f64(), Some(7.0), "{answer:?}");
 
+    bounded::run(&cluster, "keyspace alter default --changes new").await.ok();
     client.admin().create_consumer(ConsumerSpec::new("mailer", "default")).await.unwrap();
     redis.expect("XADD events MAXLEN 1 * count 6", "$");
     let mailer = client.consumer("mailer");
