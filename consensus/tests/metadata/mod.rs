@@ -8,6 +8,7 @@ mod consumers;
 mod damage;
 mod degraded;
 mod dropping;
+mod eviction;
 mod moves;
 mod nodes;
 mod recovery;

@@ -15,9 +15,9 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::{sleep, timeout};
 
 /// Room for about 125 rows.
-const LIMIT: u64 = 512 << 10;
-const VALUE_BYTES: usize = 4 << 10;
-const DAY_MS: u64 = 86_400_000;
+pub const LIMIT: u64 = 512 << 10;
+pub const VALUE_BYTES: usize = 4 << 10;
+pub const DAY_MS: u64 = 86_400_000;
 
 async fn four_ranges() -> TestCluster {
     let cluster = TestCluster::bootstrapped(Setup::Metadata(3)).await;
@@ -26,22 +26,22 @@ async fn four_ranges() -> TestCluster {
     cluster
 }
 
-async fn configure(cluster: &TestCluster, command: MetadataCommand) {
+pub async fn configure(cluster: &TestCluster, command: MetadataCommand) {
     run_command(current_node(cluster), command).await.expect("it is valid");
     sleep(Duration::from_secs(3)).await;
 }
 
-fn bound(bytes: u64) -> MetadataCommand {
+pub fn bound(bytes: u64) -> MetadataCommand {
     MetadataCommand::ConfigureBound { name: NAME.to_owned(), bytes_max: Some(bytes), default_ttl_ms: None }
 }
 
-fn shard_ids(cluster: &TestCluster) -> Vec<ShardId> {
+pub fn shard_ids(cluster: &TestCluster) -> Vec<ShardId> {
     let map = newest_map(cluster);
     map.shards_of(map.keyspace(NAME).expect("it was created").id).iter().map(|row| row.shard).collect()
 }
 
 /// The furthest replica of each shard.
-fn shards(cluster: &TestCluster) -> Vec<Arc<CpShard>> {
+pub fn shards(cluster: &TestCluster) -> Vec<Arc<CpShard>> {
     let furthest = |shard: ShardId| {
         let replicas = cluster.nodes.values().filter_map(|node| node.replica(shard));
         replicas.map(|replica| replica.shard().clone()).max_by_key(|shard| shard.state().applied.position)
@@ -49,7 +49,7 @@ fn shards(cluster: &TestCluster) -> Vec<Arc<CpShard>> {
     shard_ids(cluster).into_iter().filter_map(furthest).collect()
 }
 
-fn evictions(cluster: &TestCluster) -> Vec<u64> {
+pub fn evictions(cluster: &TestCluster) -> Vec<u64> {
     shards(cluster).iter().map(|shard| shard.state().usage.expect("it has a bound").evicted_rows).collect()
 }
 

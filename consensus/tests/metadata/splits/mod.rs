@@ -106,7 +106,7 @@ pub async fn move_replica(cluster: &TestCluster, shard: ShardId, from: u64, to: 
 }
 
 /// The local replica to which a node routes a key.
-fn route(node: &Node, key: &str) -> Option<Arc<CpReplica>> {
+pub fn route(node: &Node, key: &str) -> Option<Arc<CpReplica>> {
     let map = node.metadata().routing_map();
     node.replica(map.shard_of(map.keyspace(NAME)?.id, &Bytes::copy_from_slice(key.as_bytes()))?.shard)
 }
