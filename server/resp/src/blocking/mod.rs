@@ -108,7 +108,7 @@ fn is_empty(reply: &Reply) -> bool {
     matches!(reply, Reply::Null | Reply::NullArray)
 }
 
-/// Runs a blocking pop. `None` if the client is now blocked.
+/// Runs a blocking pop. `None` if the client is now blocked, or has left.
 pub async fn start(client: &mut Client, command: Command) -> Result<Option<Reply>> {
     let server = client.store.server.clone();
     // Copies, which do not keep the input buffer alive.
@@ -122,7 +122,8 @@ pub async fn start(client: &mut Client, command: Command) -> Result<Option<Reply
     let has_tried = !server.blocking.queues.is_serving(client.db, blocking);
     let is_from_last_id = command.args != args;
     let reply = if has_tried {
-        group_commit::pop(client, &command).await?
+        let Some(reply) = group_commit::pop(client, &command).await? else { return Ok(None) };
+        reply
     } else {
         // Only its arguments are checked.
         run_pure(&mut View::new(client.db, server.databases.len(), client.store.now_ms(), &Entries::new()), &command)
@@ -247,7 +248,10 @@ pub async fn resume(client: &mut Client, wake: Wake) {
         }
         (Departure::Unserved { has_tried: true }, None) => Reply::NullArray,
         // Only a read can show that its keys are empty.
-        (Departure::Unserved { has_tried: false }, None) => group_commit::pop(client, &blocked.command).await.into(),
+        (Departure::Unserved { has_tried: false }, None) => {
+            let Some(result) = group_commit::pop(client, &blocked.command).await.transpose() else { return };
+            result.into()
+        }
     };
     client.output.reply(if is_empty(&reply) { &Reply::NullArray } else { &reply });
 }

@@ -70,17 +70,19 @@ fn are_few_scattered_reads(store: &Store, db: usize, commands: &[Command]) -> bo
 
 /// Runs a blocking pop once, unless its client leaves first. Its timeout does not apply: a null says that the keys were
 /// empty, which only a read can show.
-pub async fn pop(client: &mut Client, command: &Command) -> Result {
+///
+/// `None` if the client has left. It gets no reply, because ioredis still reads, and would report an error.
+pub async fn pop(client: &mut Client, command: &Command) -> Result<Option<Reply>> {
     let pending = client.presence.start_pop(None);
     for is_exclusive in [false, true] {
         let batch = Batch { is_exclusive, pops: vec![pending.clone()], ..Batch::new(client.db, vec![command.clone()]) };
         if let Outcome::Replies { mut replies, .. } = run(client, &Arc::new(batch)).await? {
-            return Ok(replies.remove(0));
+            return Ok(Some(replies.remove(0)));
         }
     }
     // The rest of its pipeline must not run without it.
     client.is_closing = true;
-    Err(Error::coded(Code::TryAgain, "the client closed its side during a blocking command: keep the connection open"))
+    Ok(None)
 }
 
 /// Runs a command in a transaction of its own.

@@ -195,7 +195,7 @@ async fn late_batch_and_pop_of_a_departed_worker_have_no_effect() {
     assert_eq!(idle.read(), "*-1");
     follower.signal(Signal::CONT);
     other.signal(Signal::CONT);
-    assert!(!departing.read().contains("jobs"));
+    assert_eq!(departing.read(), "");
     assert_eq!(timed.read(), "*2 $4 jobs $1 b");
     timed.expect("RPUSH jobs c", ":2");
 }
