@@ -151,11 +151,12 @@ impl Server {
 
     /// Whether the replicas here probably have the current rows: they lead, and no transaction has left an intent.
     fn can_read_locally(&self, keys: &BTreeSet<view::Key>) -> bool {
-        let is_current = |route: Arc<ShardRoute>| {
-            self.leader_of(&route) == Some(self.frontend.id) && route.replicator().is_ok_and(|it| !it.has_locks())
-        };
         (1..=TXN_OPERATIONS_MAX).contains(&keys.len())
-            && keys.iter().all(|(db, key)| self.route_of(*db, key).is_some_and(is_current))
+            && keys.iter().all(|(db, key)| self.route_of(*db, key).is_some_and(|it| self.leads_without_locks(&it)))
+    }
+
+    fn leads_without_locks(&self, route: &ShardRoute) -> bool {
+        self.leader_of(route) == Some(self.frontend.id) && route.replicator().is_ok_and(|it| !it.has_locks())
     }
 
     fn random(&self) -> u64 {

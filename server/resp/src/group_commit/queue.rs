@@ -3,6 +3,9 @@
 //! They wait in turn. The batch whose turn it is runs the waiting batches of its user after its own, and commits
 //! them as one transaction. The queue only saves work: the commit still checks every read.
 //!
+//! Most of a small write's CPU time goes into its transaction. So lone writes to different collections of a shard share
+//! one too, if they get their turns at the same moment. They wait for no earlier commit of the shard.
+//!
 //! **Invariant.** Commands are combined only if their callers have the same grants, and only before their reads.
 
 use super::{Batch, Outcome, WITHDRAWN};
@@ -11,10 +14,9 @@ use crate::{
     reply::{Code, Error, Result},
     store::Store,
     transaction::{Execution, Transaction},
-    view::Key,
 };
 use bytes::Bytes;
-use kvorum_api::{SessionToken, frame::Operation};
+use kvorum_api::{SessionToken, ShardId, frame::Operation};
 use parking_lot::Mutex;
 use std::{
     borrow::Cow,
@@ -81,18 +83,21 @@ struct Queue {
     waiters: Mutex<Vec<Waiter>>,
 }
 
+/// The queues that are in use, each with the number of its places.
+type QueueTable<K> = Mutex<BTreeMap<(usize, K), (Arc<Queue>, usize)>>;
+
 pub struct Queues {
-    /// The queues that are in use, each with the number of its places.
-    by_key: Mutex<BTreeMap<Key, (Arc<Queue>, usize)>>,
+    by_key: QueueTable<Bytes>,
+    by_shard: QueueTable<ShardId>,
     combined_scripts: metrics::Counter,
     combined_commands: metrics::Counter,
 }
 
 /// Keeps the queues of some keys in existence, and waits in one of them.
-struct Place<'a> {
-    queues: &'a Queues,
+struct Place<'a, K: Ord> {
+    table: &'a QueueTable<K>,
     db: usize,
-    keys: BTreeSet<Bytes>,
+    keys: BTreeSet<K>,
     queue: Arc<Queue>,
 }
 
@@ -100,17 +105,18 @@ impl Default for Queues {
     fn default() -> Self {
         Queues {
             by_key: Mutex::default(),
+            by_shard: Mutex::default(),
             combined_scripts: metrics::counter!("kv_server_redis_scripts_combined_total"),
             combined_commands: metrics::counter!("kv_server_redis_commands_combined_total"),
         }
     }
 }
 
-impl Queues {
+impl<'a, K: Ord + Clone> Place<'a, K> {
     /// Chooses the key that most connections want, so that a job's own key does not hide the list that all jobs share.
     /// `None` if there are no keys.
-    fn enter(&self, db: usize, keys: BTreeSet<Bytes>) -> Option<Place<'_>> {
-        let mut queues = self.by_key.lock();
+    fn enter(table: &'a QueueTable<K>, db: usize, keys: BTreeSet<K>) -> Option<Self> {
+        let mut queues = table.lock();
         let mut busiest = None;
         let mut most_places = 0;
         for key in &keys {
@@ -122,13 +128,13 @@ impl Queues {
             }
         }
         let queue = busiest?;
-        Some(Place { queues: self, db, keys, queue })
+        Some(Place { table, db, keys, queue })
     }
 }
 
-impl Drop for Place<'_> {
+impl<K: Ord> Drop for Place<'_, K> {
     fn drop(&mut self) {
-        let mut queues = self.queues.by_key.lock();
+        let mut queues = self.table.lock();
         for key in std::mem::take(&mut self.keys) {
             let key = (self.db, key);
             match queues.get_mut(&key) {
@@ -178,7 +184,7 @@ pub async fn run(store: &mut Store, batch: &Arc<Batch>, keys: BTreeSet<Bytes>, d
     let server = store.server.clone();
     let (answer, mut answered) = oneshot::channel();
     let own = Waiter { group: Group::of(store, batch.db)?, batch: batch.clone(), weight: batch.weight(), answer };
-    let place = server.queues.enter(batch.db, keys);
+    let place = Place::enter(&server.queues.by_key, batch.db, keys);
     let answer = if let Some(Place { queue, .. }) = &place {
         queue.waiters.lock().push(own);
         let deadline = deadline.min(batch.deadline().unwrap_or(deadline));
@@ -187,13 +193,22 @@ pub async fn run(store: &mut Store, batch: &Arc<Batch>, keys: BTreeSet<Bytes>, d
             answer = &mut answered => answer,
             turn = timeout_at(deadline, queue.turn.lock()) => {
                 match (queue.remove(batch), turn) {
-                    (Some(own), Ok(turn)) => during_turn(turn, run_group(store, queue.take_group(own))).await,
+                    (Some(own), Ok(turn)) => {
+                        let work = async {
+                            let members = combine_in_shard(store, queue.take_group(own)).await;
+                            run_group(store, members).await;
+                            answered.await
+                        };
+                        during_turn(turn, work).await
+                    }
                     (Some(_), Err(_)) if batch.is_withdrawn() => return Ok(Outcome::Withdrawn),
                     (Some(_), Err(_)) => return Err(NO_TURN),
                     // Another connection is running it.
-                    (None, turn) => drop(turn),
+                    (None, turn) => {
+                        drop(turn);
+                        answered.await
+                    }
                 }
-                answered.await
             }
         }
     } else {
@@ -203,6 +218,38 @@ pub async fn run(store: &mut Store, batch: &Arc<Batch>, keys: BTreeSet<Bytes>, d
     let answer = answer.map_err(|_| Error::coded(Code::Unknown, "the connection that ran the command has ended"))?;
     store.session.adopt(answer.tokens);
     answer.result
+}
+
+/// Adds the lone writes that other connections have ready for the same shard. Empty if one of those has taken this one.
+async fn combine_in_shard(store: &Store, mut members: Vec<Waiter>) -> Vec<Waiter> {
+    let [only] = members.as_slice() else { return members };
+    let batch = only.batch.clone();
+    let shards = BTreeSet::from_iter(shard_to_share(store, only));
+    let Some(place) = Place::enter(&store.server.queues.by_shard, batch.db, shards) else { return members };
+    place.queue.waiters.lock().append(&mut members);
+    // The other connections with input run first.
+    tokio::task::yield_now().await;
+    match place.queue.remove(&batch) {
+        Some(own) => place.queue.take_group(own),
+        None => Vec::new(),
+    }
+}
+
+/// The shard of a write to one collection, unless a lock or a conflict is likely to delay the writes beside it.
+fn shard_to_share(store: &Store, waiter: &Waiter) -> Option<ShardId> {
+    let server = &store.server;
+    let batch = &waiter.batch;
+    let [command] = batch.commands.as_slice() else { return None };
+    if !command.spec.is_collection() || batch.is_exclusive || !batch.pops.is_empty() || !waiter.group.is_shared() {
+        return None;
+    }
+    let mut keys = batch.keys();
+    let key = keys.next()?;
+    if keys.next().is_some() || server.contention.includes_any(std::iter::once((batch.db, key.clone()))) {
+        return None;
+    }
+    let route = server.route_of(batch.db, key)?;
+    if server.leads_without_locks(&route) { Some(route.row.shard) } else { None }
 }
 
 async fn during_turn<T>(turn: MutexGuard<'_, ()>, work: impl Future<Output = T>) -> T {

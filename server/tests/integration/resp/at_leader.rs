@@ -89,6 +89,29 @@ async fn write_takes_one_log_entry_and_no_read_round() {
     pushes_count_once_across_a_split(&cluster).await;
 }
 
+#[tokio::test]
+async fn writes_to_different_keys_share_a_transaction_and_keep_their_own_replies() {
+    let cluster = super::start(1).await;
+    let node = &cluster.nodes[0];
+    let mut pushers = Vec::from_iter((0..24).map(|_| Redis::connect(node, 0)));
+    let mut mistaken = Redis::connect(node, 0);
+    mistaken.wait_for("SET text x", "+OK");
+    for round in 1..=10 {
+        // All commands arrive at once.
+        pause(node).await;
+        mistaken.send(encode("RPUSH text x"));
+        for (index, redis) in pushers.iter_mut().enumerate() {
+            redis.send(encode(&format!("RPUSH list-{index}{}", " x".repeat(index + 1))));
+        }
+        node.signal(Signal::CONT);
+        assert!(mistaken.read().starts_with("-WRONGTYPE"));
+        for (index, redis) in pushers.iter_mut().enumerate() {
+            assert_eq!(redis.read(), format!(":{}", round * (index + 1)));
+        }
+    }
+    assert!(metric(node, "kv_server_redis_commands_combined_total") > 0);
+}
+
 fn script_reads_many_keys_without_rounds(leader: &Kvd, follower: &Kvd) {
     let mut redis = connect_forwarding(follower);
     let rounds = metric(leader, READ_ROUNDS);
