@@ -243,6 +243,11 @@ fn shard_to_share(store: &Store, waiter: &Waiter) -> Option<ShardId> {
     if !command.spec.is_collection() || batch.is_exclusive || !batch.pops.is_empty() || !waiter.group.is_shared() {
         return None;
     }
+    // The others would share the wait, or the `TRYAGAIN`, of a command that reads a whole collection, reads other
+    // shards as `SORT BY` does, or needs a time that is in doubt.
+    if matches!(command.spec.name, "sort" | "lrem" | "linsert") || server.frontend.node.time_doubt().is_some() {
+        return None;
+    }
     let mut keys = batch.keys();
     let key = keys.next()?;
     if keys.next().is_some() || server.contention.includes_any(std::iter::once((batch.db, key.clone()))) {

@@ -109,7 +109,19 @@ async fn writes_to_different_keys_share_a_transaction_and_keep_their_own_replies
             assert_eq!(redis.read(), format!(":{}", round * (index + 1)));
         }
     }
-    assert!(metric(node, "kv_server_redis_commands_combined_total") > 0);
+    let combined = metric(node, "kv_server_redis_commands_combined_total");
+    assert!(combined > 0);
+
+    // A pattern may name keys of a shard that is down.
+    pause(node).await;
+    for (index, redis) in pushers.iter_mut().enumerate() {
+        redis.send(encode(&format!("SORT list-{index} BY weight-* LIMIT 0 1")));
+    }
+    node.signal(Signal::CONT);
+    for redis in &mut pushers {
+        assert_eq!(redis.read(), "*1 $1 x");
+    }
+    assert_eq!(metric(node, "kv_server_redis_commands_combined_total"), combined);
 }
 
 fn script_reads_many_keys_without_rounds(leader: &Kvd, follower: &Kvd) {
