@@ -3,7 +3,7 @@
 //! They wait in turn. The batch whose turn it is runs the waiting batches of its user after its own, and commits
 //! them as one transaction. The queue only saves work: the commit still checks every read.
 //!
-//! Most of a small write's CPU time goes into its transaction. So lone writes to different collections of a shard share
+//! Most of a small write's CPU time goes into its transaction. So lone writes to different keys of a shard share
 //! one too, if they get their turns at the same moment. They wait for no earlier commit of the shard.
 //!
 //! **Invariant.** Commands are combined only if their callers have the same grants, and only before their reads.
@@ -86,9 +86,16 @@ struct Queue {
 /// The queues that are in use, each with the number of its places.
 type QueueTable<K> = Mutex<BTreeMap<(usize, K), (Arc<Queue>, usize)>>;
 
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct ShardQueueId {
+    shard: ShardId,
+    /// A script's text or digest. A script may be slow or read other shards, so it shares only with its own calls.
+    script: Option<Bytes>,
+}
+
 pub struct Queues {
     by_key: QueueTable<Bytes>,
-    by_shard: QueueTable<ShardId>,
+    by_shard: QueueTable<ShardQueueId>,
     combined_scripts: metrics::Counter,
     combined_commands: metrics::Counter,
 }
@@ -224,8 +231,8 @@ pub async fn run(store: &mut Store, batch: &Arc<Batch>, keys: BTreeSet<Bytes>, d
 async fn combine_in_shard(store: &Store, mut members: Vec<Waiter>) -> Vec<Waiter> {
     let [only] = members.as_slice() else { return members };
     let batch = only.batch.clone();
-    let shards = BTreeSet::from_iter(shard_to_share(store, only));
-    let Some(place) = Place::enter(&store.server.queues.by_shard, batch.db, shards) else { return members };
+    let ids = BTreeSet::from_iter(shard_queue_of(store, only));
+    let Some(place) = Place::enter(&store.server.queues.by_shard, batch.db, ids) else { return members };
     place.queue.waiters.lock().append(&mut members);
     // The other connections with input run first.
     tokio::task::yield_now().await;
@@ -235,12 +242,14 @@ async fn combine_in_shard(store: &Store, mut members: Vec<Waiter>) -> Vec<Waiter
     }
 }
 
-/// The shard of a write to one collection, unless a lock or a conflict is likely to delay the writes beside it.
-fn shard_to_share(store: &Store, waiter: &Waiter) -> Option<ShardId> {
+/// For a script or a collection's write that names one key, unless it is likely to delay the writes beside it.
+fn shard_queue_of(store: &Store, waiter: &Waiter) -> Option<ShardQueueId> {
     let server = &store.server;
     let batch = &waiter.batch;
     let [command] = batch.commands.as_slice() else { return None };
-    if !command.spec.is_collection() || batch.is_exclusive || !batch.pops.is_empty() || !waiter.group.is_shared() {
+    let script = if command.spec.is_eval() { Some(command.args[1].clone()) } else { None };
+    let is_shareable = script.is_some() || command.spec.is_collection();
+    if !is_shareable || batch.is_exclusive || !batch.pops.is_empty() || !waiter.group.is_shared() {
         return None;
     }
     // The others would share the wait, or the `TRYAGAIN`, of a command that reads a whole collection, reads other
@@ -254,7 +263,7 @@ fn shard_to_share(store: &Store, waiter: &Waiter) -> Option<ShardId> {
         return None;
     }
     let route = server.route_of(batch.db, key)?;
-    if server.leads_without_locks(&route) { Some(route.row.shard) } else { None }
+    if server.leads_without_locks(&route) { Some(ShardQueueId { shard: route.row.shard, script }) } else { None }
 }
 
 async fn during_turn<T>(turn: MutexGuard<'_, ()>, work: impl Future<Output = T>) -> T {

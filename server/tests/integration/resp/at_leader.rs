@@ -124,6 +124,32 @@ async fn writes_to_different_keys_share_a_transaction_and_keep_their_own_replies
     assert_eq!(metric(node, "kv_server_redis_commands_combined_total"), combined);
 }
 
+#[tokio::test]
+async fn calls_of_one_script_share_a_transaction_and_pass_an_endless_one() {
+    let cluster = Cluster::start_with(1, |_| TIMEOUTS.to_owned()).await;
+    let node = &cluster.nodes[0];
+    let script = "EVAL while(ARGV[1]=='0')do\tend;return(redis.call('incrby',KEYS[1],ARGV[1])) 1";
+    let mut callers = Vec::from_iter((0..24).map(|_| Redis::connect(node, 0)));
+    let mut endless = Redis::connect(node, 0);
+    endless.wait_for("SET awake x", "+OK");
+    for round in 1..=10 {
+        pause(node).await;
+        if round == 10 {
+            endless.send(encode(&format!("{script} endless 0")));
+        }
+        for (index, redis) in callers.iter_mut().enumerate() {
+            redis.send(encode(&format!("{script} count-{index} {}", index + 1)));
+        }
+        node.signal(Signal::CONT);
+        for (index, redis) in callers.iter_mut().enumerate() {
+            assert_eq!(redis.read(), format!(":{}", round * (index + 1)));
+        }
+    }
+    assert!(metric(node, "kv_server_redis_scripts_combined_total") > 0);
+    callers[0].wait_for("SCRIPT KILL", "+OK");
+    assert!(endless.read().starts_with("-ERR Script killed"));
+}
+
 fn script_reads_many_keys_without_rounds(leader: &Kvd, follower: &Kvd) {
     let mut redis = connect_forwarding(follower);
     let rounds = metric(leader, READ_ROUNDS);
