@@ -159,6 +159,12 @@ async fn run_faults(policy: EvictionPolicy, next_policy: EvictionPolicy) {
     }
     assert_eq!(evictions(&cluster).iter().any(|rows| *rows > 0), evicts);
 
+    if matches!(policy, EvictionPolicy::VolatileTtl | EvictionPolicy::NoEviction) {
+        // These count no reads, so the next policy starts from the times of the writes.
+        for key in HOT_KEYS {
+            assert!(write(&cluster, row(key, Some(2 * DAY_MS))).await);
+        }
+    }
     join(set_policy(&cluster, next_policy), load(&cluster, "change", 4)).await;
     assert_eq!(load(&cluster, "changed", 4).await, next_policy != EvictionPolicy::NoEviction);
     wait_for_agreement(&cluster).await;
