@@ -251,6 +251,10 @@ impl proto::Entry {
     }
 }
 
+/// Added to the kind of a backup page that has a stream. The released `BackupPageFlag` cannot gain a value.
+#[doc(hidden)]
+pub const BACKUP_PAGE_STREAMS: i32 = 128;
+
 #[cfg(test)]
 mod tests {
     use super::*;

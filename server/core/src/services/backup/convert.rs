@@ -137,7 +137,7 @@ pub fn page(page: Page, position: &Position, origin: Origin) -> proto::BackupPag
             kind |= i32::from(BackupPageFlag::Collections);
         }
         if is_stream(&record) {
-            kind |= i32::from(BackupPageFlag::Streams);
+            kind |= kvorum_api::collection::BACKUP_PAGE_STREAMS;
         }
         if !matches!(record.kind(), Kind::Page | Kind::RemovedPages) {
             row_count += 1;
