@@ -13,7 +13,8 @@
 //!            │                                   format 7 the indexes: count (4), then id (8) │ field │ type,
 //!            │                                   format 8 the bound (3 × 8) │ count (4) │ (shard (8), share (8)) …,
 //!            │                                   format 9 (any mode) the layout, format 10 the shares of the history,
-//!            │                                   and format 11 the eviction policy (1)
+//!            │                                   format 11 the eviction policy (1), and format 12 (any mode) the
+//!            │                                   conversion state and the zone options
 //!   (layout) │ split mode │ split bytes (8) │ notice │ serial (8)? │ delimiter │ count (4) │ (prefix, zones) …
 //!            │ leader zone │ leader mode │ spread by load
 //!   counters │ 2 │ serial (8) │ node (8) │ keyspace (4) │ shard (8) │ replica (8) │ operator (8)
@@ -44,7 +45,8 @@
 //! and is skipped. A value in an unknown format is an error, because a partial map is unusable.
 
 use super::{
-    BoundOptions, ConsumerRow, DropState, HistoryOptions, KeyspaceOptions, LayoutOptions, SplitRow,
+    BoundOptions, ConsumerRow, ConvertState, DropState, HistoryOptions, KeyspaceOptions, LayoutOptions, SplitRow,
+    ZoneOptions,
     model::{
         ClusterMap, ClusterVersion, Counters, KeyspaceRow, NodeRow, NodeState, ReplicaRow, ReplicaState, Row, RowEdit,
         RowKey, ShardRow, ShardStage,
@@ -73,7 +75,7 @@ use std::time::Duration;
 const FORMAT: u8 = 1;
 
 /// The newest format of a row that this build knows.
-const ROW_FORMAT_MAX: u8 = 11;
+const ROW_FORMAT_MAX: u8 = 12;
 
 /// Flags of a membership change.
 const ADDS: u8 = 1;
@@ -221,6 +223,8 @@ impl Row {
     /// The format this build writes it in.
     fn format(&self) -> u8 {
         match self {
+            Row::Keyspace(row) if row.options.convert != ConvertState::default() => 12,
+            Row::Keyspace(row) if row.options.zones != ZoneOptions::default() => 12,
             Row::Keyspace(row) if row.options.bound.eviction != EvictionPolicy::Safe => 11,
             Row::Keyspace(row) if !row.options.history_shares.is_empty() => 10,
             Row::Keyspace(row) if row.options.layout != LayoutOptions::default() => 9,
@@ -383,11 +387,15 @@ fn put_keyspace(writer: &mut Writer, format: u8, row: &KeyspaceRow) {
     if format >= 11 {
         row.options.bound.eviction.put(writer);
     }
+    if format >= 12 {
+        row.options.convert.put(writer);
+        row.options.zones.put(writer);
+    }
 }
 
 fn keyspace(reader: &mut Reader, format: u8, id: KeyspaceId) -> DecodeResult<KeyspaceRow> {
     let mut row = KeyspaceRow { id, ..Field::get(reader)? };
-    if !matches!((row.mode, format), (Mode::Cp, 1 | 6..=8 | 10 | 11) | (Mode::Ap, 2 | 3) | (_, 4 | 5 | 9)) {
+    if !matches!((row.mode, format), (Mode::Cp, 1 | 6..=8 | 10 | 11) | (Mode::Ap, 2 | 3) | (_, 4 | 5 | 9 | 12)) {
         return Err(reader.format_error(format!("a keyspace of mode {} in format {format}", row.mode)));
     }
     if format >= 2 {
@@ -421,6 +429,10 @@ fn keyspace(reader: &mut Reader, format: u8, id: KeyspaceId) -> DecodeResult<Key
     }
     if format >= 11 {
         row.options.bound.eviction = Field::get(reader)?;
+    }
+    if format >= 12 {
+        row.options.convert = Field::get(reader)?;
+        row.options.zones = Field::get(reader)?;
     }
     Ok(row)
 }

@@ -20,6 +20,7 @@ mod wire;
 pub use crate::config::METADATA_SHARD;
 pub use bound::{BoundOptions, check_bound};
 pub use model::consumer::{ConsumerChange, ConsumerRequest, ConsumerRow, RunCause, SinkRef};
+pub use model::conversion::{Conversion, ConversionEnd, ConversionStep, ConvertCommand, ConvertState, Predecessor};
 pub use model::drop_state::{DropCommand, DropId, DropState, UndoableDrop};
 pub use model::layout::{
     LayoutOptions, LayoutSpec, MisplacedReplica, Region, SPLIT_BYTES_DEFAULT, SplitMode, SplitNotice,
@@ -28,6 +29,7 @@ pub use model::leaders::{LeaderCommand, LeaderMode};
 pub use model::operator::{OperatorResult, OperatorRow, OperatorState, Origin, Task};
 pub use model::recovery::{RecoveredShard, RecoveryId, RecoveryRow, TornTransaction, TornTransactions};
 pub use model::split::{LostSplit, SplitCommand, SplitRequest, SplitRow};
+pub use model::zones::ZoneOptions;
 pub use model::{
     ClusterMap, ClusterVersion, Counters, KeyspaceRow, NO_NODE, NodeRow, NodeState, ReplicaRow, ReplicaState, Row,
     RowEdit, RowKey, ShardRow, ShardStage,
@@ -139,6 +141,8 @@ pub enum MetadataCommand {
     },
     /// Takes one step of a drop that can be undone.
     Drop(DropCommand),
+    /// Takes one step of a conversion, or makes a keyspace read-only. Needs feature version 6.
+    Convert(ConvertCommand),
     /// Allocates an id for a new node. The same directory always gets the same id.
     Join {
         /// Id generated once by the data directory.

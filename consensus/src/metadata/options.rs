@@ -1,9 +1,10 @@
 //! Keyspace options: the AP changelog, the columnar mirror, the row cache and backups, which need feature version 4,
-//! history, indexes, the bound and the layout, which need version 5, and the write order, which needs version 6.
+//! history, indexes, the bound and the layout, which need version 5, and the write order, zones and conversions,
+//! which need version 6.
 
 use super::{
-    BoundOptions, ClusterMap, DropState, KeyspaceSpec, LayoutOptions, LayoutSpec, codec::Meta,
-    plan::keyspace_spec::invalid,
+    BoundOptions, ClusterMap, ConvertState, DropState, KeyspaceSpec, LayoutOptions, LayoutSpec, ZoneOptions,
+    codec::Meta, plan::keyspace_spec::invalid,
 };
 use kvorum_api::{
     AdminError, Feature, MergeRule, Mode, RowCachePolicy, ShardId, WriteOrder,
@@ -33,6 +34,7 @@ const HAS_LAYOUT: u8 = 16;
 const CLOCK_ORDER: u8 = 32;
 /// Only in a request: it is the default of a row.
 const QUORUM_ORDER: u8 = 64;
+const HAS_ZONES: u8 = 128;
 
 /// The options of a keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -47,7 +49,7 @@ pub struct KeyspaceOptions {
     pub row_cache: RowCachePolicy,
     /// What orders the writes of an AP keyspace that merges by `lww`.
     pub write_order: WriteOrder,
-    /// Whether a restore is filling the keyspace, under a temporary name.
+    /// Whether a restore or a conversion is filling the keyspace, under a temporary name.
     pub is_restoring: bool,
     /// The time of its last good backup, in Unix milliseconds; 0 = none.
     pub backup_ms: u64,
@@ -65,6 +67,10 @@ pub struct KeyspaceOptions {
     pub history_shares: BTreeMap<ShardId, u64>,
     /// As `drop`.
     pub layout: LayoutOptions,
+    /// Needs feature version 6. Encoded as `drop` is.
+    pub convert: ConvertState,
+    /// As `convert`.
+    pub zones: ZoneOptions,
 }
 
 /// How much of its past a CP keyspace keeps.
@@ -151,6 +157,16 @@ pub struct OptionsSpec {
     pub is_restoring: bool,
     /// See [`KeyspaceOptions::layout`].
     pub layout: LayoutSpec,
+    /// See [`ZoneOptions::replicas`]. In any order.
+    pub zone_replicas: Option<Vec<(String, u32)>>,
+    /// See [`ZoneOptions::reads_locally`]. A new read level without it switches it off.
+    pub reads_locally: Option<bool>,
+}
+
+impl OptionsSpec {
+    fn has_zones(&self) -> bool {
+        self.zone_replicas.is_some() || self.reads_locally.is_some()
+    }
 }
 
 impl KeyspaceOptions {
@@ -227,17 +243,21 @@ impl Field for OptionsSpec {
         let flags = flag(HAS_CHANGELOG, self.drop_changelog) | flag(IS_RESTORING, self.is_restoring);
         let order = flag(CLOCK_ORDER, self.write_order == Some(WriteOrder::Clock))
             | flag(QUORUM_ORDER, self.write_order == Some(WriteOrder::Quorum));
-        writer.u8(flags | flag(HAS_LAYOUT, has_layout) | order);
+        writer.u8(flags | flag(HAS_LAYOUT, has_layout) | order | flag(HAS_ZONES, self.has_zones()));
         self.columnar.put(writer);
         self.row_cache.put(writer);
         self.schema.put(writer);
         if has_layout {
             self.layout.put(writer);
         }
+        if self.has_zones() {
+            self.zone_replicas.put(writer);
+            self.reads_locally.put(writer);
+        }
     }
 
     fn get(reader: &mut Reader) -> DecodeResult<Self> {
-        let flags = reader.flags(HAS_CHANGELOG | IS_RESTORING | HAS_LAYOUT | CLOCK_ORDER | QUORUM_ORDER)?;
+        let flags = reader.flags(HAS_CHANGELOG | IS_RESTORING | HAS_LAYOUT | CLOCK_ORDER | QUORUM_ORDER | HAS_ZONES)?;
         let write_order = match flags & (CLOCK_ORDER | QUORUM_ORDER) {
             0 => None,
             CLOCK_ORDER => Some(WriteOrder::Clock),
@@ -252,7 +272,12 @@ impl Field for OptionsSpec {
             row_cache: Field::get(reader)?,
             schema: Field::get(reader)?,
             layout: if flags & HAS_LAYOUT != 0 { Field::get(reader)? } else { LayoutSpec::default() },
+            zone_replicas: if flags & HAS_ZONES != 0 { Field::get(reader)? } else { None },
+            reads_locally: if flags & HAS_ZONES != 0 { Field::get(reader)? } else { None },
         };
+        if flags & HAS_ZONES != 0 && !spec.has_zones() {
+            return Err(reader.format_error("empty zone options"));
+        }
         if flags & HAS_LAYOUT != 0 && spec.layout == LayoutSpec::default() {
             return Err(reader.format_error("empty layout options"));
         }
@@ -280,6 +305,10 @@ pub fn check_feature_version(map: &ClusterMap, spec: &KeyspaceSpec, mode: Mode) 
     super::plan::layout::check_version(map, &options.layout)?;
     if options.write_order.is_some() {
         map.require(Feature::WriteOrder).map_err(|it| it.invalid("write_order"))?;
+    }
+    if options.has_zones() {
+        let field = if options.zone_replicas.is_some() { "replicas" } else { "read_level" };
+        map.require(Feature::ZoneReplicas).map_err(|it| it.invalid(field))?;
     }
     let set = [
         ("columnar", options.columnar.is_some()),

@@ -227,6 +227,7 @@ tagged!(MetadataCommand {
     30 => Leaders { 0: command },
     32 => ShareHistory { keyspace, changed_ms, shares },
     33 => ConfigureEviction { name, policy },
+    34 => Convert { 0: command },
 } put(writer) {
     Self::CreateKeyspace { name, spec } => put_keyspace_command(writer, &CREATE, name, spec),
     Self::AlterKeyspace { name, spec } => put_keyspace_command(writer, &ALTER, name, spec),
@@ -385,6 +386,33 @@ fn keyspace_command(reader: &mut Reader, tag: u8, options: OptionsSpec) -> Decod
     }
 }
 
+/// A whole spec, in a command that no older build reads.
+impl Field<Meta> for Box<KeyspaceSpec> {
+    fn put(&self, writer: &mut Writer) {
+        <KeyspaceSpec as Field<PlainSpec>>::put(self, writer);
+        self.write_ack.put(writer);
+        self.merge.put(writer);
+        self.interval_ms.put(writer);
+        let has_options = self.options != OptionsSpec::default();
+        has_options.put(writer);
+        if has_options {
+            self.options.put(writer);
+        }
+    }
+
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
+        let mut spec = <KeyspaceSpec as Field<PlainSpec>>::get(reader)?;
+        spec.split_at = spec.split_at.iter().map(|point| unshared(point)).collect();
+        spec.write_ack = Field::get(reader)?;
+        spec.merge = Field::get(reader)?;
+        spec.interval_ms = Field::get(reader)?;
+        if bool::get(reader)? {
+            spec.options = Field::get(reader)?;
+        }
+        Ok(Box::new(spec))
+    }
+}
+
 /// Edits travel as keys with optional values. Those of an unknown kind of row are skipped.
 impl Field<Meta> for Vec<RowEdit> {
     fn put(&self, writer: &mut Writer) {
@@ -441,7 +469,7 @@ mod tests {
         *,
     };
     use crate::metadata::{
-        ClusterVersion, KeyspaceSpec, OperatorResult, OperatorSpec, PlannedMove, Recovery, Row, RowKey,
+        ClusterVersion, ConvertCommand, KeyspaceSpec, OperatorResult, OperatorSpec, PlannedMove, Recovery, Row, RowKey,
     };
     use kvorum_api::{KeyspaceId, Mode, OperatorId, ReplicaId, ShardId, Sharding};
     use kvorum_storage::{golden::golden, mutate::raw_and_mutated};
@@ -470,6 +498,8 @@ mod tests {
                 drop_changelog: sharding == Some(true),
                 is_restoring: mode == Some(true),
                 columnar: mode,
+                zone_replicas: replicas.map(|count| vec![("eu".to_owned(), count)]),
+                reads_locally: rest.3,
                 write_order: mode
                     .and_then(|is_clock| kvorum_api::WriteOrder::parse(if is_clock { "clock" } else { "quorum" })),
                 schema: shards.map(|shards| shards.to_string()),
@@ -507,6 +537,10 @@ mod tests {
             (".{0,5}", any_keyspace_spec()).prop_map(|(name, spec)| MetadataCommand::CreateKeyspace { name, spec }),
             (".{0,5}", any_keyspace_spec()).prop_map(|(name, spec)| MetadataCommand::AlterKeyspace { name, spec }),
             ".{0,5}".prop_map(|name| MetadataCommand::DropKeyspace { name }),
+            (any_keyspace_spec(), any::<u64>()).prop_map(|(spec, rate)| {
+                let spec = Box::new(spec);
+                MetadataCommand::Convert(ConvertCommand::Begin { source: KeyspaceId(1), spec, rate, pause_ms_max: 2 })
+            }),
             (any::<u128>(), location).prop_map(|(directory, (client, peer, zone))| MetadataCommand::Join {
                 directory,
                 client,
@@ -850,7 +884,7 @@ mod tests {
             row_cache: Some(RowCachePolicy::WriteAround),
             write_order: None,
             is_restoring: true,
-            layout: Default::default(),
+            ..OptionsSpec::default()
         };
         for (spec, create, alter, words) in [
             (plain, 1, 2, format!("text:k {fields}")),

@@ -4,12 +4,14 @@
 //! replica of a shard.
 
 pub mod consumer;
+pub mod conversion;
 pub mod drop_state;
 pub mod layout;
 pub mod leaders;
 pub mod operator;
 pub mod recovery;
 pub mod split;
+pub mod zones;
 
 use super::{METADATA_SHARD, shares::SharedLimit};
 use crate::demand::Limit;

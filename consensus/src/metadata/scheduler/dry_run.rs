@@ -80,6 +80,7 @@ pub fn dry_run(map: &ClusterMap, command: &MetadataCommand, stats: &ClusterStats
         | MetadataCommand::ConfigureEviction { .. }
         | MetadataCommand::ShareBound { .. }
         | MetadataCommand::ShareHistory { .. }
+        | MetadataCommand::Convert(_)
         | MetadataCommand::CreateIndex { .. }
         | MetadataCommand::DropIndex { .. }
         | MetadataCommand::RecordBackup(_)

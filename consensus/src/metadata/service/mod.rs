@@ -541,6 +541,7 @@ fn is_idempotent(command: &MetadataCommand) -> bool {
         | MetadataCommand::ConfigureEviction { .. }
         | MetadataCommand::ShareBound { .. }
         | MetadataCommand::ShareHistory { .. }
+        | MetadataCommand::Convert(_)
         | MetadataCommand::RecordBackup(_)
         | MetadataCommand::Leaders(_)
         | MetadataCommand::FinishRestore(..)
