@@ -82,6 +82,7 @@ features! {
 
     /// An older build takes every shard that a recovery lists for a Raft group, and drops lost AP replicas unasked.
     ApRecovery = 6, "recovery of ap shards that begin empty";
+    Conversions = 6, "conversions and read-only keyspaces";
     CursorShards = 6, "backup cursors that name their shard";
     DeclinedTransfers = 6, "append replies that decline leader transfers";
     EvictionByUse = 6, "eviction by use and a choice of eviction policy";
@@ -103,6 +104,7 @@ features! {
     WakePayloads = 6, "wake requests with a payload";
     WideDecimals = 6, "decimal arithmetic of 38 digits";
     WriteOrder = 6, "a choice of write order";
+    ZoneReplicas = 6, "replicas and reads by zone";
 }
 
 impl Feature {

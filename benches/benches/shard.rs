@@ -47,6 +47,7 @@ impl Log {
             has_leases: false,
             history: Default::default(),
             bounds: Default::default(),
+            fence: Default::default(),
         };
         self.entry(vec![Command::Configure(settings)])
     }

@@ -153,6 +153,7 @@ fn shard() -> (Arc<CpShard>, u64) {
         has_leases: false,
         history: Default::default(),
         bounds: Default::default(),
+        fence: Default::default(),
     };
     let config = log_entry(1, vec![Command::Configure(settings)]);
     let rows = log_entry(2, (0..ROWS).map(put).collect());

@@ -11,6 +11,7 @@ use crate::{
     bounds::BoundSettings,
     consumer::ConsumerCommand,
     eviction::Victim,
+    fence::Fence,
     history::{HistoryCommand, HistorySettings},
     split::SplitCommand,
     txn::{Step, TxnCommand, TxnOutcome},
@@ -140,7 +141,7 @@ impl From<TxnCommand> for Command {
     }
 }
 
-/// Settings that change what `apply` does: replicated state, changed only by a logged `Configure`.
+/// Settings that change what `apply` does: replicated state, changed only through the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// The feature version of `apply`. A replica that does not support it stops applying and reports an error.
@@ -161,6 +162,8 @@ pub struct Settings {
     pub history: HistorySettings,
     /// As `history`.
     pub bounds: BoundSettings,
+    /// Never lowered: a `Configure` with a lower one leaves it as it is.
+    pub fence: Fence,
 }
 
 impl Settings {
@@ -246,6 +249,8 @@ pub enum Outcome {
     Txn(Box<TxnOutcome>),
     /// A write adds more bytes than eviction can make room for. It had no effect.
     OutOfMemory,
+    /// The shard is read-only or closed. The command had no effect, and its request id is not recorded.
+    Fenced(Fence),
 }
 
 impl From<TxnOutcome> for Outcome {

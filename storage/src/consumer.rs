@@ -11,13 +11,7 @@
 //! Every replica keeps the changes from the lowest position of the rows that are not lost. Only a full disk
 //! drops some, and only of rows with the policy `Lose`.
 
-use crate::{
-    backup::BackupCommand,
-    changelog::Change,
-    command::Command,
-    cp_shard::Row,
-    txn::{Step, Table, Target},
-};
+use crate::{backup::BackupCommand, changelog::Change, command::Command, cp_shard::Row, txn::Step};
 use bytes::Bytes;
 use kvorum_api::Sharding;
 use std::collections::BTreeMap;
@@ -158,13 +152,9 @@ pub struct Backlog {
 /// adds at most one change for each row or intent that exists.
 #[must_use]
 pub fn is_refused_when_full(command: &Command) -> bool {
-    let changes_row = |step: &Step| {
-        let is_write = matches!(step.target(), Target::Row { table: Table::Data, is_write: true, .. });
-        is_write && !matches!(step, Step::DeleteVersion(..))
-    };
     match command {
         Command::Write(_) => true,
-        Command::Txn(_) => command.steps().any(changes_row),
+        Command::Txn(_) => command.steps().any(Step::is_user_write),
         Command::Backup(command) => matches!(**command, BackupCommand::Load { .. }),
         Command::Maintain { .. }
         | Command::Evict(_)

@@ -24,6 +24,7 @@
 //! | `meta` | 17 · shard u64 · index u64 · hash u64 · placement key | an index row (the value is its format alone) |
 //! | `meta` | 18 · shard u64 | the shard's keyspace, see [`crate::cp_shard::claims`] |
 //! | `meta` | 19 · shard u64 | the consumer table, see [`crate::consumer`] |
+//! | `meta` | 20 · shard u64 | how far this replica has been copied for a conversion |
 //!
 //! [`pages`] has the keys of the `locks` column, and of tag 1 in `history`.
 //!
@@ -90,11 +91,13 @@ pub enum MetaKind {
     Keyspace = 18,
     /// The consumer table.
     Consumers = 19,
+    /// The checkpoint of a conversion's copier.
+    CopyCheckpoint = 20,
 }
 
 impl MetaKind {
     /// Every kind, in number order.
-    pub const ALL: [MetaKind; 19] = [
+    pub const ALL: [MetaKind; 20] = [
         MetaKind::Position,
         MetaKind::State,
         MetaKind::Expiry,
@@ -114,6 +117,7 @@ impl MetaKind {
         MetaKind::Index,
         MetaKind::Keyspace,
         MetaKind::Consumers,
+        MetaKind::CopyCheckpoint,
     ];
 
     /// The replicated kinds, which a snapshot carries, in number order. The position, the changelog and the indexes
@@ -566,6 +570,7 @@ pub fn is_meta_key(key: &[u8]) -> bool {
         | MetaKind::ApChangelog
         | MetaKind::Keyspace
         | MetaKind::Consumers
+        | MetaKind::CopyCheckpoint
         | MetaKind::Holds => more == 0,
         MetaKind::Expiry | MetaKind::Hint => more >= 8,
         MetaKind::Client | MetaKind::UndoIndex => more == 16,

@@ -11,6 +11,7 @@
 //!   consumer   the positions of its durable consumers
 //!   index      the definitions and the stored state of its local indexes
 //!   ap_shard   the store of a leaderless replica: merge(records)
+//!   fence      whether a shard of either kind is open, read-only or closed
 //!   journal    the write-ahead log of all groups, with group commit
 //!   engine     the ordered key-value store: rocks or mem, and a write buffer in front of either
 //!   changelog  each shard's changes in order; readers keep their own position
@@ -39,6 +40,7 @@ pub mod engine;
 pub mod entry;
 pub mod error;
 pub mod eviction;
+pub mod fence;
 #[cfg(any(test, feature = "suite"))]
 pub mod golden;
 pub mod history;

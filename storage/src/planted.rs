@@ -138,6 +138,8 @@ const CATALOGUE: &[Bug] = &[
     Bug { name: "index-keeps-old-term", what: "a write that changes a row's term leaves its index row as it was" },
     Bug { name: "index-misses-write-in-build", what: "a write behind the backfill's cursor is not indexed" },
     Bug { name: "index-ready-after-install", what: "an index counts as built after a snapshot has replaced the rows" },
+    Bug { name: "late-copy-applied", what: "a delayed batch of a conversion overwrites a newer one" },
+    Bug { name: "closed-shard-serves-reads", what: "a CP replica that a conversion has closed still answers reads" },
     Bug { name: "trim-ignores-consumers", what: "the changelog is trimmed past a consumer's position" },
     Bug { name: "snapshot-omits-backlog", what: "a Raft snapshot leaves out the unacknowledged changes" },
     Bug { name: "child-delivers-early", what: "a child delivers before its parent's last change is acknowledged" },

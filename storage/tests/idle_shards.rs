@@ -73,6 +73,7 @@ fn configure(shard: &CpShard, number: u64) {
         has_leases: false,
         history: Default::default(),
         bounds: Default::default(),
+        fence: Default::default(),
     };
     assert_eq!(apply(shard, 2, Command::Configure(settings)), Outcome::Configured);
 }

@@ -1,7 +1,8 @@
 //! Refusals that have no variant of their own, because [`Refused`] is released. Each travels as a
-//! [`Refused::Malformed`] with a reserved `field`, which only this file writes and reads.
+//! [`Refused::Malformed`] with a reserved `field`, which only this file writes and reads. A pause travels as `Stopped`
+//! with a reserved text, which released clients retry.
 
-use super::Refused;
+use super::{Effect, ReadError, Refused, WriteError};
 use crate::{
     collection,
     feature::{Feature, NotFinalized},
@@ -12,6 +13,9 @@ const OUT_OF_MEMORY: &str = "out_of_memory";
 const BACKLOG_FULL: &str = "backlog_full";
 const WRONG_TYPE: &str = "wrong_type";
 const COLLECTION_NOT_ACCEPTED: &str = "collection_not_accepted";
+const READ_ONLY: &str = "read_only";
+
+const PAUSED: &str = "its keyspace is paused for a conversion: try again";
 
 /// What a [`Refused::Malformed`] stands for if the request was well formed. Each has a constructor of its name.
 #[doc(hidden)]
@@ -21,6 +25,7 @@ pub enum NamedRefusal {
     BacklogFull,
     WrongType,
     CollectionNotAccepted,
+    ReadOnly,
 }
 
 /// How much of a key a message shows.
@@ -47,6 +52,13 @@ impl Refused {
              consumer is set to refuse writes: try again once it has caught up; `kvctl consumer list` shows which"
         );
         Refused::Malformed { field: BACKLOG_FULL, problem }
+    }
+
+    /// A write to a read-only keyspace.
+    #[must_use]
+    pub fn read_only() -> Self {
+        let problem = "the keyspace is read-only: allow writes with `kvctl keyspace alter NAME --read-only=false`";
+        Refused::Malformed { field: READ_ONLY, problem: problem.to_owned() }
     }
 
     /// An operation does not apply to what the key holds.
@@ -105,7 +117,38 @@ impl Refused {
             BACKLOG_FULL => Some(NamedRefusal::BacklogFull),
             WRONG_TYPE => Some(NamedRefusal::WrongType),
             COLLECTION_NOT_ACCEPTED => Some(NamedRefusal::CollectionNotAccepted),
+            READ_ONLY => Some(NamedRefusal::ReadOnly),
             _ => None,
         }
+    }
+}
+
+#[doc(hidden)]
+impl WriteError {
+    /// The shard is closed for a conversion, or was replaced by one.
+    #[must_use]
+    pub fn paused(shard: ShardId) -> Self {
+        WriteError::Stopped { shard, why: PAUSED.to_owned(), effect: Effect::None }
+    }
+
+    /// Whether it is [`WriteError::paused`].
+    #[must_use]
+    pub fn is_paused(&self) -> bool {
+        matches!(self, WriteError::Stopped { why, effect: Effect::None, .. } if why == PAUSED)
+    }
+}
+
+#[doc(hidden)]
+impl ReadError {
+    /// The shard is closed for a conversion, or was replaced by one.
+    #[must_use]
+    pub fn paused(shard: ShardId) -> Self {
+        ReadError::Stopped { shard, why: PAUSED.to_owned() }
+    }
+
+    /// Whether it is [`ReadError::paused`].
+    #[must_use]
+    pub fn is_paused(&self) -> bool {
+        matches!(self, ReadError::Stopped { why, .. } if why == PAUSED)
     }
 }

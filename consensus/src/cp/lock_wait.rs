@@ -322,6 +322,10 @@ pub(crate) async fn reserve(
         queue.reservations.release(id);
         return Err(refuse_write(group.core.shard_id(), &sealed));
     }
+    if group.shard().fence().is_closed() {
+        queue.reservations.release(id);
+        return Err(WriteError::paused(group.core.shard_id()));
+    }
     drop(place);
     // The keys of plain writes are not tracked. A command that changes nothing follows them through the log, or a
     // steady writer could change a key after every read of the holder.

@@ -10,8 +10,8 @@
 //! ```
 //!
 //! [`group`] assembles the parts, and [`service`] is the interface to the router. `election`, `check_quorum`,
-//! `leadership`, `failover`, `membership`, `hibernate`, `split` and `maintenance` act on a running group. Only this
-//! module uses openraft.
+//! `leadership`, `failover`, `membership`, `hibernate`, `split`, `fence` and `maintenance` act on a running group.
+//! Only this module uses openraft.
 //!
 //! **Invariant.** An acknowledged write is durable on a majority and applied here. A linearizable read is confirmed by
 //! a majority after it arrived, or covered by the leader lease.
@@ -25,6 +25,7 @@ mod detached_call;
 pub(crate) mod election;
 pub mod error;
 pub(crate) mod failover;
+pub(crate) mod fence;
 pub mod group;
 pub(crate) mod hibernate;
 pub(crate) mod leadership;

@@ -10,6 +10,7 @@
 
 use super::{
     codec::raft::{decode_stored_membership, encode_log_id, encode_stored_membership},
+    fence::{announce_commit, catch_up_followers},
     group::Group,
     lock_wait::with_whole_shard,
     service::refuse_outcome,
@@ -115,16 +116,13 @@ pub(crate) fn refuse_write(shard: ShardId, sealed: &Sealed) -> WriteError {
 pub(crate) async fn seal(group: &Group, plan: SplitPlan, lock_wait: Duration) -> Result<TxnOutcome, WriteError> {
     let core = &group.core;
     // A lazy follower would open its children late.
-    for voter in group.voter_sets().iter().flatten().filter(|voter| **voter != core.replica) {
-        core.lazy_followers.on_catch_up_request(voter.0);
-    }
+    catch_up_followers(group);
     let log_seal = async {
         core.sealing_term.store(core.known_leader().0, Ordering::SeqCst);
         let outcome = propose(group, SplitCommand::Seal(plan)).await?;
         if matches!(outcome, TxnOutcome::Sealed(_)) {
             group.lock_queue.reservations.release_all();
-            // The followers learn of the commit only from the next append.
-            let _ = group.call_raft(|raft| async move { raft.trigger().heartbeat().await }).await;
+            announce_commit(group).await;
         }
         Ok(outcome)
     };

@@ -43,6 +43,7 @@ fn config() -> NodeConfig {
         has_leases: false,
         history: Default::default(),
         bounds: Default::default(),
+        fence: Default::default(),
     };
     let shard = ShardConfig {
         shard: SHARD,

@@ -289,10 +289,13 @@ impl CpReplica {
         if **self.assignment.load() != assignment {
             let limits = |it: &Assignment| (it.config.settings.bounds, it.config.settings.history);
             let has_new_limits = limits(&assignment) != limits(self.assignment().as_ref());
+            let has_new_fence = assignment.config.settings.fence != self.assignment().config.settings.fence;
             self.assignment.store(Arc::new(assignment));
             self.settings.invalidate();
-            if has_new_limits {
+            if has_new_limits || has_new_fence {
                 self.context.demands.settings_work.notify_one();
+            }
+            if has_new_limits {
                 self.context.demands.division_work.notify_one();
             }
         }

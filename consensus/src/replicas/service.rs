@@ -12,7 +12,7 @@ use super::{
     },
 };
 use crate::{
-    cp::{Group, split},
+    cp::{Group, fence::check_readable, split},
     feed::{Subscription, TRAILING_MAX, check_majority},
     load::RequestKind,
     net::{
@@ -323,6 +323,7 @@ impl Replicator for CpReplica {
         if let Some(why) = self.stop_reason().or_else(|| self.context.health.causes().poisoned) {
             return Err(ReadError::Stopped { shard, why });
         }
+        check_readable(&self.shard)?;
         if status.leader.is_none_or(|leader| self.context.liveness.is_lost(leader)) {
             return Err(ReadError::NoQuorum { shard, why: format!("node {} reaches no leader", self.context.me()) });
         }

@@ -1,7 +1,7 @@
 //! Keeps the replicated settings of a shard equal to those in the cluster map.
 
 use super::CpReplica;
-use crate::metadata::ShardStage;
+use crate::{cp::fence::announce_commit, metadata::ShardStage};
 use kvorum_storage::command::Settings;
 use std::sync::{
     Arc,
@@ -47,16 +47,21 @@ impl SettingsSync {
         let Some((_permit, group)) = replica.gate.try_enter().zip(replica.group()) else { return };
         if group.core.is_leading()
             && let Some(desired) = self.to_propose(replica)
-            && let Err(error) = group.writes.configure(desired).await
         {
-            tracing::debug!(shard = %replica.shard_id(), %error, "could not propose the desired settings");
+            let raises_fence = desired.fence > replica.shard.fence();
+            if let Err(error) = group.writes.configure(desired).await {
+                tracing::debug!(shard = %replica.shard_id(), %error, "could not propose the desired settings");
+            } else if raises_fence {
+                announce_commit(&group).await;
+            }
         }
     }
 }
 
-/// The settings to log, if any. An older map must not roll back the feature version, the history or the bound.
+/// The settings to log, if any. An older map must not roll back the feature version, history, bound or fence.
 fn changed_settings(applied: &Settings, desired: &Settings) -> Option<Settings> {
     let mut desired = desired.clone();
+    desired.fence = desired.fence.max(applied.fence);
     if desired.history.changed_ms < applied.history.changed_ms {
         desired.history = applied.history;
     }

@@ -458,6 +458,7 @@ mod tests {
                     has_leases: false,
                     history: Default::default(),
                     bounds: Default::default(),
+                    fence: Default::default(),
                 }),
             ],
         }

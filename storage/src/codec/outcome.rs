@@ -5,7 +5,7 @@
 //!              3 maintained │ removed │ more            4 configured
 //!              5 out of range │ epoch                   6 configure refused │ epoch
 //!              7 locked │ command                       8 transaction │ see `txn`
-//!              9 out of memory
+//!              9 out of memory                          10 fenced │ fence
 //!   result     status │ flags │ number? │ version? │ previous
 //!   previous   0 not requested   1 absent   2 found │ entry   3 value omitted │ version
 //! ```
@@ -34,6 +34,7 @@ const CONFIGURE_REFUSED: u8 = 6;
 const LOCKED: u8 = 7;
 const TXN: u8 = 8;
 const OUT_OF_MEMORY: u8 = 9;
+const FENCED: u8 = 10;
 
 const APPLIED: u8 = 1;
 const REPEATED: u8 = 2;
@@ -96,6 +97,10 @@ pub(crate) fn put_outcome(writer: &mut Writer, outcome: &Outcome) {
             outcome.put(writer);
         }
         Outcome::OutOfMemory => writer.u8(OUT_OF_MEMORY),
+        Outcome::Fenced(fence) => {
+            writer.u8(FENCED);
+            fence.put(writer);
+        }
     }
 }
 
@@ -134,6 +139,7 @@ pub(crate) fn outcome(reader: &mut Reader) -> Result<Outcome, StorageError> {
         },
         TXN => Outcome::Txn(Box::new(Field::get(reader)?)),
         OUT_OF_MEMORY => Outcome::OutOfMemory,
+        FENCED => Outcome::Fenced(Field::get(reader)?),
         other => return Err(reader.format_error(format!("outcome {other}"))),
     })
 }

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
     use crate::{
         Command, Condition, Entry, Outcome,
-        backup::BackupCommand,
+        backup::{BackupCommand, CopiedRow, CopyBatch},
         bounds::{BoundSettings, Usage},
         changelog::{Change, tests::sample},
         codec::command::assert_golden_command,
@@ -86,15 +86,16 @@ mod tests {
             txn::{decode_prepared, encode_prepared, encode_row},
         },
         command::Previous,
+        fence::Fence,
         golden::golden,
         mutate::raw_and_mutated,
         txn::{
-            Cause, Footprint, Hold, Key, Step, StepResult, Table,
+            Cause, Footprint, Hold, Key, Step, StepResult, Table, TxnOutcome,
             table::{Intent, PreparedPart},
         },
     };
     use kvorum_api::{
-        Stamp, Version,
+        ShardId, Stamp, Version,
         collection::{Paging, StoredKind as Kind},
     };
     use std::fmt::Debug;
@@ -197,6 +198,25 @@ mod tests {
         check_field(&result, "u32:6 0 2 u32:0 u32:2 0 1 text:p");
         check_field(&vec![Cause::WrongType, Cause::OutOfMemory], "u32:2 9 10");
         assert_eq!(encode_outcomes(&[Outcome::OutOfMemory]), golden("1 u32:1 9"));
+    }
+
+    #[test]
+    fn copy_and_fence_have_golden_bytes() {
+        let entry = Entry::plain(Version::default(), Some("v".into()), None);
+        let rows = vec![
+            CopiedRow { key: "d".into(), entry: None, needs_root: false },
+            CopiedRow { key: "k".into(), entry: Some(entry), needs_root: true },
+        ];
+        let pages = vec![StoredPage { key: "k".into(), generation: 2, id: 4, bytes: "p".into() }];
+        let batch = CopyBatch { source: ShardId(5), epoch: 6, sequence: 7, rows, pages };
+        let rows = format!("u32:2 text:d 0 0 text:k 1 u32:27 1 1 {VERSION} 118 1");
+        let words = format!("u64:5 u64:6 u64:7 {rows} u32:1 text:k u64:2 u64:4 text:p");
+        check_field(&batch, &words);
+        assert_golden_command(&Command::Backup(BackupCommand::Copy { batch }.into()), &format!("16 {words}"));
+        let fence = BackupCommand::Fence { fence: Fence(6), floor: Stamp(7) };
+        assert_golden_command(&Command::Backup(fence.into()), "17 u64:6 u64:7");
+        check_field(&TxnOutcome::Copied { missing: vec!["k".into()] }, "13 u32:1 text:k");
+        assert_eq!(encode_outcomes(&[Outcome::Fenced(Fence(6))]), golden("1 u32:1 10 u64:6"));
     }
 
     /// It copies the old value, the descriptor and the page, which fixes the layout of a base and a target.

@@ -6,7 +6,8 @@
 //! ```
 //!
 //! With history settings other than the default, 64 is added to images, and their three numbers follow. Bounds
-//! add 32 and three more numbers in the same way, and an eviction policy other than `safe` 16 and its byte.
+//! add 32 and three more numbers in the same way, and an eviction policy other than `safe` 16 and its byte. A fence
+//! other than 0 adds 8, and comes last.
 //!
 //! **Invariant.** Each value has exactly one encoding. Settings with the full key range, epoch 1 and no leases must use
 //! the short layout, so that existing logs re-encode to the same bytes and the same rolling hash.
@@ -20,6 +21,7 @@ use crate::{
     bounds::BoundSettings,
     command::{ChangeImages, Settings},
     error::StorageError,
+    fence::Fence,
     history::HistorySettings,
 };
 use kvorum_api::{EvictionPolicy, PlacementRange};
@@ -36,8 +38,11 @@ const WITH_HISTORY: u8 = 0x40;
 /// Set in the images byte when the bounds follow.
 const WITH_BOUNDS: u8 = 0x20;
 
-/// Set in the images byte when the eviction policy comes last.
+/// Set in the images byte when the eviction policy follows.
 const WITH_EVICTION: u8 = 0x10;
+
+/// Set in the images byte when the fence comes last.
+const WITH_FENCE: u8 = 0x08;
 
 const HAS_LEASES: u8 = 1;
 const HAS_END: u8 = 2;
@@ -59,6 +64,10 @@ fn has_eviction(settings: &Settings) -> bool {
     settings.bounds.eviction != EvictionPolicy::Safe
 }
 
+fn has_fence(settings: &Settings) -> bool {
+    settings.fence != Fence::default()
+}
+
 with!(EvictionPolicy, |writer, it| writer.u8(it.code()), |reader| {
     let code = reader.u8()?;
     EvictionPolicy::from_code(code).ok_or_else(|| reader.format_error(format!("eviction policy {code}")))
@@ -67,7 +76,8 @@ with!(EvictionPolicy, |writer, it| writer.u8(it.code()), |reader| {
 /// The encoded size of `settings`.
 pub(super) fn settings_bytes(settings: &Settings) -> usize {
     let optional = 3 * 8 * (usize::from(has_history(settings)) + usize::from(has_bounds(settings)))
-        + usize::from(has_eviction(settings));
+        + usize::from(has_eviction(settings))
+        + 8 * usize::from(has_fence(settings));
     if fits_short_layout(settings) {
         return SETTINGS_BYTES + optional;
     }
@@ -79,7 +89,8 @@ pub(crate) fn put_settings(writer: &mut Writer, settings: &Settings) {
     let with_range = flag(WITH_RANGE, !fits_short_layout(settings));
     let optional = flag(WITH_HISTORY, has_history(settings))
         | flag(WITH_BOUNDS, has_bounds(settings))
-        | flag(WITH_EVICTION, has_eviction(settings));
+        | flag(WITH_EVICTION, has_eviction(settings))
+        | flag(WITH_FENCE, has_fence(settings));
     writer.u32(settings.feature_version);
     writer.u8(settings.images as u8 | with_range | optional);
     writer.u64(settings.request_window_ms);
@@ -101,6 +112,9 @@ pub(crate) fn put_settings(writer: &mut Writer, settings: &Settings) {
     if has_eviction(settings) {
         settings.bounds.eviction.put(writer);
     }
+    if has_fence(settings) {
+        settings.fence.put(writer);
+    }
 }
 
 /// The reverse of [`put_settings`]. An unknown feature version decodes successfully; `apply` refuses it with a specific
@@ -108,7 +122,7 @@ pub(crate) fn put_settings(writer: &mut Writer, settings: &Settings) {
 pub(crate) fn settings(reader: &mut Reader) -> Result<Settings, StorageError> {
     let behaviour = reader.u32()?;
     let number = reader.u8()?;
-    let images = match number & !(WITH_RANGE | WITH_HISTORY | WITH_BOUNDS | WITH_EVICTION) {
+    let images = match number & !(WITH_RANGE | WITH_HISTORY | WITH_BOUNDS | WITH_EVICTION | WITH_FENCE) {
         1 => ChangeImages::Keys,
         2 => ChangeImages::New,
         3 => ChangeImages::NewAndOld,
@@ -124,6 +138,7 @@ pub(crate) fn settings(reader: &mut Reader) -> Result<Settings, StorageError> {
         has_leases: false,
         history: HistorySettings::default(),
         bounds: BoundSettings::default(),
+        fence: Fence::default(),
     };
     if number & WITH_RANGE != 0 {
         settings.epoch = reader.u64()?;
@@ -151,6 +166,12 @@ pub(crate) fn settings(reader: &mut Reader) -> Result<Settings, StorageError> {
         settings.bounds.eviction = EvictionPolicy::get(reader)?;
         if !has_eviction(&settings) {
             return Err(reader.format_error("the default eviction policy"));
+        }
+    }
+    if number & WITH_FENCE != 0 {
+        settings.fence = Fence::get(reader)?;
+        if !has_fence(&settings) {
+            return Err(reader.format_error("the default fence"));
         }
     }
     Ok(settings)
@@ -182,7 +203,7 @@ pub(super) mod tests {
             (number(), number(), number(), policy).prop_map(|(bytes_max, default_ttl_ms, changed_ms, eviction)| {
                 BoundSettings { bytes_max, default_ttl_ms, changed_ms, eviction }
             });
-        (any::<u32>(), images, any::<u64>(), any::<u32>(), placement, history, bounds).prop_map(
+        (any::<u32>(), images, any::<u64>(), any::<u32>(), placement, history, bounds, number()).prop_map(
             |(
                 behaviour,
                 images,
@@ -191,6 +212,7 @@ pub(super) mod tests {
                 (range, epoch, has_leases),
                 history,
                 bounds,
+                fence,
             )| {
                 Settings {
                     feature_version: behaviour,
@@ -202,6 +224,7 @@ pub(super) mod tests {
                     has_leases,
                     history,
                     bounds,
+                    fence: Fence(fence),
                 }
             },
         )
@@ -234,7 +257,7 @@ pub(super) mod tests {
         bolero::check!().with_iterations(2_000).with_max_len(60).for_each(|input: &[u8]| {
             // Most random inputs fail in the first two fields, so also try them after a valid prefix.
             let images = input.first().copied().unwrap_or_default()
-                & (WITH_RANGE | WITH_HISTORY | WITH_BOUNDS | WITH_EVICTION)
+                & (WITH_RANGE | WITH_HISTORY | WITH_BOUNDS | WITH_EVICTION | WITH_FENCE)
                 | 2;
             for bytes in [input, &[&[1, 0, 0, 0, 1, images], input].concat()] {
                 if let Ok(settings) = read(bytes) {
@@ -261,6 +284,7 @@ pub(super) mod tests {
             has_leases: false,
             history: HistorySettings::default(),
             bounds: BoundSettings::default(),
+            fence: Fence::default(),
         };
         let fixture: &[u8] = &[1, 0, 0, 0, 1, 2, 0, 0, 0, 0, 0, 0, 0, 13, 0, 0, 0, 14];
         assert_eq!(record(&short), fixture);
@@ -284,6 +308,7 @@ pub(super) mod tests {
                 has_leases: true,
                 history: HistorySettings::default(),
                 bounds: BoundSettings::default(),
+                fence: Fence::default(),
             }
         };
         #[rustfmt::skip]
@@ -339,6 +364,15 @@ pub(super) mod tests {
             assert_eq!(record(&settings), bytes);
             assert_eq!(read(&bytes).unwrap(), settings);
         }
+    }
+
+    #[test]
+    fn fence_golden_bytes() {
+        let settings = Settings { feature_version: 6, fence: Fence(9), ..crate::cp_shard::suite::settings() };
+        let bytes = golden("1 u32:6 11 u64:600000 u32:64 u64:9");
+        assert_eq!(record(&settings), bytes);
+        assert_eq!(read(&bytes).unwrap(), settings);
+        assert!(read(&golden("1 u32:6 11 u64:600000 u32:64 u64:0")).is_err());
     }
 
     #[test]

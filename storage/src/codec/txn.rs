@@ -7,6 +7,7 @@
 //!             6 reserve │ id │ footprint    7 release │ id    8 barrier    9 load │ rows
 //!             10 set drop epoch │ epoch    11 history │ command    12 load pages │ pages
 //!             13 seal │ plan    14 cancel split │ operator    15 consumer │ see `consumer`
+//!             16 copy │ source │ epoch │ sequence │ (key │ entry? │ needs root) … │ pages    17 fence │ fence │ floor
 //!   part      principal │ reservation? │ count │ (number │ step) …
 //!   step      1 write │ table │ operation    2 get │ key    3 check │ key │ condition    4 touch │ key
 //!             5 delete version │ key │ version    6 scan │ span │ limit    7 check span │ span │ fingerprint
@@ -17,6 +18,7 @@
 //!   outcome   1 prepared │ stamp │ verdict    2 finished │ id │ version? │ repeated │ verdict
 //!             3 locked    4 aborted    5 decided │ version?    6 done    7 frozen    8 history │ result
 //!             9 sealed │ see `split`    10 split refused │ refusal    11 keeps only keys    12 noted │ body
+//!             13 copied │ missing keys
 //!   verdict   0 │ count │ (number │ previous │ flags │ integer? │ rows │ pages?) …   1 │ number │ cause │ previous
 //!
 //!   prepared row   │ 1 │ primary? │ principal │ time │ expires? │ footprint │ intents │
@@ -33,7 +35,7 @@ use super::{
     outcome::{previous, put_previous},
 };
 use crate::{
-    backup::BackupCommand,
+    backup::{BackupCommand, CopiedRow, CopyBatch},
     command::Command,
     cp_shard::Row,
     entry::Entry,
@@ -170,6 +172,8 @@ record!(TxnId { 0 });
 record!(Key { 0, 1 });
 record!(Span { table, sharding, bounds });
 record!(Row { key, entry });
+record!(CopiedRow { key, entry, needs_root });
+record!(CopyBatch { source, epoch, sequence, rows, pages });
 record!(Part { principal, reservation, steps });
 record!(Commit { id, request, part, participants, after, others });
 record!(Failure { at, cause, found });
@@ -220,7 +224,13 @@ tagged!(TxnCommand {
     7 => Release { id },
     10 => SetDropEpoch { epoch },
 });
-tagged!(BackupCommand { 8 => Barrier {}, 9 => Load { rows }, 12 => LoadPages { pages } });
+tagged!(BackupCommand {
+    8 => Barrier {},
+    9 => Load { rows },
+    12 => LoadPages { pages },
+    16 => Copy { batch },
+    17 => Fence { fence, floor },
+});
 tagged!(SplitCommand { 13 => Seal { 0: plan }, 14 => CancelSplit { operator } });
 tagged!(TxnOutcome {
     1 => Prepared { stamp, verdict },
@@ -235,6 +245,7 @@ tagged!(TxnOutcome {
     10 => SplitRefused { 0: refusal },
     11 => KeepsOnlyKeys {},
     12 => Noted { 0: body },
+    13 => Copied { missing },
 });
 tagged!(PendingState {
     1 => Reserved {},
@@ -278,7 +289,7 @@ pub(crate) fn decode_decision(bytes: Bytes) -> DecodeResult<Option<CommitRecord>
 /// Whether a [`BackupCommand`] follows, where a [`TxnCommand`] could too.
 #[must_use]
 pub fn is_backup_next(reader: &Reader) -> bool {
-    matches!(reader.peek(), Some(8 | 9 | 12))
+    matches!(reader.peek(), Some(8 | 9 | 12 | 16 | 17))
 }
 
 /// Reads a command of this file's numbering.

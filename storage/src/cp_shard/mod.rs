@@ -47,6 +47,7 @@ pub mod claims;
 #[cfg(test)]
 mod collection_proptests;
 mod consumers;
+mod conversion;
 mod destroy;
 pub mod fill;
 #[cfg(test)]
@@ -73,7 +74,6 @@ mod txn_history;
 mod uses;
 
 use crate::{
-    backup::BackupCommand,
     changelog::{Change, ChangeBatch, ChangeReader, RingSlot},
     codec::pages::decode_page,
     command::{Command, Outcome, RequestId},
@@ -109,7 +109,10 @@ use seqlock::SeqLock;
 pub use snapshot::ShardSnapshot;
 pub use snapshot::receive::{SnapshotReceiver, StagedSnapshot};
 pub use state::{AppliedState, ShardSpec, ShardState};
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
+};
 use tokio::sync::watch;
 pub use uses::Room;
 use uses::UseSummary;
@@ -153,6 +156,8 @@ pub struct CpShard {
     uses: UseSummary,
     /// The state as of the last written batch.
     state: RwLock<ShardState>,
+    /// The fence of `state`, which every read asks for.
+    fence: AtomicU64,
     /// Written while a snapshot is being installed.
     installs: SeqLock,
     /// Written from the start of a batch's write until its state is published.
@@ -188,6 +193,7 @@ impl CpShard {
             consumers: Consumers::default(),
             uses: UseSummary::default(),
             state: RwLock::new(ShardState::default()),
+            fence: AtomicU64::new(0),
             installs: SeqLock::default(),
             batches: SeqLock::default(),
             applied: watch::Sender::new(None),
@@ -322,7 +328,7 @@ impl CpShard {
                             && !matches!(step, Step::SpliceCollection(splice) if !expands_inline(splice))
                     }),
                 },
-                Command::Backup(command) => matches!(**command, BackupCommand::Barrier),
+                Command::Backup(command) => !command.is_load(),
                 Command::Split(command) => matches!(**command, SplitCommand::CancelSplit { .. }),
                 Command::History(_) | Command::Consumer(_) => true,
                 Command::Maintain { .. } | Command::Evict(_) | Command::Configure(_) => false,
@@ -641,6 +647,7 @@ impl CpShard {
         let position = state.applied.position;
         let tail = state.change_next_seq;
         self.uses.follow(&state);
+        self.fence.store(state.fence().0, Ordering::SeqCst);
         *self.state.write() = state;
         self.applied.send_if_modified(|applied| std::mem::replace(applied, position) != position);
         self.tail.send_if_modified(|seen| std::mem::replace(seen, tail) != tail);

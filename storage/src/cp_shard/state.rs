@@ -22,6 +22,7 @@ use crate::{
     command::Settings,
     engine::{Batch, ColumnFamily, Direction, View},
     error::StorageError,
+    fence::Fence,
     history::{History, HistoryRefusal, HistorySettings, Moment},
     journal::BatchNumber,
     keys::{self, MetaKind},
@@ -202,6 +203,12 @@ impl ShardState {
     #[must_use]
     pub fn is_frozen(&self) -> bool {
         !self.drop_epoch.is_multiple_of(2)
+    }
+
+    #[inline]
+    #[must_use]
+    pub fn fence(&self) -> Fence {
+        self.settings.as_ref().map(|settings| settings.fence).unwrap_or_default()
     }
 
     /// Whether this state can show a moment. On a replica that lags, any refusal but `BelowFloor` may be outdated.
@@ -443,6 +450,7 @@ mod tests {
                 has_leases: false,
                 history: Default::default(),
                 bounds: Default::default(),
+                fence: Default::default(),
             }),
             drop_epoch: 0,
             history: None,

@@ -25,6 +25,7 @@ fn keys_of(spec: ShardSpec, key: &[u8], number: u64, client: u128) -> Vec<(Colum
     keys.push((ColumnFamily::Meta, undo_index_key(shard, Stamp(number), client as u64)));
     keys.push((ColumnFamily::Meta, meta_key(MetaKind::Holds, shard)));
     keys.push((ColumnFamily::Meta, meta_key(MetaKind::Consumers, shard)));
+    keys.push((ColumnFamily::Meta, meta_key(MetaKind::CopyCheckpoint, shard)));
     keys
 }
 

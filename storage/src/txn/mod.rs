@@ -182,6 +182,12 @@ impl Step {
     pub fn is_write(&self) -> bool {
         matches!(self.target(), Target::Row { is_write: true, .. })
     }
+
+    /// Whether it writes a user's row for another reason than the end of its lease.
+    pub(crate) fn is_user_write(&self) -> bool {
+        let is_write = matches!(self.target(), Target::Row { table: Table::Data, is_write: true, .. });
+        is_write && !matches!(self, Step::DeleteVersion(..))
+    }
 }
 
 /// Identifies a set of rows by their keys and versions, in any order. 0 for no rows.
@@ -438,4 +444,8 @@ pub enum TxnOutcome {
     KeepsOnlyKeys,
     /// The body of a [`Note`], as it is stored under its request id.
     Noted(Bytes),
+    /// A `Copy` was applied, except for the rows with these keys, which lack their root.
+    Copied {
+        missing: Vec<Bytes>,
+    },
 }

@@ -24,6 +24,7 @@ pub(crate) mod staleness;
 
 use super::{
     codec::read_index::{decode_read_index_request, encode_read_index_reply},
+    fence::check_readable,
     lock_wait::{TimeLimit, wait_for_intents},
     state::{GroupState, RaftRole},
     write::path::WritePath,
@@ -93,6 +94,8 @@ impl ReadPath {
         for attempt in 0..ATTEMPTS_MAX {
             let proof = self.prove(level, context, deadline, attempt).await?;
             let found = look_up().await?;
+            // Last, because the proof may have applied the fence, or its end.
+            check_readable(&self.core.store.shard)?;
             if self.still_holds(&proof) {
                 return Ok((found, proof.since.map(|instant| instant.elapsed())));
             }
@@ -137,6 +140,7 @@ impl ReadPath {
             let ReadIndexResult { index, since } = self.read_index.request_from_leader(&self.core).await?;
             self.wait_for_applied(index).await?;
             self.pass_intents(level, keys, time).await?;
+            check_readable(&self.core.store.shard)?;
             Ok(Some(since.elapsed()))
         };
         let timeout_error = ReadError::DeadlineExceeded { shard, deadline: context.timeout };

@@ -108,7 +108,8 @@ impl WritePath {
     async fn wait_for_room(&self, commands: &[Command], time_limit: Duration) -> Option<Admission<'_>> {
         let is_by_use = self.core.store.shard.evicts_by_use();
         let has_limit = is_by_use || !matches!(self.core.store.shard.headroom(), [None, None]);
-        if !has_limit || !self.core.is_leading() {
+        // A write that the fence refuses must not evict.
+        if !has_limit || !self.core.is_leading() || !self.core.store.shard.fence().is_open() {
             return None;
         }
         if is_by_use {

@@ -40,7 +40,6 @@ use futures::{
 use kvorum_api::{Effect, Refused, WriteError};
 use kvorum_storage::{
     Operation,
-    backup::BackupCommand,
     command::{Command, Proposal},
     consumer::is_refused_when_full,
     history::HistoryCommand,
@@ -193,7 +192,7 @@ impl Proposer {
                 && matches!(self.core.role(), RaftRole::Leader { .. })
                 && let Some(why) = causes.disk_full.or_else(|| self.core.no_space_reason())
             {
-                if needs_disk_space(command) && !self.changes_retention(command) {
+                if needs_disk_space(command) && !self.is_urgent_setting(command) {
                     return Some(WriteError::DiskFull { why });
                 }
                 if deletes_keys(command) && is_recording_by_request(&self.core) {
@@ -220,11 +219,12 @@ impl Proposer {
         }
     }
 
-    /// Shortening the history and lowering the bound free space, so they must be possible on a full disk.
-    fn changes_retention(&self, command: &Command) -> bool {
+    /// Shortening the history and lowering the bound free space, so they must be possible on a full disk. So must
+    /// reopening a fence.
+    fn is_urgent_setting(&self, command: &Command) -> bool {
         let Command::Configure(settings) = command else { return false };
         let Some(applied) = self.core.store.shard.state().settings else { return false };
-        applied.history != settings.history || applied.bounds != settings.bounds
+        applied.history != settings.history || applied.bounds != settings.bounds || applied.fence < settings.fence
     }
 
     /// Proposes a batch and delivers each command's result. Returns the number of commands.
@@ -383,7 +383,7 @@ pub(crate) fn needs_disk_space(command: &Command) -> bool {
         }
         Command::Maintain { .. } | Command::Evict(_) | Command::Split(_) | Command::Consumer(_) => false,
         Command::Configure(_) => true,
-        Command::Backup(command) => !matches!(**command, BackupCommand::Barrier),
+        Command::Backup(command) => command.is_load(),
         // A hold would keep the rows that deletes are meant to free.
         Command::History(command) => matches!(command, HistoryCommand::Keep { .. }),
         // Ending a transaction or a lease must be possible on a full disk.

@@ -492,5 +492,6 @@ pub fn settings_of(map: &ClusterMap, keyspace: &KeyspaceRow, shard: &ShardRow) -
         has_leases: keyspace.has_leases,
         history: keyspace.options.history.shard_settings(share(Limit::History)),
         bounds: keyspace.options.bound.shard_settings(map, share(Limit::Bound)),
+        fence: keyspace.options.convert.fence,
     }
 }

@@ -602,6 +602,7 @@ pub(crate) fn metadata_shard(
             has_leases: false,
             history: Default::default(),
             bounds: Default::default(),
+            fence: Default::default(),
         },
         ap: ApConfig::default(),
     }

@@ -3,6 +3,7 @@
 //! **Invariant.** Their staleness is unknown, and the receipt claims no bound.
 
 use crate::{
+    cp::fence::check_readable,
     replicas::cp_replica::CpReplica,
     replicator::{
         ReadResult, RequestContext, Rows,
@@ -23,12 +24,14 @@ pub(crate) struct ShardRead<'a> {
 impl ShardRead<'_> {
     /// Whether the shard alone can serve the read: always for `local`, and for `session` if it has reached the
     /// session's position. Never before the initial settings are applied, since existing keys would appear missing.
+    /// Nor while it is closed: only the group can tell it of a reopening that it has missed.
     pub(crate) fn can_serve(&self) -> bool {
         let ShardRead { replica, level, context } = *self;
         let shard = &replica.shard;
         let incarnation = replica.assignment().config.incarnation;
         let is_initialized = shard.state().settings.is_some();
         is_initialized
+            && check_readable(shard).is_ok()
             && match level {
                 ReadLevel::Local => true,
                 ReadLevel::Session => {

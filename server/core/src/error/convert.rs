@@ -26,6 +26,7 @@ impl From<Refused> for Error {
                 Some(NamedRefusal::BacklogFull) => {
                     Error::new(Reason::BacklogFull, &refused, BACKLOG_RETRY).with_detail("limit", "change_bytes_max")
                 }
+                Some(NamedRefusal::ReadOnly) => new(Reason::ReadOnly),
                 Some(NamedRefusal::WrongType) => new(Reason::WrongType),
                 Some(NamedRefusal::CollectionNotAccepted) => new(Reason::CollectionNotAccepted),
             },

@@ -1,18 +1,23 @@
-//! Applies the barriers of backups and the loads of restores.
+//! Applies the barriers of backups, the loads of restores, and the copies and fences of conversions.
 
 use super::{ApplyContext, Author, evaluate::RowChange, history, pages};
 use crate::{
-    backup::BackupCommand,
-    command::{ChangeImages, Outcome, Proposal},
+    backup::{BackupCommand, CopiedRow, CopyBatch},
+    command::{ChangeImages, Outcome, Proposal, RequestId},
     cp_shard::{Row, ShardState},
     engine::ColumnFamily,
+    entry::Entry,
     error::StorageError,
-    history::FloorCause,
-    keys,
+    fence::Fence,
+    history::{CLOCK_ERROR_MS_MIN, FloorCause},
+    keys, planted,
     txn::TxnOutcome,
 };
 use bytes::Bytes;
 use kvorum_api::{Stamp, Version};
+
+/// With the id of a source shard, the client under which the deduplication table orders its batches.
+const COPIER_CLIENTS: u128 = u128::MAX << 64;
 
 pub(super) fn apply(
     context: &mut ApplyContext<'_>,
@@ -20,8 +25,29 @@ pub(super) fn apply(
     command: &BackupCommand,
     images: ChangeImages,
 ) -> Result<Outcome, StorageError> {
+    let fence = context.state.fence();
+    let mut outcome = TxnOutcome::Done;
     match command {
+        BackupCommand::Fence { fence, floor } => {
+            raise_fence(&mut context.state, proposal, *fence, *floor);
+            return Ok(outcome.into());
+        }
+        BackupCommand::Copy { batch } => {
+            let keys = batch.rows.iter().map(|row| &row.key).chain(batch.pages.iter().map(|page| &page.key));
+            if let Some(refused) = refuse_foreign(&context.state, keys) {
+                return Ok(refused);
+            }
+            if batch.epoch < fence.epoch() || is_overtaken(context, batch)? {
+                return Ok(TxnOutcome::Aborted.into());
+            }
+            outcome = TxnOutcome::Copied { missing: copy(context, proposal, &batch.rows, images)? };
+            pages::load(context, &batch.pages, |page| page.bytes.is_empty())?;
+        }
+        BackupCommand::Barrier if fence.is_closed() => return Ok(Outcome::Fenced(fence)),
         BackupCommand::Barrier => return Ok(barrier(&mut context.state, proposal).into()),
+        BackupCommand::Load { .. } | BackupCommand::LoadPages { .. } if !fence.is_open() => {
+            return Ok(Outcome::Fenced(fence));
+        }
         BackupCommand::Load { rows } => {
             if let Some(refused) = refuse_foreign(&context.state, rows.iter().map(|row| &row.key)) {
                 return Ok(refused);
@@ -32,12 +58,12 @@ pub(super) fn apply(
             if let Some(refused) = refuse_foreign(&context.state, pages.iter().map(|page| &page.key)) {
                 return Ok(refused);
             }
-            pages::load(context, pages)?;
+            pages::load(context, pages, |_| false)?;
         }
     }
     // Rows keep their old versions, so they and their pages would appear in moments that were read without them.
     history::discard(&mut context.state, proposal, FloorCause::Load);
-    Ok(TxnOutcome::Done.into())
+    Ok(outcome.into())
 }
 
 fn barrier(state: &mut ShardState, proposal: &Proposal) -> TxnOutcome {
@@ -60,6 +86,58 @@ fn load(context: &mut ApplyContext<'_>, rows: &[Row], images: ChangeImages) -> R
         }
     }
     Ok(())
+}
+
+/// The logged time follows `floor`, so that a row which has expired in the source does not come back. It stops short of
+/// a floor from a wrong clock, which would expire live rows and refuse every request id.
+fn raise_fence(state: &mut ShardState, proposal: &Proposal, fence: Fence, floor: Stamp) {
+    if let Some(settings) = &mut state.settings {
+        settings.fence = settings.fence.max(fence);
+    }
+    if floor > state.last_version.stamp {
+        state.last_version = Version { stamp: floor, actor: proposal.actor };
+    }
+    state.raise_time(floor.ms().min(proposal.time_ms.saturating_add(CLOCK_ERROR_MS_MIN)));
+}
+
+/// Whether a later batch of the same source came first. A deleted row leaves nothing to compare versions with, so the
+/// source's ack watermark keeps its last sequence. No outcome is stored: applying the last batch again changes nothing.
+fn is_overtaken(context: &mut ApplyContext<'_>, batch: &CopyBatch) -> Result<bool, StorageError> {
+    let request = RequestId {
+        client: COPIER_CLIENTS | u128::from(batch.source.0),
+        sequence: batch.sequence,
+        first_sent: Stamp(batch.sequence),
+        lowest_unanswered: batch.sequence,
+    };
+    let refusal = context.dedup.admit(&mut context.overlay, &context.state, &request)?;
+    Ok(refusal.is_some() && !planted!("late-copy-applied"))
+}
+
+/// Replaces and deletes rows. Returns the keys that it has skipped for lack of their root.
+fn copy(
+    context: &mut ApplyContext<'_>,
+    proposal: &Proposal,
+    rows: &[CopiedRow],
+    images: ChangeImages,
+) -> Result<Vec<Bytes>, StorageError> {
+    let mut missing = Vec::new();
+    for CopiedRow { key, entry, needs_root } in rows {
+        let stored = context.stored(key)?;
+        let after = entry.clone().filter(|entry| entry.value.is_some());
+        let needed = after.as_ref().and_then(Entry::generation).filter(|_| *needs_root);
+        if needed.is_some() && needed != stored.as_ref().and_then(Entry::generation) {
+            missing.push(key.clone());
+        } else if stored != after {
+            let version = match &after {
+                Some(entry) => entry.version,
+                None => Version { stamp: history::next_stamp(&mut context.state, proposal), actor: proposal.actor },
+            };
+            context.state.last_version = context.state.last_version.max(version);
+            let row = RowChange { key: key.clone(), stored, was_expired: false, after, version, pages: None };
+            context.change_row(row, Author::default(), images, true);
+        }
+    }
+    Ok(missing)
 }
 
 /// The outcome of a load with a key that the shard does not own.

@@ -24,7 +24,7 @@ use crate::{
     },
     command::{OperationResult, Outcome, Previous, RequestExpiry, RequestId},
     cp_shard::state::ShardState,
-    engine::ColumnFamily,
+    engine::{ColumnFamily, Engine},
     error::StorageError,
     keys, planted,
     txn::{FinalOutcome, TxnOutcome, without_large_values},
@@ -241,23 +241,48 @@ impl DedupTable {
     }
 }
 
+/// What [`DedupTable::admit`] would return, from the rows alone. The caller keeps writers out.
+pub(crate) fn recall(
+    engine: &dyn Engine,
+    shard: ShardId,
+    state: &ShardState,
+    request: &RequestId,
+) -> Result<Option<Outcome>, StorageError> {
+    if request.first_sent.ms() < state.request_horizon_ms {
+        return Ok(Some(Outcome::RequestIdExpired { why: RequestExpiry::TooOld }));
+    }
+    let Some(client) = engine.get(ColumnFamily::Meta, &keys::client_key(shard, request.client))? else {
+        return Ok(None);
+    };
+    if request.sequence < decode_client(client)?.ack_watermark {
+        return Ok(Some(Outcome::RequestIdExpired { why: RequestExpiry::BelowWatermark }));
+    }
+    let key = keys::outcome_key(shard, request.client, request.sequence);
+    engine.get(ColumnFamily::Meta, &key)?.map(decode_outcome).transpose()
+}
+
 fn load(overlay: &mut BatchOverlay<'_>, shard: ShardId, id: u128) -> Result<ClientState, StorageError> {
     let Some(bytes) = overlay.get(ColumnFamily::Meta, &keys::client_key(shard, id))? else {
         return Ok(ClientState::default());
     };
+    let mut client = decode_client(bytes)?;
+    let mut cursor = overlay.cursor(ColumnFamily::Meta, keys::outcome_range(shard, id));
+    while let Some((key, _)) = cursor.next(overlay)?
+        && !planted!("retry-applied-twice")
+    {
+        client.sequences.insert(keys::outcome_sequence(&key));
+    }
+    Ok(client)
+}
+
+/// A client without its sequences.
+fn decode_client(bytes: Bytes) -> Result<ClientState, StorageError> {
     let mut reader = Reader::open("client", bytes, FORMAT)?;
     let ack_watermark = reader.u64()?;
     let seen_ms = reader.u64()?;
     let indexed_ms = reader.u64()?;
     reader.end()?;
-    let mut sequences = BTreeSet::new();
-    let mut cursor = overlay.cursor(ColumnFamily::Meta, keys::outcome_range(shard, id));
-    while let Some((key, _)) = cursor.next(overlay)?
-        && !planted!("retry-applied-twice")
-    {
-        sequences.insert(keys::outcome_sequence(&key));
-    }
-    Ok(ClientState { ack_watermark, seen_ms, indexed_ms: Some(indexed_ms), sequences })
+    Ok(ClientState { ack_watermark, seen_ms, indexed_ms: Some(indexed_ms), sequences: BTreeSet::new() })
 }
 
 fn encode_client(client: &ClientState, indexed_ms: u64) -> Bytes {

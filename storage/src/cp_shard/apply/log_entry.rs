@@ -1,7 +1,6 @@
 //! A decoded Raft log entry, ready to be applied.
 
 use crate::{
-    backup::BackupCommand,
     command::{Command, Proposal},
     journal::BatchNumber,
     txn::TxnCommand,
@@ -24,7 +23,7 @@ impl LoggedEntry {
         let LogPayload::Commands(proposal) = &self.payload else { return false };
         proposal.commands.iter().any(|command| match command {
             Command::Txn(command) => !matches!(**command, TxnCommand::Forget { .. }),
-            Command::Backup(command) => !matches!(**command, BackupCommand::Barrier),
+            Command::Backup(command) => command.is_load(),
             Command::Write(_) | Command::Split(_) | Command::Evict(_) => true,
             Command::Maintain { .. } | Command::Configure(_) | Command::History(_) | Command::Consumer(_) => false,
         })

@@ -37,7 +37,7 @@ use crate::{
     engine::{Batch, ColumnFamily},
     entry::Entry,
     error::StorageError,
-    history::FloorCause,
+    history::{FloorCause, HistoryCommand},
     keys,
     pages::PageChange,
     planted,
@@ -269,6 +269,11 @@ impl<'a> ApplyContext<'a> {
             Command::Evict(victims) => bounds::evict_chosen(self, proposal, victims, images),
             Command::Txn(command) => txn::apply(self, proposal, command, images),
             Command::Backup(command) => backup::apply(self, proposal, command, images),
+            Command::History(HistoryCommand::Keep { .. } | HistoryCommand::AtLeast { .. })
+                if self.state.fence().is_closed() =>
+            {
+                Ok(Outcome::Fenced(self.state.fence()))
+            }
             Command::History(command) => {
                 Ok(TxnOutcome::History(history::apply(&mut self.state, proposal, command)).into())
             }
@@ -295,6 +300,7 @@ impl<'a> ApplyContext<'a> {
             self.state.usage = None;
         }
         let mut settings = settings.clone();
+        settings.fence = settings.fence.max(self.state.fence());
         if let Some(applied) = &self.state.settings
             && applied.history.changed_ms > settings.history.changed_ms
         {
@@ -340,9 +346,12 @@ impl<'a> ApplyContext<'a> {
         Ok(outcome)
     }
 
-    /// Refuses the whole write if any key is outside the shard's range, or locked.
+    /// Refuses the whole write if the shard is fenced, or any key is outside its range or locked.
     fn refusal(&self, write: &WriteCommand) -> Option<Outcome> {
-        let Settings { range, epoch, .. } = self.state.settings.as_ref()?;
+        let Settings { range, epoch, fence, .. } = self.state.settings.as_ref()?;
+        if !fence.is_open() {
+            return Some(Outcome::Fenced(*fence));
+        }
         if !write.operations.iter().all(|operation| range.contains(operation.key())) {
             return Some(Outcome::OutOfRange { epoch: *epoch });
         }

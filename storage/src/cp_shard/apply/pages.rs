@@ -43,14 +43,20 @@ pub(super) fn edit(
     Ok(())
 }
 
-/// Stores the pages that are absent and have a root.
-pub(super) fn load(context: &mut ApplyContext<'_>, pages: &[StoredPage]) -> Result<(), StorageError> {
+/// Of the pages that have a root, removes those that `is_removal` selects, and stores the others if they are absent.
+pub(super) fn load(
+    context: &mut ApplyContext<'_>,
+    pages: &[StoredPage],
+    is_removal: fn(&StoredPage) -> bool,
+) -> Result<(), StorageError> {
     for run in pages.chunk_by(|left, right| left.key == right.key) {
         let rooted = context.stored(&run[0].key)?.and_then(|entry| entry.generation());
         for page in run.iter().filter(|page| Some(page.generation) == rooted) {
             let generation = Generation { keyspace: context.spec.keyspace, key: &page.key, number: page.generation };
-            if context.overlay.get(ColumnFamily::Locks, &generation.page_key(page.id))?.is_none() {
-                add(context, generation, page.id, &page.bytes);
+            match context.overlay.get(ColumnFamily::Locks, &generation.page_key(page.id))? {
+                Some(_) if is_removal(page) => remove(context, generation, page.id),
+                None if !is_removal(page) => add(context, generation, page.id, &page.bytes),
+                Some(_) | None => {}
             }
         }
     }

@@ -69,7 +69,7 @@ fn configure_sealed(state: &mut ShardState, settings: &Settings) -> Result<Outco
     {
         return Ok(Outcome::ConfigureRefused { epoch: own.epoch });
     }
-    state.settings = Some(settings.clone());
+    state.settings = Some(Settings { fence: settings.fence.max(state.fence()), ..settings.clone() });
     Ok(Outcome::Configured)
 }
 

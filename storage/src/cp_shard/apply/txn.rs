@@ -16,6 +16,7 @@ use crate::{
     engine::ColumnFamily,
     entry::Entry,
     error::StorageError,
+    fence::FenceLevel,
     keys::{self, MetaKind},
     pages::PageChange,
     planted,
@@ -84,6 +85,9 @@ impl TxnApply<'_, '_> {
     fn prepare(&mut self, id: TxnId, primary: ShardId, part: &Part) -> Result<Outcome, StorageError> {
         if self.context.txns.read().get(id).is_some() {
             return Ok(Outcome::from(TxnOutcome::Aborted));
+        }
+        if let Some(fenced) = self.fence_refusal(part) {
+            return Ok(fenced);
         }
         if self.context.state.is_frozen() {
             return Ok(Outcome::from(TxnOutcome::Frozen));
@@ -176,6 +180,9 @@ impl TxnApply<'_, '_> {
         let is_aborted = self.context.txns.read().aborts.contains(&commit.id) || is_too_old(self.context, commit.id);
         if is_aborted && !planted!("commit-after-abort") {
             return Ok(Outcome::from(TxnOutcome::Aborted));
+        }
+        if let Some(fenced) = self.fence_refusal(&commit.part) {
+            return Ok(fenced);
         }
         // Without participants there is no commit record, and so nothing that a drop could tear.
         if self.context.state.is_frozen() && !commit.participants.is_empty() {
@@ -290,6 +297,16 @@ impl TxnApply<'_, '_> {
     fn put_decision(&mut self, id: TxnId, commit: Option<CommitRecord>) {
         let row = keys::txn_key(MetaKind::Decision, self.context.spec.shard, id);
         self.context.overlay.put_new(ColumnFamily::Meta, row, encode_row(&commit));
+    }
+
+    /// The outcome of a part that the shard's fence keeps out.
+    fn fence_refusal(&self, part: &Part) -> Option<Outcome> {
+        let fence = self.context.state.fence();
+        match fence.level() {
+            FenceLevel::Open => None,
+            FenceLevel::ReadOnly if !part.steps.iter().any(|(_, step)| step.is_user_write()) => None,
+            FenceLevel::ReadOnly | FenceLevel::Closed => Some(Outcome::Fenced(fence)),
+        }
     }
 
     /// The outcome of a part that cannot be evaluated now.

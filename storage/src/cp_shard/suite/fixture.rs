@@ -34,6 +34,7 @@ pub fn settings() -> Settings {
         has_leases: false,
         history: Default::default(),
         bounds: Default::default(),
+        fence: Default::default(),
     }
 }
 

@@ -71,6 +71,7 @@ fn not_attempted_error(outcome: Outcome, shard: ShardId) -> WriteError {
             WriteError::StaleEpoch { shard, epoch, why: "a key lies outside the shard's range".to_owned() }
         }
         Outcome::OutOfMemory => Refused::out_of_memory(shard).into(),
+        Outcome::Fenced(fence) => fence.write_error(shard).expect("an open fence refuses nothing"),
         Outcome::Written { .. }
         | Outcome::Maintained { .. }
         | Outcome::Configured

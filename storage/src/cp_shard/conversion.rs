@@ -1,0 +1,47 @@
+//! What a conversion asks of a CP shard: its fence, what cannot be copied, and the outcomes of earlier requests.
+
+use super::{CpShard, apply::dedup};
+use crate::{
+    command::{Outcome, RequestId},
+    error::StorageError,
+    fence::Fence,
+};
+use std::sync::atomic::Ordering;
+
+impl CpShard {
+    /// The fence as of the last applied entry. One atomic load. Reads do not check it: their callers do.
+    #[inline]
+    #[must_use]
+    pub fn fence(&self) -> Fence {
+        Fence(self.fence.load(Ordering::SeqCst))
+    }
+
+    /// What a retry of the request would be answered with: its stored outcome, or `RequestIdExpired`. `None` if it was
+    /// never applied here. Changes nothing. May block on disk I/O.
+    ///
+    /// # Errors
+    /// An engine error, `Installing`, or `OutOfRange` if the shard has split.
+    pub fn recall(&self, request: &RequestId) -> Result<Option<Outcome>, StorageError> {
+        let _writer = self.writer.lock();
+        self.unless_installing(|| {
+            let state = self.state();
+            state.check_unsealed()?;
+            dedup::recall(&*self.engine, self.spec.shard, &state, request)
+        })
+    }
+
+    /// What the shard has that a copy would lose, as a plural noun and how to remove it. No I/O.
+    #[must_use]
+    pub fn conversion_blocker(&self) -> Option<&'static str> {
+        if !self.leases().is_empty() {
+            return Some("leases or locks (revoke them, or let them expire)");
+        }
+        if self.state.read().history.as_ref().is_some_and(|history| !history.named_holds().is_empty()) {
+            return Some("named snapshots (release what `kvctl snapshot list` shows)");
+        }
+        if self.has_consumers() {
+            return Some("consumers (remove what `kvctl consumer list` shows)");
+        }
+        None
+    }
+}
