@@ -75,6 +75,7 @@ const CATALOGUE: &[Bug] = &[
     Bug { name: "read-leaves-behind", what: "a quorum read does no read repair" },
     Bug { name: "epochs-mixed", what: "a quorum counts responses from another epoch" },
     Bug { name: "put-stamped-twice", what: "a superseded AP write is written again with a higher stamp" },
+    Bug { name: "fence-misses-queued-write", what: "an AP write that was queued before a fence is written after it" },
     Bug { name: "version-round-skipped", what: "an AP write takes its stamp without asking other replicas" },
     Bug { name: "repair-ignores-epoch", what: "read repair counts a copy whatever its replica's epoch" },
     Bug { name: "scan-token-of-first-page", what: "the session token of an AP quorum scan omits its later pages" },

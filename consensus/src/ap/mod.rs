@@ -5,6 +5,8 @@
 //! - `repair`: hinted handoff, anti-entropy and tombstone garbage collection.
 //! - `membership`: bootstrap of new replicas, and joint quorums.
 //! - `async_durability`: acknowledging before fsync, for keyspaces that enable it.
+//! - `load`: stores the rows that a conversion copies.
+//! - `fence`: makes a replica read-only, or closes it.
 //! - `handler`, `codec`: inbound RPCs and their wire format.
 //!
 //! [`ApReplica`] owns these parts, which share a `ReplicaCore`; `startup` replays the log. The design is in
@@ -17,7 +19,9 @@ mod async_durability;
 mod changelog;
 mod codec;
 mod error;
+mod fence;
 mod handler;
+mod load;
 mod log;
 mod membership;
 mod read;
@@ -27,4 +31,5 @@ mod replica_core;
 mod startup;
 mod write;
 
+pub use load::LoadError;
 pub use replica::ApReplica;

@@ -4,7 +4,9 @@ use super::{
     async_durability::RestartRecovery,
     changelog::{self, Changelog},
     error::ApError,
+    fence::FenceWriter,
     handler,
+    load::{LoadError, Loader},
     membership::bootstrap::Reconfiguration,
     read::{ReadCoordinator, barrier, multi_get, scan},
     repair::{anti_entropy::Repairer, lag::LagTracker, tombstone_gc::TombstoneGc},
@@ -26,14 +28,21 @@ use crate::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::{
-    GroupId, LogPosition, Mode, NodeId, ReadError, ReadLevel, Receipt, ReplicaId, ShardId, VersionVector, WriteError,
+    GroupId, LogPosition, Mode, NodeId, ReadError, ReadLevel, Receipt, ReplicaId, ShardId, Stamp, VersionVector,
+    WriteError,
 };
 use kvorum_storage::{
     StorageError, WriteCommand,
-    ap_shard::{ApShard, ApShardSpec},
+    ap_shard::{ApShard, ApShardSpec, RUNS_MAX},
+    backup::CopyBatch,
     cp_shard::{AppliedState, ScanRange, ShardState},
+    fence::Fence,
 };
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
@@ -45,6 +54,9 @@ pub struct ApReplica {
     pub(super) core: Arc<ReplicaCore>,
     writes: Arc<WriteCoordinator>,
     reads: ReadCoordinator,
+    zone_reads: ReadCoordinator,
+    fence_writer: Arc<FenceWriter>,
+    loader: Loader,
     pub(super) repairer: Arc<Repairer>,
     pub(super) lag: LagTracker,
     pub(super) gc: Arc<TombstoneGc>,
@@ -75,8 +87,13 @@ impl ApReplica {
         let last = recover(&shared, shard.clone(), others, initial_members).await?;
         let core = Arc::new(ReplicaCore::new(shared, config, id, shard, last));
         let restart = Arc::new(RestartRecovery::new(core.clone()));
+        let writes = Arc::new(WriteCoordinator::new(core.clone()));
+        let fence_writer = Arc::new(FenceWriter::new(core.clone()));
         let replica = Arc::new(ApReplica {
-            writes: Arc::new(WriteCoordinator::new(core.clone())),
+            loader: Loader::new(core.clone(), writes.clone(), fence_writer.clone()),
+            writes,
+            fence_writer,
+            zone_reads: ReadCoordinator::zonal(core.clone()),
             reads: ReadCoordinator::new(core.clone()),
             repairer: Arc::new(Repairer::new(core.clone())),
             lag: LagTracker::default(),
@@ -124,7 +141,9 @@ impl ApReplica {
         let removed = self.repairer.update_peers(&others);
         let epoch = config.settings.epoch;
         let are_changes_altered = core.config.load().ap.changes != config.ap.changes;
+        core.enforce(config.settings.fence);
         core.config.store(Arc::new(config));
+        self.fence_writer.follow_map();
         if are_changes_altered {
             let changelog = self.changelog.clone();
             // A failure is retried and reported by the retention task.
@@ -149,6 +168,55 @@ impl ApReplica {
                 dropped.await.unwrap_or_else(|error| poison_if_fatal(&core.node.health, &error));
             });
         }
+    }
+
+    /// The logged fence. Every write that this replica coordinated under a lower one is in its version vector.
+    pub fn fence(&self) -> Fence {
+        self.core.shard.marks().fence
+    }
+
+    /// Durably raises the fence, and the stamp that new writes exceed. Lower values change nothing.
+    ///
+    /// # Errors
+    /// The log has failed, or the replica has stopped.
+    pub async fn raise_fence(&self, fence: Fence, floor: Stamp) -> Result<(), StorageError> {
+        self.fence_writer.raise(fence, floor).await
+    }
+
+    /// The version vector, if it names every write that this replica holds or has acknowledged.
+    pub fn complete_vector(&self) -> Option<VersionVector> {
+        let shard = &self.core.shard;
+        let has_overflow = self.core.others().iter().any(|(replica, _)| shard.has_overflow_for(*replica));
+        if has_overflow || self.needs_repair() || !self.is_ready() {
+            return None;
+        }
+        let vector = shard.vector();
+        if vector.is_full(RUNS_MAX) { None } else { Some(VersionVector::clone(&vector)) }
+    }
+
+    /// Stores a conversion's batch on all replicas. Every batch for a shard must go through the same replica, and name
+    /// the `start` count of its node.
+    ///
+    /// # Errors
+    /// See [`LoadError`]. Some rows may have been stored.
+    pub async fn load_copy(&self, batch: CopyBatch, start: u64, timeout: Duration) -> Result<(), LoadError> {
+        match tokio::time::timeout(timeout, self.loader.load(batch, start, timeout)).await {
+            Ok(loaded) => loaded,
+            Err(_) => Err(LoadError::Retry(format!("shard {} did not store a batch in time", self.shard_id()))),
+        }
+    }
+
+    /// For each named zone with another member: the age of the oldest write here that one of them is not known to have.
+    pub fn zone_lag(&self) -> BTreeMap<String, Duration> {
+        let config = self.core.config();
+        let mut lags: BTreeMap<String, Duration> = BTreeMap::new();
+        for row in config.replicas.iter().filter(|row| row.is_member() && row.replica != self.core.id) {
+            if let Some(zone) = config.ap.zones.get(&row.replica).filter(|zone| !zone.is_empty()) {
+                let lag = lags.entry(zone.clone()).or_default();
+                *lag = self.repairer.lag_of(row.replica).max(*lag);
+            }
+        }
+        lags
     }
 
     /// Whether that replica, on that node, belongs to the shard.
@@ -205,6 +273,7 @@ impl ApReplica {
 
     /// Requests the repairs that this replica needs, and starts those that its peers need.
     pub(crate) fn run_repair_round(&self) {
+        self.fence_writer.follow_map();
         self.restart.request_repairs();
         self.repairer.start_rounds();
     }
@@ -245,6 +314,10 @@ impl ApReplica {
         })
     }
 
+    fn reads_at(&self, level: ReadLevel, context: &RequestContext) -> &ReadCoordinator {
+        if context.is_local_quorum && level == ReadLevel::Quorum { &self.zone_reads } else { &self.reads }
+    }
+
     /// The span carries ids and the operation name, never keys or values.
     fn span(&self, operation: &'static str, context: &RequestContext) -> tracing::Span {
         let shard = self.shard_id();
@@ -273,13 +346,19 @@ impl Replicator for ApReplica {
         let keys = std::slice::from_ref(&key);
         self.core.node.load.count_reads(self.shard_id(), keys, RequestKind::ReplicaRead, || false);
         let span = self.span(level.as_str(), &context);
-        Box::pin(self.reads.read(key, level, context).instrument(span))
+        let read = async move {
+            self.core.check_open()?;
+            let result = self.reads_at(level, &context).read(key, level, context).await;
+            self.core.check_open()?;
+            result
+        };
+        Box::pin(read.instrument(span))
     }
 
     fn get_many(&self, keys: Vec<Bytes>, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, MultiGetResult> {
         self.core.node.load.count_reads(self.shard_id(), &keys, RequestKind::ReplicaRead, || false);
         let span = self.span(level.as_str(), &context);
-        Box::pin(multi_get::read_many(&self.reads, keys, level, context).instrument(span))
+        Box::pin(multi_get::read_many(self.reads_at(level, &context), keys, level, context).instrument(span))
     }
 
     fn scan(
@@ -289,15 +368,26 @@ impl Replicator for ApReplica {
         context: RequestContext,
     ) -> BoxFuture<'_, Result<Box<dyn Rows>, ReadError>> {
         let span = self.span("scan", &context);
-        Box::pin(scan::scan_range(&self.reads, range, level, context).instrument(span))
+        let read = async move {
+            self.core.check_open()?;
+            let result = scan::scan_range(self.reads_at(level, &context), range, level, context).await;
+            self.core.check_open()?;
+            result
+        };
+        Box::pin(read.instrument(span))
     }
 
     fn read_barrier(&self, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, Result<Receipt, ReadError>> {
-        Box::pin(async move { barrier::read_barrier(&self.reads, level, &context).await })
+        Box::pin(async move {
+            self.core.check_open()?;
+            let result = barrier::read_barrier(self.reads_at(level, &context), level, &context).await;
+            self.core.check_open()?;
+            result
+        })
     }
 
-    fn confirm_local_reads(&self, level: ReadLevel, timeout: Duration) -> BoxFuture<'_, bool> {
-        Box::pin(barrier::confirm_local_reads(&self.reads, level, timeout))
+    fn confirm_local_reads(&self, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, bool> {
+        Box::pin(barrier::confirm_local_reads(self.reads_at(level, &context), level, context.timeout))
     }
 
     fn subscribe(&self) -> BoxFuture<'_, Result<Subscription, ReadError>> {
@@ -310,6 +400,7 @@ impl Replicator for ApReplica {
     }
 
     fn check_feed(&self) -> Result<(), ReadError> {
+        self.core.check_open()?;
         self.reads.check_may_read(ReadLevel::One, &RequestContext::default())?;
         self.reads.check_clock()?;
         let causes = self.core.node.health.causes();

@@ -25,16 +25,19 @@ use crate::{
 };
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use kvorum_api::{GroupId, LogPosition, Mode, NodeId, Receipt, ReplicaId, ShardId, Stamp, Version, VersionVector};
+use kvorum_api::{
+    GroupId, LogPosition, Mode, NodeId, ReadError, Receipt, ReplicaId, ShardId, Stamp, Version, VersionVector,
+};
 use kvorum_storage::{
     Entry, StorageError,
     ap_shard::{ApLookup, ApRecord, ApShard, DurableMarks},
+    fence::Fence,
 };
 use std::{
     collections::BTreeSet,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -74,6 +77,8 @@ pub(crate) struct ReplicaCore {
     pub(super) config: ArcSwap<ShardConfig>,
     /// Epoch of the newest applied map.
     pub(super) epoch: watch::Sender<u64>,
+    /// The highest fence that the replica knows. It may not be logged yet.
+    fence: AtomicU64,
 }
 
 impl ReplicaCore {
@@ -89,6 +94,7 @@ impl ReplicaCore {
         allocator.observe(shard.highest());
         let peers = others(&config, node.me()).map(|(replica, _)| replica);
         ReplicaCore {
+            fence: AtomicU64::new(config.settings.fence.max(shard.marks().fence).0),
             log: ApLog::new(node.clone(), shard.clone(), last, config.ap.interval),
             hints: HintTracker::new(node.clone(), shard.clone(), peers, last),
             node,
@@ -112,6 +118,21 @@ impl ReplicaCore {
 
     pub(super) fn config(&self) -> Arc<ShardConfig> {
         self.config.load_full()
+    }
+
+    /// The fence that applies to requests.
+    pub(super) fn fence(&self) -> Fence {
+        Fence(self.fence.load(Ordering::SeqCst))
+    }
+
+    pub(super) fn enforce(&self, fence: Fence) {
+        self.fence.fetch_max(fence.0, Ordering::SeqCst);
+    }
+
+    /// Refuses a read of a closed replica. Call it after the read too, which may have seen a write that arrived too
+    /// late to be copied.
+    pub(super) fn check_open(&self) -> Result<(), ReadError> {
+        if self.fence().is_closed() { Err(ReadError::paused(self.shard_id())) } else { Ok(()) }
     }
 
     /// The shard's other replicas, including joining and leaving ones.
@@ -263,15 +284,15 @@ impl ReplicaCore {
 
     /// Persists `marks` while no write round is in flight to the local log. Later rounds see the marks, and earlier
     /// ones are in the version vector when this returns.
-    pub(super) async fn persist_marks(&self, marks: DurableMarks) -> Result<(), ApError> {
+    pub(super) async fn persist_marks(&self, marks: DurableMarks) -> Result<(), StorageError> {
         let mut merged = self.shard.marks();
         merged.join(marks);
         if merged == self.shard.marks() {
             // The marks may have been applied before they were synced.
-            return Ok(self.log.sync().await?);
+            return self.log.sync().await;
         }
-        let _no_writes = self.rounds.acquire_many(INFLIGHT_ROUNDS_MAX).await?;
-        Ok(self.log_marks(marks).await?)
+        let _no_writes = self.rounds.acquire_many(INFLIGHT_ROUNDS_MAX).await.map_err(|_| StorageError::Stopped)?;
+        self.log_marks(marks).await
     }
 
     /// Sends one RPC to another replica. Fails at once if its node is considered down.

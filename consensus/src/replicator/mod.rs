@@ -38,6 +38,8 @@ pub struct RequestContext {
     pub epoch: Option<u64>,
     /// How many replicas must acknowledge an AP write, as resolved by the frontend. CP always uses a majority.
     pub ack: WriteAck,
+    /// Whether an AP read at `quorum` counts and asks only the replicas in its coordinator's zone.
+    pub is_local_quorum: bool,
     /// The keys that the caller of a scan or a read barrier will use, so that it waits only for transactions on those;
     /// `None` = all that it reads.
     pub keys: Option<Arc<Footprint>>,
@@ -266,7 +268,7 @@ pub trait Replicator: Send + Sync {
 
     /// Call this after reading local rows behind a barrier. It waits until a later read at `level` is sure to find what
     /// they showed, which in CP is always so. If it returns false, read again with read repair.
-    fn confirm_local_reads(&self, _level: ReadLevel, _timeout: Duration) -> BoxFuture<'_, bool> {
+    fn confirm_local_reads(&self, _level: ReadLevel, _context: RequestContext) -> BoxFuture<'_, bool> {
         Box::pin(async { true })
     }
 

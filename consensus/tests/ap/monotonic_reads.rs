@@ -30,7 +30,7 @@ async fn session_token_of_a_quorum_scan_covers_every_page() {
 async fn local_rows_are_confirmed_only_once_enough_replicas_have_them() {
     let cluster = ApCluster::start_lww().await;
     let replica = cluster.replica(1);
-    let is_confirmed = |level| replica.confirm_local_reads(level, Duration::from_secs(5));
+    let is_confirmed = |level| replica.confirm_local_reads(level, context(5_000));
     cluster.network.lose_requests(MessageKind::Replicate, u32::MAX);
     cluster.put(1, "k", "v", WriteAck::One).await.unwrap();
     assert!(is_confirmed(ReadLevel::One).await);

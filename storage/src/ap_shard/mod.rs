@@ -249,6 +249,7 @@ impl ApShard {
             }
             // A record's marks apply from the next record on, not to its own writes.
             state.marks.join(record.marks);
+            state.highest = state.highest.max(record.marks.floor);
             superseded.push(losers);
             record.add_dots_to(vector);
             if record.first.is_some_and(|first| first.actor.node == self.spec.node) {

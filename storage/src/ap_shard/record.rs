@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   │ 1 │ flags │ actor (16), number (8)? │ durable marks (5 × 8, in field order)? │ CRDT watermark (8)? │
-//!   │ epoch (8)? │ boot (8)?
+//!   │ fence (8), floor (8)? │ epoch (8)? │ boot (8)?
 //!   │ count │ per write: key │ entry as stored │ … │ covered vector │ count, principals? │
 //! ```
 //!
@@ -15,6 +15,7 @@ use crate::{
     codec::{Reader, Writer, flag},
     entry::Entry,
     error::StorageError,
+    fence::Fence,
 };
 use bytes::Bytes;
 use kvorum_api::{Dot, MergeRule, PlacementRange, Stamp, Version, VersionVector};
@@ -29,6 +30,7 @@ const HAS_EPOCH: u8 = 4;
 const HAS_BOOT: u8 = 8;
 const HAS_PRINCIPALS: u8 = 16;
 const HAS_CRDT_WATERMARK: u8 = 32;
+const HAS_FENCE: u8 = 64;
 
 /// The minimum size of a write: two lengths and an entry without expiry and value.
 const WRITE_BYTES_MIN: usize = 4 + 4 + 2 + Version::BYTES;
@@ -58,6 +60,10 @@ pub struct DurableMarks {
     /// At most `gc_watermark`. Every replica also has each write that was made without knowing all writes at or below
     /// this stamp, so a deleted CRDT value there can be collected. 0 before feature version 5.
     pub crdt_watermark: Stamp,
+    /// Which client requests the replica refuses. Never sent to a peer. 0 before feature version 6.
+    pub fence: Fence,
+    /// The highest stamp of the keyspace that this one was converted from. New writes get higher ones.
+    pub floor: Stamp,
 }
 
 impl DurableMarks {
@@ -69,6 +75,13 @@ impl DurableMarks {
         self.last_start = self.last_start.max(other.last_start);
         self.last_clean_shutdown = self.last_clean_shutdown.max(other.last_clean_shutdown);
         self.crdt_watermark = self.crdt_watermark.max(other.crdt_watermark);
+        self.fence = self.fence.max(other.fence);
+        self.floor = self.floor.max(other.floor);
+    }
+
+    /// Whether the fence and the floor are encoded.
+    pub(super) fn has_fence(&self) -> bool {
+        self.fence != Fence::default() || self.floor > Stamp(0)
     }
 
     /// Whether the shard collects deleted CRDT values.
@@ -128,11 +141,12 @@ impl ApRecord {
         let writes = self.writes.iter().map(|write| 4 + write.key.len() + 4 + write.entry.encoded_bytes());
         let principals = self.principals.iter().map(|principal| 4 + principal.as_deref().map_or(0, str::len));
         let bytes = writes.chain(principals).sum::<usize>() + self.covered.encoded_bytes();
-        let mut writer = Writer::new(FORMAT, 1 + 24 + 48 + 16 + 4 + 4 + bytes);
+        let mut writer = Writer::new(FORMAT, 1 + 24 + 64 + 16 + 4 + 4 + bytes);
         let has_marks = self.marks != DurableMarks::default();
         let flags = flag(HAS_DOTS, self.first.is_some()) | flag(HAS_MARKS, has_marks);
         let flags = flags | flag(HAS_PRINCIPALS, !self.principals.is_empty());
         let flags = flags | flag(HAS_CRDT_WATERMARK, self.marks.has_crdt_watermark());
+        let flags = flags | flag(HAS_FENCE, self.marks.has_fence());
         writer.u8(flags | flag(HAS_EPOCH, self.epoch > 0) | flag(HAS_BOOT, self.boot > 0));
         if let Some(first) = self.first {
             writer.actor(first.actor);
@@ -165,15 +179,16 @@ impl ApRecord {
     /// Unknown format or malformed bytes.
     pub fn decode(bytes: Bytes) -> Result<Self, StorageError> {
         let mut reader = Reader::open("merge", bytes, FORMAT)?;
-        let flags = reader.flags(HAS_DOTS | HAS_MARKS | HAS_EPOCH | HAS_BOOT | HAS_PRINCIPALS | HAS_CRDT_WATERMARK)?;
+        let flags = reader
+            .flags(HAS_DOTS | HAS_MARKS | HAS_EPOCH | HAS_BOOT | HAS_PRINCIPALS | HAS_CRDT_WATERMARK | HAS_FENCE)?;
         let first = match flags & HAS_DOTS != 0 {
             true => Some(Dot { actor: reader.actor()?, number: reader.u64()? }),
             false => None,
         };
-        let marks = match (flags & HAS_MARKS != 0, flags & HAS_CRDT_WATERMARK != 0) {
-            (true, has_crdt_watermark) => reader.marks(has_crdt_watermark)?,
+        let marks = match (flags & HAS_MARKS != 0, flags & (HAS_CRDT_WATERMARK | HAS_FENCE) != 0) {
+            (true, _) => reader.marks(flags & HAS_CRDT_WATERMARK != 0, flags & HAS_FENCE != 0)?,
             (false, false) => DurableMarks::default(),
-            (false, true) => return Err(reader.format_error("a CRDT watermark without marks")),
+            (false, true) => return Err(reader.format_error("a CRDT watermark or a fence without marks")),
         };
         let epoch = if flags & HAS_EPOCH != 0 { reader.u64()? } else { 0 };
         let boot = if flags & HAS_BOOT != 0 { reader.u64()? } else { 0 };
@@ -218,7 +233,7 @@ impl ApRecord {
 }
 
 impl Writer {
-    /// Five numbers of 8 bytes, and the CRDT watermark if there is one.
+    /// Five numbers of 8 bytes, then the CRDT watermark, and the fence with the floor, if they are set.
     pub(super) fn marks(&mut self, marks: DurableMarks) {
         self.u64(marks.joint_epoch);
         self.u64(marks.gc_fence.0);
@@ -228,11 +243,15 @@ impl Writer {
         if marks.has_crdt_watermark() {
             self.u64(marks.crdt_watermark.0);
         }
+        if marks.has_fence() {
+            self.u64(marks.fence.0);
+            self.u64(marks.floor.0);
+        }
     }
 }
 
 impl Reader {
-    pub(super) fn marks(&mut self, has_crdt_watermark: bool) -> Result<DurableMarks, StorageError> {
+    pub(super) fn marks(&mut self, has_crdt_watermark: bool, has_fence: bool) -> Result<DurableMarks, StorageError> {
         let marks = DurableMarks {
             joint_epoch: self.u64()?,
             gc_fence: self.stamp()?,
@@ -240,9 +259,14 @@ impl Reader {
             last_start: self.u64()?,
             last_clean_shutdown: self.u64()?,
             crdt_watermark: if has_crdt_watermark { self.stamp()? } else { Stamp(0) },
+            fence: if has_fence { Fence(self.u64()?) } else { Fence::default() },
+            floor: if has_fence { self.stamp()? } else { Stamp(0) },
         };
         if has_crdt_watermark && !marks.has_crdt_watermark() {
             return Err(self.format_error("a CRDT watermark of 0"));
+        }
+        if has_fence && !marks.has_fence() {
+            return Err(self.format_error("a fence and a floor of 0"));
         }
         Ok(marks)
     }
@@ -282,15 +306,17 @@ pub(super) mod tests {
     }
 
     pub(in crate::ap_shard) fn any_marks() -> impl Strategy<Value = DurableMarks> {
-        let marks = |(numbers, crdt_watermark): ([u64; 5], Option<u64>)| DurableMarks {
+        let marks = |(numbers, [crdt_watermark, fence, floor]): ([u64; 5], [Option<u64>; 3])| DurableMarks {
             joint_epoch: numbers[0],
             gc_fence: Stamp(numbers[1]),
             gc_watermark: Stamp(numbers[2]),
             last_start: numbers[3],
             last_clean_shutdown: numbers[4],
             crdt_watermark: Stamp(crdt_watermark.unwrap_or(0)),
+            fence: Fence(fence.unwrap_or(0)),
+            floor: Stamp(floor.unwrap_or(0)),
         };
-        prop_oneof![Just(DurableMarks::default()), any::<([u64; 5], Option<u64>)>().prop_map(marks)]
+        prop_oneof![Just(DurableMarks::default()), any::<([u64; 5], [Option<u64>; 3])>().prop_map(marks)]
     }
 
     proptest! {
@@ -355,6 +381,8 @@ pub(super) mod tests {
             last_start: 4,
             last_clean_shutdown: 5,
             crdt_watermark: Stamp(1),
+            fence: Fence(6),
+            floor: Stamp(0),
         };
         let sample = sample().encode();
         let copies = ApRecord { first: None, marks, epoch: 4, boot: 5, ..with_principal() }.encode();
@@ -398,7 +426,7 @@ pub(super) mod tests {
             gc_watermark: Stamp(3),
             last_start: 5,
             last_clean_shutdown: 6,
-            crdt_watermark: Stamp(0),
+            ..DurableMarks::default()
         };
         let marked = ApRecord { marks, epoch: 4, boot: 7, ..ApRecord::default() };
         #[rustfmt::skip]
@@ -408,6 +436,15 @@ pub(super) mod tests {
             0, 0, 0, 0, 0, 0, 0, 4,  0, 0, 0, 0, 0, 0, 0, 7,  0, 0, 0, 0,  0, 0,
         ];
         assert_eq!(marked.encode(), fixture);
+    }
+
+    #[test]
+    fn fence_golden_bytes() {
+        let marks = DurableMarks { fence: Fence(6), floor: Stamp(9), ..DurableMarks::default() };
+        let record = ApRecord { marks, ..ApRecord::default() };
+        let fixture = [&[1, 66][..], &[0; 40], &[0, 0, 0, 0, 0, 0, 0, 6, 0, 0, 0, 0, 0, 0, 0, 9], &[0; 6]].concat();
+        assert_eq!(record.encode(), fixture);
+        assert_eq!(ApRecord::decode(fixture.into()).unwrap(), record);
     }
 
     #[test]

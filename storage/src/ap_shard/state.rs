@@ -25,6 +25,10 @@ use std::{collections::BTreeMap, sync::Arc};
 const FORMAT: u8 = 2;
 /// The same, with a CRDT watermark after the other marks (feature version 5).
 const FORMAT_CRDT_WATERMARK: u8 = 3;
+/// The same, with flags before the marks, which end with a fence and a floor (feature version 6).
+const FORMAT_FENCE: u8 = 4;
+
+const HAS_CRDT_WATERMARK: u8 = 1;
 
 const NEEDS_FULL_REPAIR: u8 = 1;
 
@@ -76,7 +80,7 @@ pub struct ApShardState {
     /// The part of `vector` that was coordinated here and went through the local log. The rest came from peers. It can
     /// include this node's own writes that a crash lost, for which there are no hints here.
     pub logged: Arc<VersionVector>,
-    /// The highest stamp of any merged entry.
+    /// The highest stamp of any merged entry, and at least the floor of the marks.
     pub highest: Stamp,
     pub marks: DurableMarks,
     /// A lower bound of the GC watermark at which something can be collected.
@@ -105,14 +109,23 @@ impl Default for ApShardState {
 pub(super) fn encode(spec: &ApShardSpec, state: &ApShardState) -> Bytes {
     let range = 1 + 4 + spec.range.start.len() + 4 + spec.range.end.as_ref().map_or(0, Bytes::len);
     let vectors = state.vector.encoded_bytes() + state.logged.encoded_bytes();
-    let capacity = 4 + range + 3 * 8 + 8 * 8 + vectors + 4 + state.hints.len() * PEER_BYTES;
-    let format = if state.marks.has_crdt_watermark() { FORMAT_CRDT_WATERMARK } else { FORMAT };
+    let capacity = 4 + range + 3 * 8 + 1 + 10 * 8 + vectors + 4 + state.hints.len() * PEER_BYTES;
+    let format = if state.marks.has_fence() {
+        FORMAT_FENCE
+    } else if state.marks.has_crdt_watermark() {
+        FORMAT_CRDT_WATERMARK
+    } else {
+        FORMAT
+    };
     let mut writer = Writer::new(format, capacity);
     writer.u32(spec.keyspace.0);
     writer.range(Some(&spec.range));
     writer.u64(spec.node.0);
     writer.u64(state.merged);
     writer.u64(state.highest.0);
+    if format == FORMAT_FENCE {
+        writer.u8(flag(HAS_CRDT_WATERMARK, state.marks.has_crdt_watermark()));
+    }
     writer.marks(state.marks);
     writer.u64(state.gc_due.0);
     writer.u64(state.lost_updates);
@@ -130,16 +143,19 @@ pub(super) fn encode(spec: &ApShardSpec, state: &ApShardState) -> Bytes {
 
 /// The reverse of [`encode`].
 pub(super) fn decode(shard: ShardId, row: Bytes) -> Result<(ApShardSpec, ApShardState), StorageError> {
-    let (mut reader, format) = Reader::open_up_to("AP replica state", row, FORMAT_CRDT_WATERMARK)?;
+    let (mut reader, format) = Reader::open_up_to("AP replica state", row, FORMAT_FENCE)?;
     let keyspace = KeyspaceId(reader.u32()?);
     let Some(range) = reader.range()? else { return Err(reader.format_error("no range")) };
     let node = NodeId(reader.u64()?);
     let merged = reader.u64()?;
     let highest = reader.stamp()?;
+    let has_fence = format == FORMAT_FENCE;
+    let has_crdt_watermark =
+        if has_fence { reader.flags(HAS_CRDT_WATERMARK)? != 0 } else { format == FORMAT_CRDT_WATERMARK };
     // Format 1 has no `gc_due`, so assume that there may be garbage.
     let (marks, gc_due, lost_updates) = match format {
         1 => (DurableMarks::default(), Stamp(0), 0),
-        _ => (reader.marks(format == FORMAT_CRDT_WATERMARK)?, reader.stamp()?, reader.u64()?),
+        _ => (reader.marks(has_crdt_watermark, has_fence)?, reader.stamp()?, reader.u64()?),
     };
     let vector = Arc::new(reader.vector()?);
     let logged = Arc::new(reader.vector()?);
@@ -164,6 +180,7 @@ mod tests {
     use super::*;
     use crate::{
         ap_shard::record::tests::{any_marks, any_vector},
+        fence::Fence,
         mutate::raw_and_mutated,
     };
     use kvorum_api::{Actor, NodeId, StartCount};
@@ -191,7 +208,7 @@ mod tests {
             gc_watermark: Stamp(1),
             last_start: 5,
             last_clean_shutdown: 6,
-            crdt_watermark: Stamp(0),
+            ..DurableMarks::default()
         };
         let hints = hints.into();
         ApShardState { merged: 3, vector, logged, highest: Stamp(4), marks, gc_due: Stamp(9), lost_updates: 11, hints }
@@ -267,6 +284,17 @@ mod tests {
         state.marks.crdt_watermark = Stamp(1);
         let (marks, rest) = marks_due_and_losses.split_at(40);
         let fixture = [&head(3)[..], marks, &[0, 0, 0, 0, 0, 0, 0, 1], rest, VECTORS_AND_HINTS].concat();
+        assert_eq!(encode(&spec(), &state), fixture);
+        assert_eq!(decode(ShardId(1), fixture.into()).unwrap(), (spec(), state));
+    }
+
+    #[test]
+    fn format_4_golden_bytes() {
+        let mut state = state();
+        state.marks.fence = Fence(14);
+        state.marks.floor = Stamp(3);
+        let numbers = [1_u64, 2, 1, 5, 6, 14, 3, 9, 11].map(u64::to_be_bytes).concat();
+        let fixture = [&head(4)[..], &[0], &numbers[..], VECTORS_AND_HINTS].concat();
         assert_eq!(encode(&spec(), &state), fixture);
         assert_eq!(decode(ShardId(1), fixture.into()).unwrap(), (spec(), state));
     }

@@ -130,14 +130,18 @@ pub(super) fn increment(items: &mut Items, dot: Dot, delta: i64, restarts: bool)
     let sum = state.sum() + i128::from(delta);
     let number = i64::try_from(sum).map_err(|_| Overflow(sum))?;
     let (total, since) = state.cell_before(dot, restarts);
+    items.retain(|(other, payload)| other.actor != dot.actor || !is_cell(payload));
+    items.insert((dot, encode_cell(total + i128::from(delta), since)));
+    Ok(number)
+}
+
+pub(super) fn encode_cell(total: i128, since: u64) -> Bytes {
     let mut cell = Writer::new(if since > 0 { CELL_SINCE } else { CELL }, 24);
-    cell.u128((total + i128::from(delta)).cast_unsigned());
+    cell.u128(total.cast_unsigned());
     if since > 0 {
         cell.u64(since);
     }
-    items.retain(|(other, payload)| other.actor != dot.actor || !is_cell(payload));
-    items.insert((dot, cell.finish()));
-    Ok(number)
+    cell.finish()
 }
 
 /// Replaces all observed cells with a record of their totals.

@@ -79,6 +79,8 @@ pub enum CrdtOp {
     Clear,
     /// Counter: cancels all observed increments.
     Reset,
+    /// Takes over the visible values of a state from another shard. Only for a key that no other actor has written.
+    Assign(MergeRule, CrdtState),
 }
 
 /// A counter would leave the range of 64 bits.
@@ -147,6 +149,12 @@ impl CrdtState {
             }
             CrdtOp::Clear => self.items.clear(),
             CrdtOp::Reset => counter::reset(&mut self.items, dot),
+            CrdtOp::Assign(MergeRule::Counter, source) => {
+                let since = if self.is_collectable() { dot.number } else { 0 };
+                let cell = counter::value(&source.items).map(|total| (dot, counter::encode_cell(total, since)));
+                self.items = cell.into_iter().collect();
+            }
+            CrdtOp::Assign(_, source) => self.items = source.items.into_iter().map(|(_, value)| (dot, value)).collect(),
         }
         // The context has no gaps: the actor's earlier writes are either included or were to other keys.
         self.context.add_run(dot.actor, 1, dot.number);

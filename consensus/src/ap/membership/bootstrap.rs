@@ -382,7 +382,7 @@ impl Reconfiguration {
 
     /// Durably enters the joint state. From now on every response states that a quorum of the new set is required too.
     async fn enter_joint(&self, epoch: u64) -> Result<(), ApError> {
-        self.core.persist_marks(DurableMarks { joint_epoch: epoch, ..DurableMarks::default() }).await
+        Ok(self.core.persist_marks(DurableMarks { joint_epoch: epoch, ..DurableMarks::default() }).await?)
     }
 }
 

@@ -8,7 +8,6 @@ use crate::{
     ap::{
         codec::{ReadRequest, ReadResponse},
         error::ApError,
-        membership::joint_quorum::JointQuorum,
         replica_core::Peer,
     },
     net::{handshake::majority, message::MessageKind, transport::Lane},
@@ -42,7 +41,7 @@ pub(crate) async fn read_barrier(
             wanted
         }
         ReadLevel::Quorum | ReadLevel::All | ReadLevel::Bounded(_) => {
-            gather(reads, level, reads.core.others(), &VersionVector::new(), deadline).await?
+            gather(reads, level, reads.peers(), &VersionVector::new(), deadline).await?
         }
         ReadLevel::Linearizable | ReadLevel::Local => return Err(unsupported_level(level)),
     };
@@ -62,10 +61,13 @@ pub(crate) async fn read_barrier(
 
 /// Whether as many replicas as `level` counts have every write that this one has shown so far, after a short wait.
 pub(crate) async fn confirm_local_reads(reads: &ReadCoordinator, level: ReadLevel, timeout: Duration) -> bool {
+    if reads.core.fence().is_closed() {
+        return false;
+    }
     if !matches!(level, ReadLevel::Quorum | ReadLevel::All) || planted!("query-leaves-behind") {
         return true;
     }
-    let mut peers = reads.core.others();
+    let mut peers = reads.peers();
     peers.retain(|(replica, _)| !reads.core.shard.has_overflow_for(*replica));
     let shown = reads.core.shard.seen();
     !shown.is_full(RUNS_MAX) && gather(reads, level, peers, &shown, Instant::now() + timeout).await.is_ok()
@@ -104,7 +106,7 @@ async fn gather(
     required: &VersionVector,
     deadline: Instant,
 ) -> Result<VersionVector, ReadError> {
-    let quorum = JointQuorum::of(&reads.core.config(), reads.core.id);
+    let quorum = reads.quorum();
     let mut is_joint = reads.core.is_joint_in(quorum.epoch);
     // Any key will do: the answer to a read carries the vector and shows whether it counts.
     let key = reads.core.shard.spec().range.start.clone();

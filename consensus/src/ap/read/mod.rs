@@ -5,6 +5,7 @@
 //!   together they do.
 //! - `quorum`, `all`, `bounded`: queries the peers, picks the newest entry and repairs stale responders before
 //!   returning.
+//! - `local_quorum`: as `quorum`, among the replicas of this zone. No other replica is asked or repaired.
 //!
 //! The request carries the local digest, so a peer with the same entry does not send the value.
 //!
@@ -26,7 +27,7 @@ use super::{
     codec::{ReadRequest, ReadResponse, ReplicateResponse, ReplyHeader},
     error::ApError,
     membership::joint_quorum::JointQuorum,
-    replica_core::ReplicaCore,
+    replica_core::{Peer, ReplicaCore},
 };
 use crate::{
     net::{handshake::majority, message::MessageKind, transport::Lane},
@@ -34,7 +35,9 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use kvorum_api::{Mode, ReadError, ReadLevel, Receipt, Refused, ReplicaId, SessionToken, Version, VersionVector};
+use kvorum_api::{
+    Mode, ReadError, ReadLevel, Receipt, Refused, ReplicaId, SessionToken, Version, VersionVector, WriteAck,
+};
 use kvorum_storage::{
     Entry, StorageError,
     ap_shard::{ApRecord, ApWrite},
@@ -127,11 +130,34 @@ impl ResponseState {
 #[derive(Clone)]
 pub(crate) struct ReadCoordinator {
     core: Arc<ReplicaCore>,
+    /// Whether only the replicas in this replica's zone count.
+    is_zonal: bool,
 }
 
 impl ReadCoordinator {
     pub(super) fn new(core: Arc<ReplicaCore>) -> Self {
-        ReadCoordinator { core }
+        ReadCoordinator { core, is_zonal: false }
+    }
+
+    /// The coordinator of reads at `local_quorum`.
+    pub(super) fn zonal(core: Arc<ReplicaCore>) -> Self {
+        ReadCoordinator { core, is_zonal: true }
+    }
+
+    /// The replicas that count.
+    fn quorum(&self) -> JointQuorum {
+        let quorum = JointQuorum::of(&self.core.config(), self.core.id);
+        if self.is_zonal { quorum.for_ack(WriteAck::LocalQuorum).into_owned() } else { quorum }
+    }
+
+    /// The other replicas that count.
+    fn peers(&self) -> Vec<Peer> {
+        let mut peers = self.core.others();
+        if self.is_zonal {
+            let config = self.core.config();
+            peers.retain(|(replica, _)| config.ap.zones.get(replica) == config.ap.zones.get(&self.core.id));
+        }
+        peers
     }
 
     pub(super) async fn read(
@@ -257,7 +283,7 @@ impl ReadCoordinator {
         decode: impl Fn(Bytes) -> Result<T, StorageError> + Copy + Send + 'a,
     ) -> FuturesUnordered<BoxFuture<'a, (ReplicaId, Result<T, ApError>)>> {
         let rpc_timeout = deadline.saturating_duration_since(Instant::now());
-        let calls = self.core.others().into_iter().map(|peer| {
+        let calls = self.peers().into_iter().map(|peer| {
             let response = self.core.send(kind, Lane::Data, peer, request.clone(), rpc_timeout);
             async move { (peer.0, response.await.map_err(ApError::from).and_then(|bytes| Ok(decode(bytes)?))) }.boxed()
         });
@@ -293,7 +319,7 @@ impl ReadCoordinator {
         deadline: Instant,
     ) -> Result<ReadResult, AttemptError> {
         let began = Instant::now();
-        let quorum = JointQuorum::of(&self.core.config(), self.core.id);
+        let quorum = self.quorum();
         let mut state = ResponseState { is_joint: false, newest_epoch: quorum.epoch, quorum, failures: Vec::new() };
         let covers = self.core.shard.vector();
         let entry = self.core.get_entry(key.clone()).await.map_err(|error| self.read_error(error))?;
@@ -362,6 +388,7 @@ impl ReadCoordinator {
                 let why = format!("{why}; together they do not cover the session's writes");
                 ReadError::SessionNotCovered { shard, why }
             }
+            ReadLevel::Quorum if self.is_zonal => ReadError::NoQuorum { shard, why: format!("in this zone, {why}") },
             ReadLevel::Quorum | ReadLevel::All | ReadLevel::One | ReadLevel::Linearizable | ReadLevel::Local => {
                 ReadError::NoQuorum { shard, why }
             }

@@ -34,6 +34,7 @@ pub(crate) async fn read_many(
 ) -> MultiGetResult {
     let count = keys.len();
     let read = async {
+        reads.core.check_open()?;
         reads.check_may_read(level, &context)?;
         if reads.check_clock().is_err() {
             // Keys without a time to live can still be read.
@@ -55,7 +56,8 @@ pub(crate) async fn read_many(
         };
         read_by_digest(reads, keys, level, needed, &context).await.map(MultiGetResult::PerKey)
     };
-    read.await.unwrap_or_else(|error| MultiGetResult::PerKey(vec![Err(error); count]))
+    let result = read.await;
+    reads.core.check_open().and(result).unwrap_or_else(|error| MultiGetResult::PerKey(vec![Err(error); count]))
 }
 
 /// Reads each key individually.
@@ -117,7 +119,7 @@ async fn read_by_digest(
 ) -> Result<Vec<Result<ReadResult, ReadError>>, ReadError> {
     let began = Instant::now();
     let deadline = Instant::now() + context.timeout;
-    let quorum = JointQuorum::of(&reads.core.config(), reads.core.id);
+    let quorum = reads.quorum();
     let entries = reads.core.look_up_all(keys.clone()).await.map_err(|error| reads.read_error(error))?;
     let digests = keys.iter().cloned().zip(entries.iter().map(|entry| digest_of(entry.as_ref())));
     let request = DigestReadRequest { epoch: quorum.epoch, digests: digests.collect() };

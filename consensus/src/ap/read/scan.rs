@@ -124,7 +124,7 @@ async fn try_confirm_page(
     rest: &PlacementRange,
     deadline: Instant,
 ) -> Result<ConfirmedPage, AttemptError> {
-    let quorum = JointQuorum::of(&reads.core.config(), reads.core.id);
+    let quorum = reads.quorum();
     let request = rest.clone();
     let reverse = options.reverse;
     let page_rows = reads.core.node.size_limits.scan_page_rows;
@@ -288,6 +288,7 @@ impl Rows for QuorumRows {
                 && let Some(rest) = self.rest.clone()
             {
                 let page = confirm_page(&self.reads, &self.options, &rest).await?;
+                self.reads.core.check_open()?;
                 if !planted!("scan-token-of-first-page") {
                     self.receipt.seen.join(&page.shows);
                 }

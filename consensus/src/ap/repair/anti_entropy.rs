@@ -10,7 +10,7 @@
 //! **Invariant.** Dots are handed over only after their writes have arrived: this node's dots when no hints up to that
 //! point are pending, and all dots after a full repair.
 
-use super::hinted_handoff::AckWatermark;
+use super::{hinted_handoff::AckWatermark, lag::PeerLag};
 use crate::{
     ap::{
         codec::{RangeDigest, ReplicateResponse, decode_indexes, encode_range_digests, encode_versions},
@@ -82,6 +82,7 @@ struct PeerRepair {
     sent_bytes: u64,
     /// The boot in which the peer last announced an unclean restart.
     unclean_boot: u64,
+    lag: PeerLag,
 }
 
 /// How a peer's version vector compares with the local one.
@@ -104,6 +105,7 @@ impl PeerRepair {
 
     /// Compares the peer's version vector with the local state, and tracks how long the peer has lagged.
     fn classify(&mut self, local: &ApShardState, theirs: &VersionVector, now: Instant) -> SyncState {
+        self.lag.confirm(theirs);
         if theirs.covers(&local.vector) {
             self.in_sync_at = Some(local.merged);
             self.lagging_since = None;
@@ -205,6 +207,11 @@ impl Repairer {
         RepairStatus { lost_updates: state.lost_updates, peers: others.collect() }
     }
 
+    /// The age of the oldest write here that the peer is not known to have.
+    pub(crate) fn lag_of(&self, replica: ReplicaId) -> Duration {
+        self.peers.lock().get(&replica).map_or(Duration::ZERO, |repair| repair.lag.age(Instant::now()))
+    }
+
     /// The boot in which `replica` last announced an unclean restart; 0 if it never did.
     fn unclean_boot_of(&self, replica: ReplicaId) -> u64 {
         self.peers.lock().get(&replica).map_or(0, |repair| repair.unclean_boot)
@@ -242,12 +249,15 @@ impl Repairer {
     pub(crate) fn start_rounds(self: &Arc<Self>) {
         let state = self.core.shard.state();
         let now = Instant::now();
-        let live = self.core.others().into_iter().filter(|(_, node)| !self.core.node.liveness.is_lost(*node));
-        for peer in live {
+        for peer in self.core.others() {
+            let is_live = !self.core.node.liveness.is_lost(peer.1);
             let hints = state.hints.get(&peer.0).copied().unwrap_or_default();
             let mut repairs = self.peers.lock();
             let repair = repairs.entry(peer.0).or_default();
-            if repair.is_due(&hints, state.merged, now) {
+            if repair.in_sync_at < Some(state.merged) {
+                repair.lag.sample(&state.vector, now);
+            }
+            if is_live && repair.is_due(&hints, state.merged, now) {
                 repair.is_running = true;
                 let me = self.clone();
                 self.core.node.tasks.spawn(async move {

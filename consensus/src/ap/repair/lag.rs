@@ -1,4 +1,5 @@
-//! Lag detection: notices that an AP replica lacks writes which a peer has had for a while.
+//! Lag detection: notices that an AP replica lacks writes which a peer has had for a while, and measures how far
+//! a peer is behind.
 //!
 //! A peer that has writes to pass on sends its version vector in every repair round, so this needs no message of its
 //! own.
@@ -6,11 +7,17 @@
 use crate::feed::TRAILING_MAX;
 use kvorum_api::{ReplicaId, VersionVector};
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::time::Instant;
 
 /// A peer that has not sent its vector for this long is gone, and a subscriber could not move there.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(2);
+
+const SAMPLES_MAX: usize = 32;
 
 /// The peers that have writes which the local replica lacks.
 #[derive(Default)]
@@ -44,6 +51,35 @@ impl LagTracker {
     }
 }
 
+/// Samples of the local version vector that one peer is not known to cover, oldest first.
+#[derive(Clone, Debug, Default)]
+pub(super) struct PeerLag(VecDeque<(Instant, Arc<VersionVector>)>);
+
+impl PeerLag {
+    /// Beyond the limit, new writes join the last sample, and so count as older than they are.
+    pub(super) fn sample(&mut self, own: &Arc<VersionVector>, now: Instant) {
+        let is_full = self.0.len() >= SAMPLES_MAX;
+        if let Some((_, last)) = self.0.back_mut()
+            && (is_full || *last == *own)
+        {
+            *last = Arc::clone(own);
+        } else if !own.is_empty() {
+            self.0.push_back((now, Arc::clone(own)));
+        }
+    }
+
+    /// Drops the samples up to the newest that the peer covers. An older one may have dots that were trimmed since.
+    pub(super) fn confirm(&mut self, theirs: &VersionVector) {
+        if let Some(newest) = self.0.iter().rposition(|(_, vector)| theirs.covers(vector)) {
+            self.0.drain(..=newest);
+        }
+    }
+
+    pub(super) fn age(&self, now: Instant) -> Duration {
+        self.0.front().map_or(Duration::ZERO, |(sampled, _)| now.duration_since(*sampled))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -56,6 +92,20 @@ mod tests {
             vector.add(Dot { actor, number });
         }
         vector
+    }
+
+    #[test]
+    fn peer_lag_is_the_age_of_the_oldest_unconfirmed_write() {
+        let mut lag = PeerLag::default();
+        let start = Instant::now();
+        let at = |seconds: u64| start + Duration::from_secs(seconds);
+        for step in 0..=100 {
+            lag.sample(&Arc::new(vector(step)), at(step));
+        }
+        for (confirmed, seconds) in [(0, 99), (10, 89), (99, 100 - SAMPLES_MAX as u64), (100, 0)] {
+            lag.confirm(&vector(confirmed));
+            assert_eq!(lag.age(at(100)).as_secs(), seconds);
+        }
     }
 
     #[test]

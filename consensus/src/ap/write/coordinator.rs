@@ -136,7 +136,7 @@ impl WriteCoordinator {
         let ack = context.ack;
         let trace = context.trace.into();
         let needs_version_round = self.needs_version_round(ack);
-        let mut request = WriteRequest { commands, ack, trace, needs_version_round, observed: None };
+        let mut request = WriteRequest { commands, ack, trace, needs_version_round, observed: None, is_copy: false };
         let mut time_left = context.timeout;
         if self.has_crdts && removal_read::is_needed(&request) {
             let began = Instant::now();
@@ -153,6 +153,23 @@ impl WriteCoordinator {
             return Box::pin(self.write_again_if_superseded(request, time_left)).await;
         }
         self.enqueue_and_wait(request, time_left).await
+    }
+
+    /// Writes the rows that a conversion copies, to all replicas.
+    pub(crate) async fn write_copies(
+        self: &Arc<Self>,
+        commands: Vec<WriteCommand>,
+        time_left: Duration,
+    ) -> Result<(), WriteError> {
+        let ack = WriteAck::All;
+        self.check_may_coordinate(&RequestContext { ack, ..RequestContext::default() })?;
+        let needs_version_round = self.needs_version_round(ack);
+        let request =
+            WriteRequest { commands, ack, trace: Bytes::new(), needs_version_round, observed: None, is_copy: true };
+        for result in self.enqueue_and_wait(request, time_left).await {
+            result?;
+        }
+        Ok(())
     }
 
     fn needs_version_round(&self, ack: WriteAck) -> bool {
@@ -206,10 +223,17 @@ impl WriteCoordinator {
         WriteError::Stopped { shard: self.core.shard_id(), why, effect: Effect::None }
     }
 
+    fn fence_error(&self) -> Option<WriteError> {
+        self.core.fence().write_error(self.core.shard_id())
+    }
+
     /// Checks that can refuse a request before anything is written.
     fn check_may_coordinate(&self, context: &RequestContext) -> Result<(), WriteError> {
         if self.core.stop_reason().is_some() {
             return Err(stopped_error(&self.core, Effect::None));
+        }
+        if let Some(error) = self.fence_error() {
+            return Err(error);
         }
         if !self.core.node.health.is_clear() {
             let causes = self.core.node.health.causes();
@@ -309,12 +333,16 @@ impl WriteCoordinator {
 
     /// Assigns versions and dots and appends the record to the local log. From then on the writes cannot be undone.
     async fn begin_round(self: &Arc<Self>, queued: Vec<QueuedWrite>, permit: OwnedSemaphorePermit) {
-        if self.core.has_left() {
-            let refused = |queued: QueuedWrite| {
-                drop(queued.responder.send(vec![Err(self.moving_error()); queued.request.commands.len()]))
-            };
+        let refusal = if self.core.has_left() {
+            Some(self.moving_error())
+        } else if planted!("fence-misses-queued-write") {
+            None
+        } else {
+            self.fence_error()
+        };
+        if let Some(error) = refusal {
             for write in queued {
-                refused(write);
+                drop(write.responder.send(vec![Err(error.clone()); write.request.commands.len()]));
             }
             return;
         }

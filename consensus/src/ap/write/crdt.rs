@@ -83,7 +83,9 @@ impl<'a> CrdtPlanner<'a> {
             let mut writes = Vec::with_capacity(request.commands.len());
             let no_space = super::disk_space::rejection(self.core, request.ack);
             for command in request.commands {
-                writes.push(self.plan_one(command, request.observed.as_deref(), no_space.as_ref()).await);
+                writes.push(
+                    self.plan_one(command, request.is_copy, request.observed.as_deref(), no_space.as_ref()).await,
+                );
             }
             waiters.push(Waiter { ack: request.ack, writes, responder: answer });
         }
@@ -94,14 +96,15 @@ impl<'a> CrdtPlanner<'a> {
     async fn plan_one(
         &mut self,
         mut command: WriteCommand,
+        is_copy: bool,
         observed: Option<&ObservedEntries>,
         no_space: Option<&WriteError>,
     ) -> Result<PlannedWrite, WriteError> {
         let principal = command.principal.take();
-        let (key, change) = change_of(self.rule, command)?;
+        let (key, change) = if is_copy { assignment_of(self.rule, command)? } else { change_of(self.rule, command)? };
         check_key(self.core, &key)?;
-        // Concurrent writes may have taken a restored value beyond the limits.
-        let is_restored = matches!(change, CrdtOp::AddAll(_));
+        // Concurrent writes may have taken a restored or copied value beyond the limits.
+        let is_restored = is_copy || matches!(change, CrdtOp::AddAll(_));
         let adds = is_restored
             || matches!(change, CrdtOp::Add(_) | CrdtOp::Increment(_) | CrdtOp::Replace { value: Some(_), .. });
         if adds && let Some(error) = no_space {
@@ -202,6 +205,17 @@ impl<'a> CrdtPlanner<'a> {
         }
         record
     }
+}
+
+/// The change that makes a value equal to the one that a conversion copies.
+fn assignment_of(rule: MergeRule, mut command: WriteCommand) -> Result<(Bytes, CrdtOp), Refused> {
+    let malformed = || Refused::Malformed { field: "rows", problem: format!("has no state of the merge rule {rule}") };
+    let (key, source) = match command.operations.pop() {
+        Some(Operation::Put { key, value, .. }) => (key, CrdtState::decode(value).map_err(|_| malformed())?),
+        Some(Operation::Delete { key, .. }) => (key, CrdtState::default()),
+        Some(Operation::Increment { .. }) | None => return Err(malformed()),
+    };
+    Ok((key, CrdtOp::Assign(rule, source)))
 }
 
 /// Converts a command into a CRDT change. Refuses operations that do not fit the merge rule, as the frontend also does.

@@ -35,6 +35,8 @@ pub(crate) struct WriteRequest {
     pub(crate) needs_version_round: bool,
     /// For removals from CRDT values: what other replicas have under their keys.
     pub(crate) observed: Option<Box<ObservedEntries>>,
+    /// Whether a conversion sends it. A put to a CRDT value then has a whole state, and replaces the value.
+    pub(crate) is_copy: bool,
 }
 
 /// A queued request and its response channel.
@@ -248,6 +250,7 @@ mod tests {
             trace: Bytes::new(),
             needs_version_round: false,
             observed: None,
+            is_copy: false,
         }
     }
 

@@ -280,7 +280,7 @@ async fn read(
         1 if asks_peers => {
             replicator.read_barrier(level, context.clone()).await?;
             let found = replicator.get(key.clone(), ReadLevel::One, context.clone()).await?;
-            if replicator.confirm_local_reads(level, context.timeout).await {
+            if replicator.confirm_local_reads(level, context.clone()).await {
                 return Ok(found);
             }
             replicator.get(key, level, context).await

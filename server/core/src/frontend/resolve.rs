@@ -168,6 +168,7 @@ impl ResolvedRequest {
             session: self.session.as_ref().map(|token| self.session_part(token, route)),
             epoch: if epoch == 0 { None } else { Some(epoch) },
             ack: WriteAck::default(),
+            is_local_quorum: false,
             keys: None,
         }
     }

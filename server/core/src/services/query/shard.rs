@@ -469,7 +469,11 @@ async fn barrier(shard: &LocalShard, task: &Task) -> Result<Barrier, QueryFailur
 /// Whether a later query at this level will find the rows that were just read behind `barrier`.
 async fn is_confirmed(barrier: &Barrier, shard: &LocalShard, task: &Task) -> bool {
     match barrier {
-        Barrier::Present(_) => shard.replicator.confirm_local_reads(task.level, shard.context.timeout / 2).await,
+        Barrier::Present(_) => {
+            let mut context = shard.context.clone();
+            context.timeout /= 2;
+            shard.replicator.confirm_local_reads(task.level, context).await
+        }
         Barrier::Snapshot(_) | Barrier::NeedsRepair => true,
     }
 }
