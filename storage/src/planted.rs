@@ -59,6 +59,7 @@ const CATALOGUE: &[Bug] = &[
     Bug { name: "request-ids-ignored", what: "request ids are not deduplicated" },
     Bug { name: "retry-applied-twice", what: "deduplication results are lost on restart" },
     Bug { name: "stale-swap", what: "a compare-and-set accepts a stale version" },
+    Bug { name: "swap-ignores-fence", what: "a conversion swaps although its source has reopened" },
     Bug { name: "replica-id-reused", what: "a new replica reuses an earlier replica's id" },
     Bug { name: "learner-counted", what: "a learner counts towards a lease" },
     Bug { name: "joint-left-open", what: "a membership change finishes in joint consensus" },

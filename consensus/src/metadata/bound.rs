@@ -31,7 +31,7 @@ impl BoundOptions {
     }
 
     /// The default time to live in force; 0 = none. A bound needs one, to make its strings evictable.
-    fn ttl_ms(&self, map: &ClusterMap) -> u64 {
+    pub(super) fn ttl_ms(&self, map: &ClusterMap) -> u64 {
         if self.default_ttl_ms > 0 || self.bytes_max == 0 {
             self.default_ttl_ms
         } else if map.has(Feature::ImpliedExpiry) {

@@ -1086,6 +1086,39 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn conversion_and_zones_golden_bytes() {
+        use crate::metadata::{Conversion, ConversionEnd, Predecessor};
+        use kvorum_storage::fence::Fence;
+        let Row::Keyspace(mut row) = orders() else { panic!() };
+        row.options.bound.eviction = EvictionPolicy::NoEviction;
+        let format_11 = Row::Keyspace(row.clone()).encode();
+        let target = KeyspaceId(4);
+        let first_target = KeyspaceId(3);
+        let conversion =
+            Conversion { target, first_target, rate: 5, pause_ms_max: 6, started_ms: 7, pauses: 8, restarts: 9 };
+        row.options.convert = ConvertState {
+            fence: Fence(10),
+            is_read_only: true,
+            conversion: Some(conversion),
+            converts: None,
+            origin: Some(KeyspaceId(1)),
+            was_cp: true,
+            predecessors: vec![Predecessor { keyspace: KeyspaceId(1), fence: Fence(6), floor: Stamp(2) }],
+            last: Some(ConversionEnd { first_target, cancelled: Some("why".to_owned()), pause_ms: 4 }),
+        };
+        row.options.zones =
+            ZoneOptions { replicas: vec![("eu".to_owned(), 3)], reads_locally: true, is_resident: false };
+        let tail = golden(
+            "u64:10 1  1 u32:4 u32:3 u64:5 u64:6 u64:7 u32:8 u32:9  0  1 u32:1  1  u32:1 u32:1 u64:6 u64:2 \
+             1 u32:3 1 text:why u64:4  u32:1 text:eu u32:3 1 0",
+        );
+        let expected = [&[12][..], &format_11[1..], &tail[..]].concat();
+        let row = Row::Keyspace(row);
+        assert_eq!(row.encode(), expected);
+        assert_eq!(Row::decode(row.key(), expected.into()), Ok(row));
+    }
+
+    #[test]
     fn torn_transactions_golden_bytes() {
         use crate::metadata::{TornTransaction, TornTransactions};
         let id = kvorum_storage::txn::TxnId(kvorum_api::Version::default());

@@ -38,6 +38,7 @@ pub use options::{
     HistoryOptions, KeyspaceOptions, OptionsSpec, check_feature_version, check_history, check_indexable,
 };
 pub use plan::access::AccessChange;
+pub use plan::conversion::preview_conversion;
 pub use plan::keyspace_spec::check_name;
 pub(crate) use plan::node::unknown_node;
 pub use plan::node::{build_too_old, common_feature_version, upgrade_blockers};
@@ -66,7 +67,7 @@ pub enum MetadataCommand {
         /// Its settings.
         spec: KeyspaceSpec,
     },
-    /// Changes a keyspace's settings. Mode, sharding, shards and replicas cannot be altered.
+    /// Changes a keyspace's settings. Mode, shards and replicas by zone change only by a conversion.
     AlterKeyspace {
         /// Its name.
         name: String,
@@ -284,7 +285,7 @@ pub struct KeyspaceSpec {
     pub merge: Option<kvorum_api::MergeRule>,
     /// How long an acknowledged write may be in memory only, in milliseconds (AP); 0 means fsync first.
     pub interval_ms: Option<u32>,
-    /// Options that need feature version 4 or 5.
+    /// Options that need feature version 4 or later.
     pub options: OptionsSpec,
 }
 

@@ -161,11 +161,13 @@ pub struct OptionsSpec {
     pub zone_replicas: Option<Vec<(String, u32)>>,
     /// See [`ZoneOptions::reads_locally`]. A new read level without it switches it off.
     pub reads_locally: Option<bool>,
+    /// See [`ZoneOptions::is_resident`].
+    pub is_resident: Option<bool>,
 }
 
 impl OptionsSpec {
     fn has_zones(&self) -> bool {
-        self.zone_replicas.is_some() || self.reads_locally.is_some()
+        self.zone_replicas.is_some() || self.reads_locally.is_some() || self.is_resident.is_some()
     }
 }
 
@@ -176,7 +178,7 @@ impl KeyspaceOptions {
         super::shares::total(&self.bound_shares) <= u128::from(self.bound.bytes_max)
     }
 
-    /// These options after `spec` is applied to a keyspace of that mode. The planner applies the layout.
+    /// These options after `spec` is applied to a keyspace of that mode. The planner applies layout and zones.
     pub(super) fn with(&self, spec: &KeyspaceSpec, mode: Mode, merge: MergeRule) -> Result<Self, AdminError> {
         let options = &spec.options;
         if options.write_order.is_some() && (mode == Mode::Cp || merge != MergeRule::Lww) {
@@ -253,6 +255,7 @@ impl Field for OptionsSpec {
         if self.has_zones() {
             self.zone_replicas.put(writer);
             self.reads_locally.put(writer);
+            self.is_resident.put(writer);
         }
     }
 
@@ -274,6 +277,7 @@ impl Field for OptionsSpec {
             layout: if flags & HAS_LAYOUT != 0 { Field::get(reader)? } else { LayoutSpec::default() },
             zone_replicas: if flags & HAS_ZONES != 0 { Field::get(reader)? } else { None },
             reads_locally: if flags & HAS_ZONES != 0 { Field::get(reader)? } else { None },
+            is_resident: if flags & HAS_ZONES != 0 { Field::get(reader)? } else { None },
         };
         if flags & HAS_ZONES != 0 && !spec.has_zones() {
             return Err(reader.format_error("empty zone options"));
@@ -307,7 +311,13 @@ pub fn check_feature_version(map: &ClusterMap, spec: &KeyspaceSpec, mode: Mode) 
         map.require(Feature::WriteOrder).map_err(|it| it.invalid("write_order"))?;
     }
     if options.has_zones() {
-        let field = if options.zone_replicas.is_some() { "replicas" } else { "read_level" };
+        let field = if options.zone_replicas.is_some() {
+            "replicas"
+        } else if options.reads_locally.is_some() {
+            "read_level"
+        } else {
+            "region"
+        };
         map.require(Feature::ZoneReplicas).map_err(|it| it.invalid(field))?;
     }
     let set = [

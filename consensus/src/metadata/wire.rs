@@ -500,6 +500,7 @@ mod tests {
                 columnar: mode,
                 zone_replicas: replicas.map(|count| vec![("eu".to_owned(), count)]),
                 reads_locally: rest.3,
+                is_resident: mode,
                 write_order: mode
                     .and_then(|is_clock| kvorum_api::WriteOrder::parse(if is_clock { "clock" } else { "quorum" })),
                 schema: shards.map(|shards| shards.to_string()),
@@ -742,6 +743,31 @@ mod tests {
         let bytes = golden(&format!("2 2 {words}"));
         assert_eq!(request.encode(), bytes, "{request:?}");
         assert_eq!(MetadataRequest::decode(bytes), Ok(request));
+    }
+
+    #[test]
+    fn conversion_golden_bytes() {
+        let source = KeyspaceId(1);
+        let target = KeyspaceId(2);
+        let step = crate::metadata::ConversionStep { source, target, fence: kvorum_storage::fence::Fence(6) };
+        let zone_replicas = Some(vec![("eu".to_owned(), 3)]);
+        let options = OptionsSpec { zone_replicas, reads_locally: Some(true), ..OptionsSpec::default() };
+        let spec = Box::new(KeyspaceSpec { mode: Some(Mode::Ap), interval_ms: Some(7), options, ..Default::default() });
+        let begin = "1 u32:1  1 2 0 0 u32:0 0 0 0 0 0  0 0 1 u32:7 \
+                     1 128 0 0 0 1 u32:1 text:eu u32:3 1 1 0  u64:4 u64:5";
+        let swap = ConvertCommand::Swap { step, floor: kvorum_api::Stamp(3), keep_ms: 4, pause_ms: 5 };
+        for (command, words) in [
+            (ConvertCommand::Begin { source, spec, rate: 4, pause_ms_max: 5 }, begin),
+            (ConvertCommand::Pause(step), "2 u32:1 u32:2 u64:6"),
+            (ConvertCommand::Resume(step), "3 u32:1 u32:2 u64:6"),
+            (ConvertCommand::Restart(step), "4 u32:1 u32:2 u64:6"),
+            (swap, "5 u32:1 u32:2 u64:6 u64:3 u64:4 u64:5"),
+            (ConvertCommand::Cancel { first_target: target, why: "why".to_owned() }, "6 u32:2 text:why"),
+            (ConvertCommand::Forget { predecessor: source }, "7 u32:1"),
+            (ConvertCommand::SetReadOnly { name: "k".to_owned(), is_read_only: true }, "8 text:k 1"),
+        ] {
+            assert_command_bytes(MetadataCommand::Convert(command), &format!("34 {words}"));
+        }
     }
 
     #[test]

@@ -357,7 +357,14 @@ fn ap_config_of(map: &ClusterMap, keyspace: &KeyspaceRow, row: &ShardRow) -> ApC
     let zone = |node: NodeId| map.nodes.get(&node).map(|node| node.zone.clone()).unwrap_or_default();
     let zones = row.replicas.iter().map(|row| (row.replica, zone(row.node))).collect();
     let interval = Duration::from_millis(keyspace.interval_ms.into());
-    let changes = keyspace.options.ap_changelog.then_some(keyspace.images);
+    let changes = if keyspace.options.ap_changelog {
+        Some(keyspace.images)
+    } else if keyspace.options.convert.conversion.is_some() {
+        // The copier follows the changed keys.
+        Some(kvorum_storage::command::ChangeImages::Keys)
+    } else {
+        None
+    };
     ApConfig {
         rule: keyspace.merge,
         write_order: keyspace.options.write_order,

@@ -92,7 +92,7 @@ pub struct ConversionStep {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConvertCommand {
     /// Creates the target, or joins a running conversion to the same settings. The reply names the first target. A
-    /// `pause_ms_max` of 0 means the default.
+    /// `rate` or `pause_ms_max` of 0 keeps the default, or the running value.
     Begin { source: KeyspaceId, spec: Box<KeyspaceSpec>, rate: u64, pause_ms_max: u64 },
     /// Closes the source at the next epoch.
     Pause(ConversionStep),
@@ -197,6 +197,11 @@ impl ClusterMap {
     /// Whether another keyspace lists this one as a [`Predecessor`].
     #[must_use]
     pub fn is_predecessor(&self, keyspace: KeyspaceId) -> bool {
-        self.keyspaces.values().flat_map(|row| &row.options.convert.predecessors).any(|it| it.keyspace == keyspace)
+        self.successor_of(keyspace).is_some()
+    }
+
+    /// The keyspace that lists this one as a [`Predecessor`].
+    pub(in crate::metadata) fn successor_of(&self, keyspace: KeyspaceId) -> Option<&KeyspaceRow> {
+        self.keyspaces.values().find(|row| row.options.convert.predecessors.iter().any(|it| it.keyspace == keyspace))
     }
 }

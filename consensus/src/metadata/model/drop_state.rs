@@ -115,6 +115,11 @@ impl ClusterMap {
         self.keyspaces.values().filter_map(|row| Some((row, row.options.drop.dropped?)))
     }
 
+    /// The dropped keyspaces that may be purged now.
+    pub(in crate::metadata) fn purgeable_keyspaces(&self) -> impl Iterator<Item = (&KeyspaceRow, UndoableDrop)> {
+        self.dropped_keyspaces().filter(|(row, _)| !self.is_predecessor(row.id))
+    }
+
     /// The drop of a shard's keyspace, if that is dropped and not yet purged.
     #[must_use]
     pub fn drop_of(&self, shard: ShardId) -> Option<UndoableDrop> {

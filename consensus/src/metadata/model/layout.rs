@@ -43,7 +43,7 @@ pub enum SplitNotice {
     Known,
 }
 
-/// The keys with one prefix, and the zones that may hold their replicas.
+/// The keys with one prefix, and the zones that may hold their replicas. An empty prefix covers all keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Region {
     pub prefix: Bytes,
@@ -172,6 +172,7 @@ impl LayoutOptions {
             boundaries.insert(range.start);
             boundaries.extend(range.end);
         }
+        boundaries.remove(&Bytes::new());
         boundaries
     }
 
@@ -222,10 +223,11 @@ impl ClusterMap {
         Some(zone)
     }
 
-    /// Whether the shard's region, if it has one, includes the node's zone.
+    /// Whether the shard's region or its counts by zone, if it has either, include the node's zone.
     #[must_use]
     pub fn may_hold(&self, shard: ShardId, node: NodeId) -> bool {
         self.region_of(shard).is_none_or(|region| region.has_zone(self.zone_of(node)))
+            && self.zone_counts_of(shard).is_none_or(|zones| zones.replicas_in(self.zone_of(node)) > 0)
     }
 
     /// False if the node is outside the shard's leader zone while one of its replicas is inside.

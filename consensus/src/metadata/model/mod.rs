@@ -438,10 +438,10 @@ impl ClusterMap {
             .chain(last)
     }
 
-    /// The keyspace of that name, unless it is dropped.
+    /// The keyspace of that name, unless it is dropped or the target of a conversion.
     #[must_use]
     pub fn keyspace(&self, name: &str) -> Option<&KeyspaceRow> {
-        self.keyspaces.values().find(|row| row.name == name && !row.is_dropped())
+        self.keyspaces.values().find(|row| row.name == name && !row.is_dropped() && !row.is_conversion_target())
     }
 
     /// The serving shards of a keyspace, in placement order.
@@ -450,6 +450,11 @@ impl ClusterMap {
         let mut shards: Vec<&ShardRow> = self.serving_shards().filter(|row| row.keyspace == keyspace).collect();
         shards.sort_by(|left, right| left.range.start.cmp(&right.range.start));
         shards
+    }
+
+    /// The ranges of [`ClusterMap::shards_of`].
+    pub(in crate::metadata) fn ranges_of(&self, keyspace: KeyspaceId) -> Vec<PlacementRange> {
+        self.shards_of(keyspace).into_iter().map(|row| row.range.clone()).collect()
     }
 
     /// How many shards serve a keyspace.

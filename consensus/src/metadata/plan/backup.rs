@@ -1,6 +1,6 @@
 //! Plans what backups and restores change in the map: the time of a keyspace's last backup, and the end of a restore.
 
-use super::{PlanBuilder, keyspace_spec};
+use super::{PlanBuilder, conversion::check_not_converting, keyspace_spec};
 use crate::metadata::Row;
 use kvorum_api::{AdminError, Feature, KeyspaceId};
 
@@ -28,6 +28,7 @@ impl PlanBuilder<'_> {
         let Some(mut row) = self.map.keyspaces.get(&id).filter(|row| row.options.is_restoring).cloned() else {
             return Err(AdminError::NotFound { what: format!("restore into keyspace number {id}") });
         };
+        check_not_converting(self.map, &row, "name")?;
         row.name = name.to_owned();
         row.options.is_restoring = false;
         self.take_name(name, id, &[]);

@@ -1,6 +1,6 @@
 //! Plans the changes of consumers, and refuses the changes of keyspaces that would break one.
 
-use super::{PlanBuilder, keyspace_spec::invalid};
+use super::{PlanBuilder, conversion::check_not_converting, keyspace_spec::invalid};
 use crate::metadata::{
     ClusterMap, ConsumerChange, ConsumerRequest, ConsumerRow, KeyspaceRow, Row, RowEdit, RowKey, RunCause,
     codec::unshared,
@@ -192,6 +192,7 @@ fn check_dead_letter(map: &ClusterMap, source: &KeyspaceRow, name: &str) -> Resu
         let problem = format!("there is no keyspace {name:?}: first create it with `kvctl keyspace create`");
         return Err(invalid("dead_letter", problem));
     };
+    check_not_converting(map, target, "dead_letter")?;
     if target.merge != MergeRule::Lww {
         let problem = format!("keyspace {name:?} merges by {}: name one that stores plain values", target.merge);
         return Err(invalid("dead_letter", problem));

@@ -7,7 +7,7 @@ use super::{
     PlanBuilder,
     keyspace_spec::{check_name, invalid},
 };
-use crate::metadata::{DropCommand, DropId, DropState, KeyspaceRow, Row, RowEdit, RowKey, UndoableDrop};
+use crate::metadata::{DropCommand, DropId, DropState, KeyspaceRow, Predecessor, Row, RowEdit, RowKey, UndoableDrop};
 use kvorum_api::{AdminError, Feature, KeyspaceId};
 
 impl<'a> PlanBuilder<'a> {
@@ -37,6 +37,12 @@ impl<'a> PlanBuilder<'a> {
             DropCommand::Undrop { id, name } => self.undrop(*id, name)?,
             DropCommand::CountDown(times) => {
                 for (id, left_ms) in times {
+                    if *left_ms == 0
+                        && let Some(successor) = self.map.successor_of(id.keyspace)
+                        && !(successor.is_dropped() && times.contains(&(successor.drop_id(), 0)))
+                    {
+                        return Err(still_needed(successor));
+                    }
                     self.count_down(*id, *left_ms, now_ms);
                 }
             }
@@ -54,7 +60,7 @@ impl<'a> PlanBuilder<'a> {
 
     /// Purges dropped keyspaces, the oldest drop first, until `excess` shards are gone.
     pub(super) fn purge_for_room(&mut self, mut excess: usize, now_ms: u64) -> Vec<KeyspaceId> {
-        let mut dropped: Vec<_> = self.map.dropped_keyspaces().collect();
+        let mut dropped: Vec<_> = self.map.purgeable_keyspaces().collect();
         dropped.sort_by_key(|(_, dropped)| dropped.at_ms);
         let mut purged = Vec::new();
         for (row, _) in dropped {
@@ -119,6 +125,9 @@ impl<'a> PlanBuilder<'a> {
             let what = format!("dropped keyspace with id {} any more: it was purged or undropped", id.keyspace);
             return Err(AdminError::NotFound { what });
         };
+        if let Some(successor) = self.map.successor_of(row.id) {
+            return Err(still_needed(successor));
+        }
         let was_reused = row.name == name && row.options.drop.dropped.is_some_and(|dropped| dropped.is_name_reused);
         let has_newer = self.map.keyspaces.values().any(|other| other.name == name && other.id > row.id);
         if holder.is_some() || was_reused || has_newer {
@@ -131,6 +140,9 @@ impl<'a> PlanBuilder<'a> {
         }
         let mut row = KeyspaceRow { name: name.to_owned(), ..row.clone() };
         row.options.drop = DropState { epoch: id.epoch + 1, dropped: None, ..row.options.drop };
+        if row.options.convert.fence.is_closed() {
+            row.options.convert.reopen();
+        }
         self.take_name(name, row.id, &[]);
         self.put(Row::Keyspace(row));
         Ok(())
@@ -147,7 +159,7 @@ impl<'a> PlanBuilder<'a> {
         }
     }
 
-    fn purge(&mut self, id: KeyspaceId, now_ms: u64) {
+    pub(super) fn purge(&mut self, id: KeyspaceId, now_ms: u64) {
         self.end_operators_of(id, now_ms);
         let shards = self.map.shards.values().filter(|row| row.keyspace == id);
         self.edits.extend(shards.map(|row| RowEdit::Remove(RowKey::Shard(row.shard))));
@@ -156,6 +168,17 @@ impl<'a> PlanBuilder<'a> {
         self.edits.extend(self.map.consumers_of(id).map(|row| RowEdit::Remove(RowKey::Consumer(row.id))));
         self.edits.push(RowEdit::Remove(RowKey::Keyspace(id)));
     }
+}
+
+/// The refusal to purge or undrop a predecessor of this keyspace.
+fn still_needed(successor: &KeyspaceRow) -> AdminError {
+    let problem = format!(
+        "the shards from which {} was converted still answer retries of their writes: try again {} minutes after the \
+         conversion",
+        successor.name,
+        Predecessor::KEEP_MS / 60_000
+    );
+    invalid("name", problem)
 }
 
 fn check_unprotected(row: &KeyspaceRow) -> Result<(), AdminError> {

@@ -261,12 +261,12 @@ pub(crate) fn limits(spec: &KeyspaceSpec, before: Limits) -> Limits {
 
 /// Refuses an empty spec and changes to immutable settings. Repeating a current value is allowed.
 pub(crate) fn check_unalterable(spec: &KeyspaceSpec, row: &KeyspaceRow, shards: usize) -> Result<(), AdminError> {
-    let refuse = |field, current: String| {
-        let problem = format!(
-            "keyspace {:?} has {current}, which cannot be altered: create another keyspace, export this one and import it there",
-            row.name
-        );
-        Err(invalid(field, problem))
+    let refuse = |field: &'static str, current: String| {
+        let fix = match field {
+            "merge" | "durability" => "create another keyspace, export this one and import it there".to_owned(),
+            _ => format!("use `kvctl keyspace convert {}`", row.name),
+        };
+        Err(invalid(field, format!("keyspace {:?} has {current}, which cannot be altered: {fix}", row.name)))
     };
     if spec.mode.is_some_and(|mode| mode != row.mode) {
         return refuse("mode", format!("mode {}", row.mode));
@@ -299,8 +299,8 @@ pub(crate) fn check_unalterable(spec: &KeyspaceSpec, row: &KeyspaceRow, shards: 
 
 /// Describes an unknown keyspace name and lists the existing ones.
 pub(crate) fn unknown_keyspace(map: &ClusterMap, name: &str) -> String {
-    let mut names: Vec<&str> =
-        map.keyspaces.values().filter(|row| !row.is_dropped()).map(|row| row.name.as_str()).collect();
+    let named = map.keyspaces.values().filter(|row| !row.is_dropped() && !row.is_conversion_target());
+    let mut names: Vec<&str> = named.map(|row| row.name.as_str()).collect();
     names.sort_unstable();
     let shown = names.iter().take(NAMES_SHOWN).copied().collect::<Vec<_>>().join(", ");
     let known = match names.len() {

@@ -36,6 +36,9 @@ pub(in crate::metadata) fn check_version(map: &ClusterMap, spec: &LayoutSpec) ->
     if let Some((field, _)) = fields.into_iter().find(|(_, is_set)| *is_set) {
         map.require(Feature::Layout).map_err(|it| it.invalid(field))?;
     }
+    if spec.regions.iter().flatten().any(|region| region.prefix.is_empty()) {
+        map.require(Feature::ZoneReplicas).map_err(|it| it.invalid("region"))?;
+    }
     Ok(())
 }
 
@@ -80,9 +83,10 @@ fn check_region_list(sorted: &[Region]) -> Result<(), AdminError> {
         return Err(invalid("region", problem));
     }
     for region in sorted {
-        if !(1..=KEY_BYTES_MAX).contains(&region.prefix.len()) || region.zones.is_empty() {
+        if region.prefix.len() > KEY_BYTES_MAX || region.zones.is_empty() {
             let problem = format!(
-                "a region needs a prefix of 1 to {KEY_BYTES_MAX} bytes and a zone: write for instance eu/=zone-a,zone-b"
+                "a region needs a prefix of at most {KEY_BYTES_MAX} bytes and a zone: write for instance \
+                 eu/=zone-a,zone-b"
             );
             return Err(invalid("region", problem));
         }
@@ -159,7 +163,7 @@ pub(super) fn alter(
     if let Some(boundary) = missing.first() {
         let needs = format!("the regions need a boundary at \"{}\"", boundary.escape_ascii());
         if row.mode == Mode::Ap {
-            let problem = format!("{needs}, and ap shards do not split: create a keyspace with them, and import");
+            let problem = format!("{needs}, and ap shards do not split: first run `kvctl keyspace convert --split-at`");
             return Err(invalid("region", problem));
         }
         if spec.split == Some(SplitMode::Off) {
@@ -194,17 +198,20 @@ fn check_kind(row: &KeyspaceRow) -> Result<(), AdminError> {
     if row.sharding == Sharding::Hash && !layout.keep_together.is_empty() {
         return Err(invalid("keep_together", needs_range));
     }
-    if row.sharding == Sharding::Hash && !layout.regions.is_empty() {
+    if row.sharding == Sharding::Hash && layout.regions.iter().any(|region| !region.prefix.is_empty()) {
         return Err(invalid("region", needs_range));
+    }
+    if !layout.regions.is_empty() && !row.options.zones.replicas.is_empty() {
+        return Err(invalid("region", "regions and replicas by zone exclude each other: leave one of them out"));
     }
     Ok(())
 }
 
-fn active_zones(map: &ClusterMap) -> impl Iterator<Item = &str> {
+pub(super) fn active_zones(map: &ClusterMap) -> impl Iterator<Item = &str> {
     map.nodes.values().filter(|row| row.state == NodeState::Active).map(|row| row.zone.as_str())
 }
 
-fn check_zone(map: &ClusterMap, field: &'static str, zone: &str) -> Result<(), AdminError> {
+pub(super) fn check_zone(map: &ClusterMap, field: &'static str, zone: &str) -> Result<(), AdminError> {
     let zones: BTreeSet<&str> = active_zones(map).filter(|zone| !zone.is_empty()).collect();
     if zones.contains(zone) {
         return Ok(());

@@ -68,6 +68,20 @@ fn drain(node: NodeId) -> MetadataCommand {
     MetadataCommand::SetNodeState { node, state: NodeState::Draining }
 }
 
+#[test]
+fn empty_prefix_pins_a_whole_keyspace() {
+    let pinned = with_layout(regions(&["=z1"]));
+    let map = cluster_with(&ZONES, pinned.clone());
+    assert_eq!((map.shards.len(), zones_of(&map, "any")), (1, vec!["z1"; 3]));
+
+    let mut map = cluster_with(&ZONES, hashed(4, LayoutSpec::default()));
+    let old = ClusterMap { feature_version: ClusterVersion(5), ..map.clone() };
+    assert_refused(&old, &alter(pinned.clone()), "finalize");
+    run(&mut map, &alter(pinned));
+    run_to_completion(&mut map, &ClusterStats::default(), ENABLED);
+    assert_eq!(map.nodes_of(KEYSPACE), BTreeSet::from([5, 6, 7].map(NodeId)));
+}
+
 fn settle(map: &mut ClusterMap) {
     if let SplitNotice::Given(serial) = map.keyspaces[&KEYSPACE].options.layout.notice {
         run(map, &MetadataCommand::Split(SplitCommand::Confirm { keyspace: KEYSPACE, serial }));
@@ -92,7 +106,7 @@ fn bad_options_are_refused_with_the_reason() {
         (KeyspaceSpec { split_at: vec!["a/b".into()], ..with_layout(kept_together("/")) }, "the prefix \"a/\""),
         (with_layout(nested), "the prefix \"eu/\""),
         (with_layout(regions(&["eu/de/=z0", "a=z0", "eu/=z1"])), "eu/=z1 and eu/de/=z0 overlap"),
-        (with_layout(regions(&["=z0"])), "needs a prefix"),
+        (with_layout(regions(&["=z0", "us/=z1"])), "overlap"),
         (with_layout(regions(&["eu/="])), "and a zone"),
         (with_layout(regions(&["eu/=z0,z0"])), "twice"),
         (with_layout(regions(&["eu/=z0,z9"])), "no active node is in zone \"z9\""),

@@ -15,6 +15,10 @@ mod bound;
 mod consumer;
 #[cfg(test)]
 mod consumer_tests;
+pub(super) mod conversion;
+mod conversion_target;
+#[cfg(test)]
+mod conversion_tests;
 mod history;
 mod index;
 mod keyspace_drop;
@@ -30,9 +34,10 @@ mod shares;
 pub(super) mod split;
 #[cfg(test)]
 pub(super) mod split_tests;
+mod zones;
 
 use super::{
-    BootstrapConfig, KeyspaceSpec, LayoutOptions, MetadataCommand, SplitMode, SplitNotice,
+    BootstrapConfig, KeyspaceOptions, KeyspaceSpec, MetadataCommand, SplitMode, SplitNotice,
     model::{
         ClusterMap, Counters, KeyspaceRow, NO_NODE, NodeRow, NodeState, ReplicaRow, Row, RowEdit, ShardRow, ShardStage,
     },
@@ -41,7 +46,8 @@ use super::{
 use crate::demand::Limit;
 use keyspace_spec::{CLUSTER_SHARDS_MAX, ShardLayout};
 use kvorum_api::{
-    AdminError, Feature, KeyspaceId, Limits, Mode, NodeId, OperatorId, ReadLevel, ReplicaId, ShardId, WriteAck,
+    AdminError, Feature, KeyspaceId, Limits, Mode, NodeId, OperatorId, PlacementRange, ReadLevel, ReplicaId, ShardId,
+    WriteAck,
 };
 use kvorum_storage::command::ChangeImages;
 use std::collections::{BTreeMap, BTreeSet};
@@ -97,6 +103,7 @@ pub fn plan(
         MetadataCommand::DropIndex { keyspace, field } => builder.drop_index(keyspace, field)?,
         MetadataCommand::DropKeyspace { name } => builder.drop_at_once(name, now_ms)?,
         MetadataCommand::Drop(command) => builder.change_drop_state(command, now_ms)?,
+        MetadataCommand::Convert(command) => builder.change_conversion(command, now_ms, lost)?,
         MetadataCommand::Join { directory, client, peer, zone } => {
             // The node announces its build later. Until then, assume the lowest version it may have.
             let row = NodeRow {
@@ -125,7 +132,7 @@ pub fn plan(
         MetadataCommand::Consumer(change) => builder.change_consumer(change, now_ms)?,
         MetadataCommand::CancelOperator { operator } => builder.cancel(*operator)?,
         MetadataCommand::OperatorEnded { operator, result } => builder.finish_operator(*operator, result, now_ms),
-        MetadataCommand::SetNodeState { node, state } => builder.set_node_state(*node, *state, lost)?,
+        MetadataCommand::SetNodeState { node, state } => builder.set_node_state(*node, *state, now_ms, lost)?,
         MetadataCommand::RaiseFeatureVersion { feature_version } => {
             builder.raise_feature_version(*feature_version, lost)?
         }
@@ -223,6 +230,12 @@ pub fn metadata_replicas(nodes: usize) -> usize {
     }
 }
 
+/// A validated keyspace with the next unused id, whose shards are not placed yet.
+struct NewKeyspace {
+    row: KeyspaceRow,
+    ranges: Vec<PlacementRange>,
+}
+
 /// Collects the edits of one plan.
 pub(super) struct PlanBuilder<'a> {
     pub(super) map: &'a ClusterMap,
@@ -242,6 +255,15 @@ impl<'a> PlanBuilder<'a> {
         self.edits.push(RowEdit::Put(row));
     }
 
+    /// The map after the edits so far.
+    fn planned_map(&self) -> ClusterMap {
+        let mut map = self.map.clone();
+        for edit in &self.edits {
+            map.apply(edit.clone());
+        }
+        map
+    }
+
     fn finish(mut self) -> Plan {
         if !self.edits.is_empty() {
             self.counters.serial += 1;
@@ -257,45 +279,49 @@ impl<'a> PlanBuilder<'a> {
         now_ms: u64,
         lost: &BTreeSet<NodeId>,
     ) -> Result<(), AdminError> {
+        let keyspace = self.new_keyspace(name, spec, &KeyspaceOptions::default(), now_ms)?;
+        let purged = self.make_room(keyspace.ranges.len(), now_ms)?;
+        self.take_name(name, keyspace.row.id, &purged);
+        self.place_keyspace(keyspace, 1, lost);
+        Ok(())
+    }
+
+    /// Validates `spec`, whose options are applied to `base`.
+    fn new_keyspace(
+        &self,
+        name: &str,
+        spec: &KeyspaceSpec,
+        base: &KeyspaceOptions,
+        now_ms: u64,
+    ) -> Result<NewKeyspace, AdminError> {
         let mode = spec.mode.unwrap_or(Mode::Cp);
         keyspace_spec::check_name(name)?;
         keyspace_spec::check_values(spec, mode)?;
         self.check_mode(mode)?;
         super::check_feature_version(self.map, spec, mode)?;
-        let mut options = super::KeyspaceOptions::default().with(spec, mode, spec.merge.unwrap_or_default())?;
-        options.layout = layout::merged(self.map, &LayoutOptions::default(), &spec.options.layout)?;
+        let mut options = base.with(spec, mode, spec.merge.unwrap_or_default())?;
+        options.layout = layout::merged(self.map, &base.layout, &spec.options.layout)?;
+        options.zones = zones::merged(&base.zones, spec, mode)?;
         if options.layout.split != SplitMode::Off {
             // A node cannot know the keyspace without knowing this.
             options.layout.notice = SplitNotice::Known;
         }
-        if self.map.keyspace(name).is_some() {
+        if options.convert.converts.is_none() && self.map.keyspace(name).is_some() {
             return Err(AdminError::Exists { what: format!("keyspace {name:?}") });
         }
         let ShardLayout { sharding, ranges } = keyspace_spec::shard_layout(spec, options.layout.region_boundaries())?;
-        let live = self.map.shards.keys().filter(|shard| self.map.drop_of(**shard).is_none()).count();
-        let total = live + ranges.len();
-        if total > CLUSTER_SHARDS_MAX {
-            let remaining = CLUSTER_SHARDS_MAX.saturating_sub(live);
-            let problem = format!(
-                "{} shards would make {total} in the cluster, the limit is {CLUSTER_SHARDS_MAX}: ask for at most {remaining}",
-                ranges.len()
-            );
-            return Err(keyspace_spec::invalid("shards", problem));
-        }
-        let replicas = keyspace_spec::replicas(spec, self.active_nodes())?;
-        let id = self.counters.next_keyspace;
-        self.counters.next_keyspace = KeyspaceId(id.0 + 1);
-        self.keyspace = Some(id);
-        let excess = (self.map.shards.len() + ranges.len()).saturating_sub(CLUSTER_SHARDS_MAX);
-        let purged = self.purge_for_room(excess, now_ms);
-        self.take_name(name, id, &purged);
+        let replicas = if options.zones.replicas.is_empty() {
+            keyspace_spec::replicas(spec, self.active_nodes())?
+        } else {
+            zones::replicas(self.map, &options.zones, spec)?
+        };
         let row = KeyspaceRow {
-            id,
+            id: self.counters.next_keyspace,
             name: name.to_owned(),
             mode,
             sharding,
             replicas,
-            read_level: spec.read_level.unwrap_or(match mode {
+            read_level: zones::read_level(spec).unwrap_or(match mode {
                 Mode::Cp => ReadLevel::Linearizable,
                 Mode::Ap => ReadLevel::Session,
             }),
@@ -310,17 +336,52 @@ impl<'a> PlanBuilder<'a> {
         };
         keyspace_spec::check_interval(&row)?;
         layout::check_new(self.map, &row, &ranges)?;
-        let placed = layout::place_shards(self.map, candidates(self.map, lost), &row, &ranges);
+        Ok(NewKeyspace { row, ranges })
+    }
+
+    /// Keeps the cluster within its limit with this many new shards. Returns the dropped keyspaces purged for that.
+    fn make_room(&mut self, shards: usize, now_ms: u64) -> Result<Vec<KeyspaceId>, AdminError> {
+        let map = self.map;
+        let purgeable: BTreeSet<KeyspaceId> = map.purgeable_keyspaces().map(|(row, _)| row.id).collect();
+        let kept = map.shards.values().filter(|row| !purgeable.contains(&row.keyspace)).count();
+        let total = kept + shards;
+        if total > CLUSTER_SHARDS_MAX {
+            let remaining = CLUSTER_SHARDS_MAX.saturating_sub(kept);
+            let problem = format!(
+                "{shards} shards would make {total} in the cluster, the limit is {CLUSTER_SHARDS_MAX}: ask for at most \
+                 {remaining}"
+            );
+            return Err(keyspace_spec::invalid("shards", problem));
+        }
+        Ok(self.purge_for_room((map.shards.len() + shards).saturating_sub(CLUSTER_SHARDS_MAX), now_ms))
+    }
+
+    fn place_keyspace(&mut self, keyspace: NewKeyspace, epoch: u64, lost: &BTreeSet<NodeId>) {
+        let NewKeyspace { row, ranges } = &keyspace;
+        let nodes = candidates(self.map, lost);
+        let placed = if row.options.zones.replicas.is_empty() {
+            layout::place_shards(self.map, nodes, row, ranges)
+        } else {
+            zones::place_shards(&nodes, &row.options.zones, ranges.len())
+        };
+        self.add_keyspace(keyspace, placed, epoch);
+    }
+
+    fn add_keyspace(&mut self, keyspace: NewKeyspace, placed: Vec<ShardPlacement>, epoch: u64) {
+        let NewKeyspace { row, ranges } = keyspace;
+        let id = row.id;
+        let mode = row.mode;
+        self.counters.next_keyspace = KeyspaceId(id.0 + 1);
+        self.keyspace = Some(id);
         self.put(Row::Keyspace(row));
         for (range, placed) in ranges.into_iter().zip(placed) {
-            let shard = ShardRow { keyspace: id, range, ..self.new_shard(&placed) };
+            let shard = ShardRow { keyspace: id, range, epoch, ..self.new_shard(&placed) };
             self.put(Row::Shard(match mode {
                 Mode::Cp => shard,
                 // AP shards need no bootstrap and have no leader.
                 Mode::Ap => ShardRow { stage: ShardStage::Ready, preferred_leader: NO_NODE, ..shard },
             }));
         }
-        Ok(())
     }
 
     fn active_nodes(&self) -> usize {
@@ -351,7 +412,7 @@ impl<'a> PlanBuilder<'a> {
         ShardRow {
             shard,
             keyspace: KeyspaceId(0),
-            range: kvorum_api::PlacementRange::all(),
+            range: PlacementRange::all(),
             epoch: 1,
             incarnation: 0,
             replicas: ReplicaRow::members(&initial_members),
@@ -369,14 +430,15 @@ impl<'a> PlanBuilder<'a> {
         keyspace_spec::check_unalterable(spec, row, self.map.shards_of(row.id).len())?;
         keyspace_spec::check_values(spec, row.mode)?;
         super::check_feature_version(self.map, spec, row.mode)?;
+        let zones = zones::altered(row, spec)?;
         let replicas = match spec.replicas {
             Some(replicas) if replicas != row.replicas => keyspace_spec::replicas(spec, self.active_nodes())?,
             Some(_) | None => row.replicas,
         };
         let mut altered = KeyspaceRow {
             replicas,
-            options: row.options.with(spec, row.mode, row.merge)?,
-            read_level: spec.read_level.unwrap_or(row.read_level),
+            options: KeyspaceOptions { zones, ..row.options.with(spec, row.mode, row.merge)? },
+            read_level: zones::read_level(spec).unwrap_or(row.read_level),
             write_ack: spec.write_ack.unwrap_or(row.write_ack),
             limits: keyspace_spec::limits(spec, row.limits),
             images: spec.images.unwrap_or(row.images),
@@ -393,10 +455,13 @@ impl<'a> PlanBuilder<'a> {
         Ok(())
     }
 
+    /// The keyspace that a command changes. None may change during a conversion.
     fn existing(&self, name: &str) -> Result<&'a KeyspaceRow, AdminError> {
-        self.map
-            .keyspace(name)
-            .ok_or_else(|| AdminError::NotFound { what: keyspace_spec::unknown_keyspace(self.map, name) })
+        let Some(row) = self.map.keyspace(name) else {
+            return Err(AdminError::NotFound { what: keyspace_spec::unknown_keyspace(self.map, name) });
+        };
+        conversion::check_not_converting(self.map, row, "name")?;
+        Ok(row)
     }
 
     /// Idempotent: the same directory always gets the same id, and its addresses and zone are updated.
@@ -755,7 +820,7 @@ mod tests {
         ] {
             let message = try_plan(&map, &alter(spec)).unwrap_err().to_string();
             assert!(
-                message.starts_with(field) && message.contains("cannot be altered: create another keyspace"),
+                message.starts_with(field) && message.contains("cannot be altered: use `kvctl keyspace convert k`"),
                 "{message}"
             );
         }

@@ -16,6 +16,7 @@ impl PlanBuilder<'_> {
         &mut self,
         node: NodeId,
         state: NodeState,
+        now_ms: u64,
         lost: &BTreeSet<NodeId>,
     ) -> Result<(), AdminError> {
         let Some(row) = self.map.nodes.get(&node) else {
@@ -37,7 +38,11 @@ impl PlanBuilder<'_> {
                     self.edits.push(RowEdit::Remove(RowKey::Node(node)));
                     return Ok(());
                 }
-                self.check_capacity_without(row, lost)?;
+                let map = self.map;
+                self.cancel_conversions(&format!("node {node} was forgotten"), now_ms, |source, conversion| {
+                    map.nodes_of(source).contains(&node) || map.nodes_of(conversion.target).contains(&node)
+                });
+                PlanBuilder::new(&self.planned_map()).check_capacity_without(row, lost)?;
             }
         }
         if row.state != state {
@@ -54,6 +59,7 @@ impl PlanBuilder<'_> {
 
     /// Checks that the remaining nodes can take over this node's replicas.
     fn check_capacity_without(&self, leaving: &NodeRow, lost: &BTreeSet<NodeId>) -> Result<(), AdminError> {
+        self.check_zone_without(leaving, lost)?;
         let others = self.map.nodes.values().filter(|row| row.node != leaving.node);
         let left = others.filter(|row| row.state == NodeState::Active && !lost.contains(&row.node)).count();
         let is_here = |keyspace| {
@@ -75,6 +81,25 @@ impl PlanBuilder<'_> {
         self.check_regions_without(leaving, lost)?;
         if left == 0 {
             return Err(invalid("node", format!("node {} is the last one that is up: add a node first", leaving.node)));
+        }
+        Ok(())
+    }
+
+    /// Checks that this node's zone keeps enough nodes for the keyspaces that count their replicas by zone.
+    fn check_zone_without(&self, leaving: &NodeRow, lost: &BTreeSet<NodeId>) -> Result<(), AdminError> {
+        let NodeRow { node, zone, .. } = leaving;
+        let others = self.map.nodes.values().filter(|other| other.node != *node && other.zone == *zone);
+        let left = others.filter(|other| other.state == NodeState::Active && !lost.contains(&other.node)).count();
+        for row in self.map.keyspaces.values().filter(|row| !row.is_dropped()) {
+            let count = row.options.zones.replicas_in(zone);
+            if left < count as usize && self.map.nodes_of(row.id).contains(node) {
+                let problem = format!(
+                    "keyspace {:?} keeps {count} replicas in zone {zone:?}, where without node {node} only {left} \
+                     nodes are up: add a node there first",
+                    row.name
+                );
+                return Err(invalid("node", problem));
+            }
         }
         Ok(())
     }

@@ -6,12 +6,15 @@
 //! **Invariant.** A shard has at most one open operator. A replica leaves the map only after the shard's leader (in AP,
 //! its replacement) has reported it removed, and the last one never does.
 
-use super::{PlanBuilder, keyspace_spec::invalid, metadata_replicas, node::unknown_node, split::already_split};
+use super::{
+    PlanBuilder, conversion::check_shard_not_converting, keyspace_spec::invalid, metadata_replicas, node::unknown_node,
+    split::already_split,
+};
 use crate::{
     metadata::{
         METADATA_SHARD, OperatorSpec,
         model::{
-            ClusterMap, NodeState, ReplicaRow, ReplicaState, Row, RowEdit, RowKey, ShardRow, ShardStage,
+            ClusterMap, NO_NODE, NodeState, ReplicaRow, ReplicaState, Row, RowEdit, RowKey, ShardRow, ShardStage,
             operator::{OperatorResult, OperatorRow, OperatorState, Origin, Task},
         },
     },
@@ -44,6 +47,9 @@ impl PlanBuilder<'_> {
         lost: &BTreeSet<NodeId>,
     ) -> Result<(), AdminError> {
         let OperatorRequest { shard, spec, origin, cause } = request;
+        if !matches!(spec, OperatorSpec::Lead(_)) {
+            check_shard_not_converting(self.map, shard)?;
+        }
         let checker = OperatorCheck::of(self.map, shard, lost)?;
         checker.check(spec, origin)?;
         let mut add = |node| {
@@ -264,14 +270,14 @@ impl<'a> OperatorCheck<'a> {
         match spec {
             OperatorSpec::Move { from, to } => {
                 self.check_holds("from", from)?;
-                self.check_target(to)?;
+                self.check_target(from, to)?;
                 if origin == Origin::User {
                     self.check_zones(from, to)?;
                 }
                 self.check_majority(Some(from), Some(to))
             }
             OperatorSpec::Add(to) if count < self.desired_replicas => {
-                self.check_target(to)?;
+                self.check_target(NO_NODE, to)?;
                 self.check_majority(None, Some(to))
             }
             OperatorSpec::Add(_) => {
@@ -312,7 +318,7 @@ impl<'a> OperatorCheck<'a> {
         Err(invalid(field, format!("node {node} holds no replica of shard {}: nodes {holders} do", self.shard)))
     }
 
-    fn check_target(&self, node: NodeId) -> Result<(), AdminError> {
+    fn check_target(&self, from: NodeId, node: NodeId) -> Result<(), AdminError> {
         if self.replica_on(node).is_some() {
             let free = self.free();
             let problem = match free.is_empty() {
@@ -323,6 +329,17 @@ impl<'a> OperatorCheck<'a> {
         }
         self.check_available("to", node)?;
         let zone = self.map.zone_of(node);
+        if let Some(zones) = self.map.zone_counts_of(self.shard)
+            && !self.map.has_room_in_zone(self.shard, from, node)
+        {
+            let problem = format!(
+                "node {node} is in zone {zone:?}, and shard {} keeps its replicas as {}: take a node in the zone that \
+                 would lack one",
+                self.shard,
+                zones.replicas_text()
+            );
+            return Err(invalid("to", problem));
+        }
         let Some(region) = self.map.region_of(self.shard).filter(|region| !region.has_zone(zone)) else {
             return Ok(());
         };

@@ -18,17 +18,19 @@ use crate::metadata::{
 };
 use bytes::Bytes;
 use kvorum_api::{AdminError, Effect, Feature, KeyspaceId, Mode, NodeId, OperatorId, ReplicaId, ShardId, consumer};
-use kvorum_storage::planted;
+use kvorum_storage::{fence::Fence, planted};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Size of the replica id range reserved for each of several competing metadata recoveries. Each skips this many ids
 /// times its lowest surviving node id.
 const REPLICAS_GAP: u64 = 1 << 20;
 
-/// Ids skipped because the lost nodes may have allocated them. The next two are the same for shards and serials.
+/// Ids skipped because the lost nodes may have allocated them. The others are the same for shards, serials and the
+/// epochs of fences.
 const ID_GAP: u32 = 100;
 const SHARDS_GAP: u64 = 4_096;
 const SERIALS_GAP: u64 = 1 << 20;
+const FENCES_GAP: u64 = 1 << 20;
 
 /// The arguments of a recovery command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -70,7 +72,9 @@ impl PlanBuilder<'_> {
             skip_drop_epochs(&mut map);
             skip_ap_epochs(&mut map);
             skip_consumer_ids(&mut map);
+            skip_fence_epochs(&mut map);
         }
+        map = without_conversions(&map, now_ms);
         let lost: BTreeSet<NodeId> = request.row.lost.union(unreachable).copied().collect();
         // Competing recoveries that declare each other's nodes lost share no node, so they pick different incarnations.
         let gone = &map.fenced_nodes() | &request.row.lost;
@@ -145,6 +149,23 @@ fn skip_consumer_ids(map: &mut ClusterMap) {
     if map.has(Feature::Consumers) {
         map.counters.serial += SERIALS_GAP;
     }
+}
+
+/// Skips the epochs of fences that only the lost nodes recorded, or a replica that has one would stay fenced.
+fn skip_fence_epochs(map: &mut ClusterMap) {
+    if map.has(Feature::Conversions) {
+        for row in map.keyspaces.values_mut() {
+            let fence = row.options.convert.fence;
+            row.options.convert.fence = Fence::new(fence.epoch() + FENCES_GAP, fence.level());
+        }
+    }
+}
+
+/// Cancels every conversion: a recovered source may lack rows that were copied, and a target rows that it acknowledged.
+fn without_conversions(map: &ClusterMap, now_ms: u64) -> ClusterMap {
+    let mut builder = PlanBuilder::new(map);
+    builder.cancel_conversions("an unsafe recovery changed the replicas", now_ms, |_, _| true);
+    builder.planned_map()
 }
 
 fn keyspaces_of(map: &ClusterMap, recovered_shards: &[RecoveredShard]) -> BTreeSet<KeyspaceId> {

@@ -5,6 +5,7 @@
 
 use super::{
     PlanBuilder,
+    conversion::{check_not_converting, check_shard_not_converting},
     keyspace_spec::{CLUSTER_SHARDS_MAX, invalid},
     layout::check_kept_together,
     operator::{check_idle, check_live_majority, names, settled_shard},
@@ -46,7 +47,7 @@ impl PlanBuilder<'_> {
         let Some(row) = self.map.keyspaces.get(&keyspace) else {
             return Err(AdminError::NotFound { what: format!("keyspace number {keyspace}") });
         };
-        check_keyspace(row)?;
+        check_keyspace(self.map, row)?;
         let mut allowed = row.clone();
         allowed.options.layout.allow_splits(self.counters.serial);
         if allowed != *row {
@@ -137,6 +138,7 @@ impl PlanBuilder<'_> {
             return Ok(());
         }
         check_idle(self.map, parent.shard)?;
+        check_shard_not_converting(self.map, parent.shard)?;
         let ranges = [
             PlacementRange { start: parent.range.start.clone(), end: Some(split.at.clone()) },
             PlacementRange { start: split.at.clone(), end: parent.range.end.clone() },
@@ -205,7 +207,7 @@ pub fn check_split(
     let Some(keyspace) = map.keyspaces.get(&row.keyspace) else {
         return Err(AdminError::NotFound { what: format!("keyspace of shard {shard}") });
     };
-    check_keyspace(keyspace)?;
+    check_keyspace(map, keyspace)?;
     let at = match keyspace.sharding {
         Sharding::Range => range_boundary(keyspace, row, at)?,
         Sharding::Hash => hash_boundary(map, keyspace, row, at)?,
@@ -243,10 +245,11 @@ pub(in crate::metadata) fn notice_not_received(keyspace: &KeyspaceRow, nodes: &[
     invalid("split", problem)
 }
 
-fn check_keyspace(row: &KeyspaceRow) -> Result<(), AdminError> {
+fn check_keyspace(map: &ClusterMap, row: &KeyspaceRow) -> Result<(), AdminError> {
+    check_not_converting(map, row, "shard")?;
     let name = &row.name;
     let problem = if row.mode == Mode::Ap {
-        format!("keyspace {name:?} is of mode ap, whose shards do not split: create one with more shards, and import")
+        format!("keyspace {name:?} is of mode ap, whose shards do not split: use `kvctl keyspace convert {name}`")
     } else if row.is_dropped() {
         format!("keyspace {name:?} is dropped: first run `kvctl keyspace undrop {name}`")
     } else if row.is_frozen() {

@@ -38,17 +38,24 @@ impl BalanceState<'_> {
         }
     }
 
+    /// Also restores the counts by zone after a node has changed its zone.
     pub(super) fn move_into_regions(&mut self) {
         let map = self.map;
         for row in map.serving_shards() {
             let shard = row.shard;
-            let Some(region) = map.region_of(shard) else { continue };
+            let region = map.region_of(shard);
+            if region.is_none() && map.zone_counts_of(shard).is_none() {
+                continue;
+            }
             let mut holders = row.replicas.iter().map(|replica| replica.node);
-            let Some(from) = holders.find(|node| !map.may_hold(shard, *node)) else { continue };
+            let Some(from) = holders.find(|node| map.is_misplaced(shard, *node)) else { continue };
             if !self.is_idle(shard) || map.drop_of(shard).is_some() {
                 continue;
             }
-            let cause = format!("node {from} is outside its region (zones {})", region.zones.join(", "));
+            let cause = match region {
+                Some(region) => format!("node {from} is outside its region (zones {})", region.zones.join(", ")),
+                None => format!("it has too many replicas in zone {:?}", self.zone(from)),
+            };
             // Not a repair, which would leave the data of an AP replica behind if its node is down for a moment.
             match self.best_target(shard, from) {
                 Ok(to) => self.propose(shard, OperatorSpec::Move { from, to }, Origin::Balance, cause),

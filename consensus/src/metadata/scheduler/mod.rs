@@ -9,7 +9,8 @@
 //! - Removes nodes that are marked for removal and hold nothing.
 //! - Only if none of that is pending: spreads replicas over zones, then evens out replica counts, bytes and leaders.
 //!
-//! A retired shard is repaired and drained, but neither counted nor balanced. A pending one is left alone.
+//! A retired shard is repaired and drained, but neither counted nor balanced. A pending one is left alone. During
+//! a conversion, only the leaders of its shards move.
 //!
 //! **Invariant.** The result is deterministic, and repeated application terminates: each balancing move is a strict
 //! improvement, and none is made while a node is down or leaving. It emits no command that `plan` would refuse.
@@ -89,6 +90,10 @@ enum NoTarget {
     NoNode,
     #[error("no other node of its region is up that could take it")]
     NoNodeInRegion,
+    #[error("no other node of its zone is up that could take it")]
+    NoNodeInZone,
+    #[error("waits while its keyspace is being converted")]
+    Converting,
     #[error("waits its turn: node {nodes} takes in {moves_max} at a time")]
     Busy { nodes: String, moves_max: usize },
 }
@@ -253,7 +258,9 @@ impl<'a> BalanceState<'a> {
             let may_shrink = is_leaving && replicas.len() > 1 && self.map.drop_of(shard).is_some();
             match self.best_target(shard, from) {
                 Ok(to) => self.propose(shard, OperatorSpec::Move { from, to }, origin, cause),
-                Err(NoTarget::NoNode | NoTarget::NoNodeInRegion) if self.map.is_fenced_ap_replica(shard, from) => {
+                Err(NoTarget::NoNode | NoTarget::NoNodeInRegion | NoTarget::NoNodeInZone)
+                    if self.map.is_fenced_ap_replica(shard, from) =>
+                {
                     self.propose(shard, OperatorSpec::Remove(from), origin, cause);
                 }
                 Err(_) if may_shrink && (origin == Origin::Drain || self.map.mode_of(shard) == Mode::Cp) => {
@@ -294,7 +301,7 @@ impl<'a> BalanceState<'a> {
                 continue;
             }
             let most = replicas.iter().map(|row| row.node).max_by_key(|node| {
-                let is_misplaced = !self.map.may_hold(shard, *node);
+                let is_misplaced = self.map.is_misplaced(shard, *node);
                 (self.is_gone(*node), self.lost.contains(node), is_misplaced, self.removal_rank(shard, *node))
             });
             if let Some(from) = most {
@@ -471,6 +478,9 @@ impl<'a> BalanceState<'a> {
 
     /// The best node for the replica that leaves `from`.
     fn best_target(&self, shard: ShardId, from: NodeId) -> Result<NodeId, NoTarget> {
+        if self.map.is_converting(shard) {
+            return Err(NoTarget::Converting);
+        }
         let replicas = self.map.replicas_of(shard);
         let region = self.map.region_of(shard);
         let free = self.map.nodes.values().filter(|row| {
@@ -478,7 +488,13 @@ impl<'a> BalanceState<'a> {
             let is_in_region = region.is_none_or(|region| region.has_zone(&row.zone));
             is_available && is_in_region && replicas.iter().all(|replica| replica.node != row.node)
         });
-        let free: Vec<NodeId> = free.map(|row| row.node).collect();
+        let mut free: Vec<NodeId> = free.map(|row| row.node).collect();
+        if self.map.zone_counts_of(shard).is_some() {
+            free.retain(|node| self.map.has_room_in_zone(shard, from, *node));
+            if free.is_empty() {
+                return Err(NoTarget::NoNodeInZone);
+            }
+        }
         if free.is_empty() {
             return Err(if region.is_some() { NoTarget::NoNodeInRegion } else { NoTarget::NoNode });
         }

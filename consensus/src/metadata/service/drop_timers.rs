@@ -84,6 +84,7 @@ impl DropTimers {
             let left = self.time_left(row, now);
             due.insert((row.drop_id(), row.is_dropped()), now + left);
             match row.options.drop.dropped {
+                Some(_) if map.is_predecessor(row.id) => {}
                 Some(dropped) => {
                     must_record |= Duration::from_millis(dropped.left_ms) >= left + RECORD_INTERVAL;
                     times.push((row.drop_id(), left.as_millis() as u64));
@@ -120,6 +121,7 @@ impl DropTimers {
                     *bytes.entry(row.keyspace).or_insert(0) += bytes_of(row.shard);
                 }
             }
+            bytes.retain(|keyspace, _| !map.is_predecessor(*keyspace));
             if bytes.values().sum::<u64>() < FREED_BYTES_MIN {
                 continue;
             }
@@ -169,7 +171,9 @@ impl MetadataService {
         let is_gone =
             |node| map.nodes.get(&node).is_some_and(|row| row.state == NodeState::Forgetting) && self.is_lost(node);
         let mut dropped = map.serving_shards().filter(|row| map.drop_of(row.shard).is_some());
-        let shard = dropped.find(|row| row.replicas.iter().all(|replica| is_gone(replica.node)))?;
+        let shard = dropped.find(|row| {
+            row.replicas.iter().all(|replica| is_gone(replica.node)) && !map.is_predecessor(row.keyspace)
+        })?;
         map.keyspaces.get(&shard.keyspace)
     }
 
@@ -190,7 +194,7 @@ impl MetadataService {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metadata::{BootstrapConfig, KeyspaceSpec, NodeRow, UndoableDrop, plan::plan_bootstrap};
+    use crate::metadata::{BootstrapConfig, KeyspaceSpec, NodeRow, Predecessor, UndoableDrop, plan::plan_bootstrap};
 
     const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -218,6 +222,23 @@ mod tests {
         assert_eq!(timers.advance(&map, start + RECORD_INTERVAL / 2), []);
         assert_eq!(timers.advance(&map, start + HOUR), [DropCommand::CountDown(vec![(id, 3_600_000)])]);
         assert_eq!(timers.advance(&map, start + 2 * HOUR), [DropCommand::CountDown(vec![(id, 0)])]);
+    }
+
+    #[test]
+    fn predecessor_is_purged_only_once_it_is_forgotten() {
+        let dropped = UndoableDrop { at_ms: 1, left_ms: 1, is_forced: false, is_name_reused: true };
+        let (forgotten, id) = frozen(Some(dropped));
+        let mut map = forgotten.clone();
+        let predecessor = Predecessor { keyspace: id.keyspace, fence: Default::default(), floor: kvorum_api::Stamp(0) };
+        map.keyspaces.get_mut(&KeyspaceId(2)).unwrap().options.convert.predecessors.push(predecessor);
+        let disks = Disks { full: map.nodes.keys().copied().collect(), lost: BTreeSet::new() };
+        let mut timers = DropTimers::default();
+        let start = Instant::now();
+        for now in [start, start + HOUR] {
+            assert_eq!(timers.advance(&map, now), []);
+            assert_eq!(timers.purge_for_space(&map, &disks, |_| FREED_BYTES_MIN, now), None);
+        }
+        assert_eq!(timers.advance(&forgotten, start + HOUR), [DropCommand::CountDown(vec![(id, 0)])]);
     }
 
     /// The seconds at which a dropped keyspace of this size is purged. A step has its second and the full nodes.

@@ -16,8 +16,8 @@ mod sync;
 mod usage;
 
 use super::{
-    BootstrapConfig, ConsumerChange, METADATA_KEYSPACE, METADATA_SHARD, MetadataCommand, MetadataReply, OperatorResult,
-    OperatorRow, SplitCommand,
+    BootstrapConfig, ConsumerChange, ConvertCommand, METADATA_KEYSPACE, METADATA_SHARD, MetadataCommand, MetadataReply,
+    OperatorResult, OperatorRow, SplitCommand,
     model::{ClusterMap, ClusterVersion, Counters, NodeRow, ReplicaRow, ReplicaState, Row, RowEdit, RowKey},
     plan::{Plan, plan, plan_bootstrap},
     wire::{CommandResult, MetadataRequest, MetadataResponse},
@@ -522,6 +522,13 @@ fn is_idempotent(command: &MetadataCommand) -> bool {
     match command {
         MetadataCommand::Batch(commands) => commands.iter().all(is_idempotent),
         MetadataCommand::Split(command) => !matches!(command, SplitCommand::Begin(_)),
+        MetadataCommand::Convert(command) => !matches!(
+            command,
+            ConvertCommand::Pause(_)
+                | ConvertCommand::Resume(_)
+                | ConvertCommand::Restart(_)
+                | ConvertCommand::Swap { .. }
+        ),
         MetadataCommand::Consumer(change) => {
             matches!(
                 change,
@@ -541,7 +548,6 @@ fn is_idempotent(command: &MetadataCommand) -> bool {
         | MetadataCommand::ConfigureEviction { .. }
         | MetadataCommand::ShareBound { .. }
         | MetadataCommand::ShareHistory { .. }
-        | MetadataCommand::Convert(_)
         | MetadataCommand::RecordBackup(_)
         | MetadataCommand::Leaders(_)
         | MetadataCommand::FinishRestore(..)

@@ -226,6 +226,9 @@ fn may_take_over(map: &ClusterMap, row: &ShardRow, node: NodeId) -> bool {
     if target.state != NodeState::Active || !map.may_lead(row.shard, node) || !map.may_hold(row.shard, node) {
         return false;
     }
+    if map.is_converting(row.shard) {
+        return map.replica_on(row.shard, node).is_some();
+    }
     let is_in_its_zone = |other: NodeId| map.nodes.get(&other).is_some_and(|other| other.zone == target.zone);
     // The balancer would undo a move that puts more replicas into one zone.
     map.replica_on(row.shard, node).is_some()

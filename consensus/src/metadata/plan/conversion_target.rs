@@ -1,0 +1,207 @@
+//! Derives the settings of a conversion's target from its source, and refuses what cannot be converted.
+//!
+//! **Invariant.** A setting that the request does not name is inherited, unless the new mode lacks it.
+
+use super::{
+    NewKeyspace, PlanBuilder,
+    keyspace_spec::invalid,
+    operator::{check_idle, settled_shard},
+};
+use crate::metadata::{
+    ClusterMap, ConvertState, KeyspaceOptions, KeyspaceRow, KeyspaceSpec, LayoutOptions, SplitNotice, Task,
+};
+use kvorum_api::{AdminError, MergeRule, Mode, NodeId, Sharding, bound};
+use std::collections::BTreeSet;
+
+impl PlanBuilder<'_> {
+    pub(super) fn new_target(
+        &self,
+        source: &KeyspaceRow,
+        request: &KeyspaceSpec,
+        now_ms: u64,
+    ) -> Result<NewKeyspace, AdminError> {
+        let mode = request.mode.unwrap_or(source.mode);
+        let spec = inherited_spec(self.map, source, request, mode);
+        let options = inherited_options(self.map, source, mode);
+        self.new_keyspace(&format!("converting-{}", source.id), &spec, &options, now_ms)
+    }
+}
+
+/// `request`, completed from the source.
+fn inherited_spec(map: &ClusterMap, source: &KeyspaceRow, request: &KeyspaceSpec, mode: Mode) -> KeyspaceSpec {
+    let zones = &source.options.zones;
+    let mut spec = KeyspaceSpec { mode: Some(mode), ..request.clone() };
+    if spec.sharding.is_none() && spec.split_at.is_empty() {
+        let ranges = map.ranges_of(source.id);
+        spec.sharding = Some(source.sharding);
+        match source.sharding {
+            Sharding::Hash => spec.shards = spec.shards.or(Some(ranges.len() as u32)),
+            Sharding::Range => spec.split_at = ranges.into_iter().filter_map(|range| range.end).collect(),
+        }
+    }
+    if spec.replicas.is_none() && spec.options.zone_replicas.is_none() {
+        // CP gets the default instead of a sum over zones, which may be even.
+        if zones.replicas.is_empty() {
+            spec.replicas = Some(source.replicas);
+        } else if mode == Mode::Ap {
+            spec.options.zone_replicas = Some(zones.replicas.clone());
+        }
+    }
+    spec.value_bytes_max = spec.value_bytes_max.or(Some(source.limits.value_bytes_max as u64));
+    // This keeps the changelog in AP too, so that a keyspace that could be watched still can.
+    if source.mode == Mode::Cp || source.options.ap_changelog {
+        spec.images = spec.images.or(Some(source.images));
+    }
+    if mode != source.mode {
+        return spec;
+    }
+    if spec.read_level.is_none() && spec.options.reads_locally != Some(true) {
+        spec.read_level = Some(source.read_level);
+        spec.options.reads_locally = spec.options.reads_locally.or(Some(zones.reads_locally));
+    }
+    spec.has_leases = spec.has_leases.or(Some(source.has_leases));
+    spec.merge = spec.merge.or(Some(source.merge));
+    spec.interval_ms = spec.interval_ms.or(Some(source.interval_ms));
+    if mode == Mode::Ap {
+        spec.write_ack = spec.write_ack.or(Some(source.write_ack));
+    }
+    spec
+}
+
+/// The options that the target has during the copy. The swap adds the bound, the protection and read-only.
+fn inherited_options(map: &ClusterMap, source: &KeyspaceRow, mode: Mode) -> KeyspaceOptions {
+    let old = &source.options;
+    let mut options = KeyspaceOptions {
+        columnar: old.columnar,
+        schema: old.schema.clone(),
+        row_cache: old.row_cache,
+        is_restoring: true,
+        convert: ConvertState {
+            converts: Some(source.id),
+            origin: Some(source.origin()),
+            was_cp: old.convert.was_cp || source.mode == Mode::Cp,
+            ..ConvertState::default()
+        },
+        ..KeyspaceOptions::default()
+    };
+    options.zones.is_resident = old.zones.is_resident;
+    if mode == Mode::Ap {
+        options.write_order = old.write_order;
+        options.layout.keep_together = old.layout.keep_together.clone();
+        options.layout.regions = old.layout.regions.clone();
+        return options;
+    }
+    options.layout = LayoutOptions { notice: SplitNotice::None, is_spread_by_load: false, ..old.layout.clone() };
+    options.indexes = old.indexes.clone();
+    options.history.bytes_max = old.history.bytes_max;
+    options.history.changed_ms = u64::from(old.history.bytes_max > 0);
+    // The first writes after the swap may reach a shard before its new settings do, and must expire too.
+    options.bound.default_ttl_ms = old.bound.ttl_ms(map);
+    options.bound.changed_ms = u64::from(old.bound.is_set());
+    options
+}
+
+/// Checks that a conversion of `source` into `target` can begin now.
+pub(super) fn check(
+    map: &ClusterMap,
+    source: &KeyspaceRow,
+    target: &NewKeyspace,
+    lost: &BTreeSet<NodeId>,
+) -> Result<(), AdminError> {
+    check_source(map, source)?;
+    check_contents(source, target)?;
+    let row = &target.row;
+    if (row.mode, row.sharding, row.interval_ms) == (source.mode, source.sharding, source.interval_ms)
+        && (row.replicas, &row.options.zones.replicas) == (source.replicas, &source.options.zones.replicas)
+        && target.ranges == map.ranges_of(source.id)
+    {
+        let problem = format!(
+            "keyspace {:?} already has this mode, these shards and these replicas, so there is nothing to convert: \
+             give another --mode, --shard-by, --split-at or --replicas",
+            source.name
+        );
+        return Err(invalid("request", problem));
+    }
+    if let Some(node) = lost.iter().find(|node| map.nodes.contains_key(*node)) {
+        let problem = format!(
+            "node {node} does not answer, and a conversion needs every node: start it, or run `kvctl node forget \
+             {node}`"
+        );
+        return Err(invalid("node", problem));
+    }
+    for shard in map.shards.values().filter(|shard| shard.keyspace == source.id) {
+        if map.operator_of(shard.shard).is_some_and(|operator| !matches!(operator.task, Task::Lead(_))) {
+            check_idle(map, shard.shard)?;
+        }
+        settled_shard(map, shard.shard)?;
+    }
+    Ok(())
+}
+
+/// Refuses what no conversion carries over.
+fn check_source(map: &ClusterMap, source: &KeyspaceRow) -> Result<(), AdminError> {
+    let name = &source.name;
+    if source.is_frozen() {
+        return Err(invalid("name", format!("keyspace {name:?} is being dropped: try again if that is cancelled")));
+    }
+    if source.options.is_restoring {
+        return Err(invalid("name", format!("keyspace {name:?} is being restored: wait until that has finished")));
+    }
+    if source.options.history.keep_ms > 0 {
+        let problem = format!(
+            "keyspace {name:?} keeps history, which is not copied: first run `kvctl keyspace alter {name} --history \
+             off`"
+        );
+        return Err(invalid("history", problem));
+    }
+    for row in map.consumers.values() {
+        let usage = if row.keyspace == source.id {
+            "would lose its position in"
+        } else if row.dead_letter.as_ref() == Some(name) {
+            "keeps its dead letters in"
+        } else {
+            continue;
+        };
+        let consumer = &row.name;
+        let problem =
+            format!("consumer {consumer:?} {usage} keyspace {name:?}: first run `kvctl consumer drop {consumer}`");
+        return Err(invalid("consumer", problem));
+    }
+    Ok(())
+}
+
+/// Refuses what this target cannot hold.
+fn check_contents(source: &KeyspaceRow, target: &NewKeyspace) -> Result<(), AdminError> {
+    let name = &source.name;
+    let rule = source.merge;
+    let options = &source.options;
+    if target.row.mode == Mode::Cp {
+        if matches!(rule, MergeRule::Siblings | MergeRule::Set) {
+            let problem = format!("keyspace {name:?} merges by {rule}, and a cp key has one value: keep --mode ap");
+            return Err(invalid("merge", problem));
+        }
+        return match bound::size_problem(options.bound.bytes_max, target.ranges.len()) {
+            Some(problem) => Err(invalid("max_bytes", format!("{problem}, or convert to fewer shards"))),
+            None => Ok(()),
+        };
+    }
+    if target.row.merge != rule {
+        return Err(invalid("merge", format!("a conversion keeps the merge rule, {rule}: leave it out")));
+    }
+    if let Some(index) = options.indexes.first() {
+        let problem = format!(
+            "keyspace {name:?} has an index on {:?}, which an ap keyspace cannot have: first remove it with `kvctl \
+             index drop`",
+            index.field
+        );
+        return Err(invalid("index", problem));
+    }
+    if options.bound.is_set() {
+        let problem = format!(
+            "keyspace {name:?} has a bound or a default time to live, which an ap keyspace cannot have: first run \
+             `kvctl keyspace alter {name} --max-bytes off --default-ttl off`"
+        );
+        return Err(invalid(if options.bound.bytes_max > 0 { "max_bytes" } else { "default_ttl" }, problem));
+    }
+    Ok(())
+}
