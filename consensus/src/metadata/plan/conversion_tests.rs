@@ -90,7 +90,7 @@ fn consumer() -> MetadataCommand {
         start: spec.start,
         sink: None,
         dead_letter: None,
-        when_full: BacklogPolicy::Block,
+        when_full: BacklogPolicy::Lose,
         is_paused: false,
     }))
 }
