@@ -115,6 +115,9 @@ impl WriteCoordinator {
         mut commands: Vec<WriteCommand>,
         context: RequestContext,
     ) -> WriteResults {
+        if let Some(error) = self.fence_error() {
+            return vec![Err(error); commands.len()];
+        }
         self.core.node.health.wait_for_clock_check(context.timeout).await;
         if let Err(error) = self.check_may_coordinate(&context) {
             return vec![Err(error); commands.len()];
@@ -155,7 +158,7 @@ impl WriteCoordinator {
         self.enqueue_and_wait(request, time_left).await
     }
 
-    /// Writes the rows that a conversion copies, to all replicas.
+    /// Writes the rows that a conversion copies, to all replicas, also if they are read-only.
     pub(crate) async fn write_copies(
         self: &Arc<Self>,
         commands: Vec<WriteCommand>,
@@ -231,9 +234,6 @@ impl WriteCoordinator {
     fn check_may_coordinate(&self, context: &RequestContext) -> Result<(), WriteError> {
         if self.core.stop_reason().is_some() {
             return Err(stopped_error(&self.core, Effect::None));
-        }
-        if let Some(error) = self.fence_error() {
-            return Err(error);
         }
         if !self.core.node.health.is_clear() {
             let causes = self.core.node.health.causes();
@@ -332,19 +332,22 @@ impl WriteCoordinator {
     }
 
     /// Assigns versions and dots and appends the record to the local log. From then on the writes cannot be undone.
-    async fn begin_round(self: &Arc<Self>, queued: Vec<QueuedWrite>, permit: OwnedSemaphorePermit) {
-        let refusal = if self.core.has_left() {
-            Some(self.moving_error())
-        } else if planted!("fence-misses-queued-write") {
-            None
-        } else {
-            self.fence_error()
-        };
-        if let Some(error) = refusal {
+    async fn begin_round(self: &Arc<Self>, mut queued: Vec<QueuedWrite>, permit: OwnedSemaphorePermit) {
+        if self.core.has_left() {
             for write in queued {
-                drop(write.responder.send(vec![Err(error.clone()); write.request.commands.len()]));
+                write.refuse(self.moving_error());
             }
             return;
+        }
+        if let Some(error) = self.fence_error()
+            && !planted!("fence-misses-queued-write")
+        {
+            for write in queued.extract_if(.., |write| !write.request.is_copy) {
+                write.refuse(error.clone());
+            }
+            if queued.is_empty() {
+                return;
+            }
         }
         let (mut span, trace) = Span::shared("ap.replicate", queued.iter().map(|queued| &queued.request.trace));
         span.number("kvorum.shard", self.core.shard_id().0);

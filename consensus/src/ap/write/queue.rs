@@ -47,6 +47,12 @@ pub(crate) struct QueuedWrite {
     pub(crate) responder: oneshot::Sender<WriteResults>,
 }
 
+impl QueuedWrite {
+    pub(super) fn refuse(self, error: WriteError) {
+        let _ = self.responder.send(vec![Err(error); self.request.commands.len()]);
+    }
+}
+
 /// The caller's handle to a queued request.
 pub(crate) struct QueueHandle {
     pub(crate) ticket: u64,
@@ -166,7 +172,7 @@ impl WriteQueue {
                 Ok(()) => queued.push_back(write),
                 Err(error) => {
                     *bytes -= write.weight;
-                    let _ = write.responder.send(vec![Err(error.clone()); write.request.commands.len()]);
+                    write.refuse(error.clone());
                 }
             }
         }
@@ -217,7 +223,7 @@ impl WriteQueue {
         waiting.is_closed = true;
         let QueueState { unsent, sent, queued, .. } = &mut *waiting;
         for write in unsent.drain(..).chain(sent.drain(..)).chain(queued.drain(..)) {
-            let _ = write.responder.send(vec![Err(Refused::Draining.into()); write.request.commands.len()]);
+            write.refuse(Refused::Draining.into());
         }
         waiting.bytes = 0;
     }
