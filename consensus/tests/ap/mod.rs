@@ -2,7 +2,9 @@
 
 mod async_durability;
 mod crdt;
+mod fence;
 mod fixture;
+mod load;
 mod log;
 mod monotonic_reads;
 mod multi_key;
@@ -14,3 +16,4 @@ mod tombstone_gc;
 mod watch;
 mod write_order;
 mod writes;
+mod zones;

@@ -113,6 +113,7 @@ impl TestCluster {
 
     /// The configuration of the machine's latest boot, with a new nonce.
     pub fn config(&self, id: u64) -> NodeConfig {
+        let node_count = self.map.lock().nodes.len().max(3) as u64;
         let mut config = NodeConfig {
             cluster: CLUSTER,
             node: NodeId(id),
@@ -120,7 +121,7 @@ impl TestCluster {
             boot_nonce: boot_nonce(),
             bootstrap: self.bootstrap.clone(),
             map: None,
-            nodes: (1..=3).map(|id| (NodeId(id), format!("node-{id}:1"))).collect(),
+            nodes: (1..=node_count).map(|id| (NodeId(id), format!("node-{id}:1"))).collect(),
             shards: Vec::new(),
             timing: self.timing,
             limits: self.limits,
