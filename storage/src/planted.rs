@@ -112,6 +112,7 @@ const CATALOGUE: &[Bug] = &[
     Bug { name: "abort-after-unknown-commit", what: "the coordinator aborts after a commit of unknown outcome" },
     Bug { name: "repeat-skips-primary", what: "a repeated request fails on the writes of its first attempt" },
     Bug { name: "primary-by-shard-id", what: "a retry after a split chooses another primary, and commits twice" },
+    Bug { name: "recall-skipped", what: "a retry after a conversion is applied again by the new shard" },
     Bug { name: "reader-stamp-skipped", what: "a participant that only reads does not learn the commit's stamp" },
     Bug { name: "second-barrier-skipped", what: "a write after a snapshot was opened may fall into it" },
     Bug { name: "snapshot-ignores-intents", what: "a read at a snapshot does not wait for write intents" },

@@ -7,7 +7,8 @@ use super::{
     TxnError,
     coordinator::{Coordinator, Outcome},
     parts::Parts,
-    plan::{Shards, check_failure, with_version},
+    plan::{Shards, check_failure, plan_error, with_version},
+    recall::{Recall, needs_recall},
     run::Run,
 };
 use crate::{
@@ -35,15 +36,20 @@ pub(super) async fn write(
     }
     // The frontend has validated the stamp.
     let _ = node.hlc.observe(context.stamp);
-    let mut run = Run::new(coordinator, command.request, Instant::now() + context.timeout);
+    let deadline = Instant::now() + context.timeout;
+    if let Some(result) = Box::pin(recall(coordinator, keyspace, &command, deadline)).await? {
+        return Ok(result);
+    }
+    let mut run = Run::new(coordinator, command.request, deadline);
     let mut home = ShardId(0);
     loop {
         let map = coordinator.router.map();
-        let shards = Shards::of(&map, keyspace).map_err(|refused| write_error(run.fail(refused), home))?;
+        let shards = Shards::of(&map, keyspace)
+            .map_err(|refused| write_error(run.fail(plan_error(&map, [keyspace], refused)), home))?;
         home = shards.holding(command.operations[0].key());
         let mut parts = Parts::of_batch(home);
         for (at, operation) in (0u32..).zip(&command.operations) {
-            let part = parts.entry(&map.shards[&shards.holding(operation.key())]);
+            let part = parts.entry(&map, shards.holding(operation.key()));
             part.principal.clone_from(&command.principal);
             part.steps.push((at, step_of(operation)));
         }
@@ -52,6 +58,27 @@ pub(super) async fn write(
             return result_of(coordinator, &map, home, &command.operations, outcome);
         }
     }
+}
+
+/// The result that the write had before its keyspace was converted.
+pub(super) async fn recall(
+    coordinator: &Coordinator,
+    keyspace: KeyspaceId,
+    command: &WriteCommand,
+    deadline: Instant,
+) -> Result<Option<WriteResult>, WriteError> {
+    let Some((id, first)) = command.request.zip(command.operations.first()) else { return Ok(None) };
+    let map = coordinator.router.map();
+    let shards =
+        Shards::of(&map, keyspace).map_err(|refused| write_error(plan_error(&map, [keyspace], refused), ShardId(0)))?;
+    if !needs_recall(&map.keyspaces[&keyspace], Some(&id)) {
+        return Ok(None);
+    }
+    let home = shards.holding(first.key());
+    let key = shards.sharding.key(first.key());
+    let recall = Recall { coordinator, map: &map, deadline };
+    let outcome = recall.write(keyspace, &key, id, home).await.map_err(|error| write_error(error, home))?;
+    outcome.map(|outcome| result_of(coordinator, &map, home, &command.operations, outcome)).transpose()
 }
 
 fn step_of(operation: &Operation) -> Step {

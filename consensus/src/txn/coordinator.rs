@@ -14,6 +14,8 @@
 use super::{
     Reservation, TxnError,
     parts::Parts,
+    plan::is_converted,
+    residency::PinnedOperations,
     router::{Delivery, Router},
     wire::{Answer, Call, ShardError, Wait},
 };
@@ -253,7 +255,9 @@ impl Coordinator {
             self.abandon(attempt);
             let map = self.router.map();
             if let Some(dropped) = parts.shards().into_iter().find(|shard| map.drop_of(*shard).is_some()) {
-                break ShardError::Dropped.into_txn_error(dropped);
+                let has_successor = is_converted(&map, map.shards[&dropped].keyspace);
+                let error = if has_successor { ShardError::Paused } else { ShardError::Dropped };
+                break error.into_txn_error(dropped);
             }
             if is_parallel {
                 // That attempt waited for no lock. The next one does, shard by shard.
@@ -397,7 +401,13 @@ impl Coordinator {
         let Attempt { id, parts, primary, request, deadline, wait, .. } = *attempt;
         let mut participants = attempt.locked.clone();
         participants.retain(|shard| request.is_some() && learns_stamp(&parts[shard]));
-        let stored = if request.is_some() { without_large_values(&others) } else { Ok(Vec::new()) };
+        let mut stored = if request.is_some() { without_large_values(&others) } else { Ok(Vec::new()) };
+        let pinned = if parts.len() > 1 {
+            PinnedOperations::of(&self.router.map(), parts, primary)
+        } else {
+            PinnedOperations::default()
+        };
+        pinned.strip(&mut stored);
         let part = if attempt.participants.contains(&primary) {
             // It holds its locks already. As if it had reserved them, it skips the queue, which may be waiting for it.
             Part { reservation: Some(id), ..Part::default() }
@@ -434,6 +444,8 @@ impl Coordinator {
                 // The commit of a read-only transaction does not carry the others' verdict.
                 (Ok(_), Err(other)) => finished.verdict = Err(other),
             }
+        } else {
+            pinned.restore(&mut finished.verdict, others);
         }
         Ok(finished)
     }

@@ -11,9 +11,10 @@ use super::{
     TxnError,
     coordinator::Coordinator,
     parts::Parts,
-    plan::{Shards, check_failure, put},
+    plan::{Shards, check_failure, plan_error, put},
     run::Run,
 };
+use crate::metadata::ClusterMap;
 use bytes::Bytes;
 use futures::future::join_all;
 use kvorum_api::{
@@ -133,7 +134,9 @@ impl Leases {
     /// Reserves the lock `name` for the lease until that ends. Returns the version of the claim, or `None` if another
     /// lease has it.
     pub async fn claim(&self, id: LeaseId, name: &[u8]) -> Result<Option<Version>, TxnError> {
-        self.coordinator.router.map().require(Feature::LockClaims).map_err(|it| it.malformed("cluster"))?;
+        let map = self.coordinator.router.map();
+        map.require(Feature::LockClaims).map_err(|it| it.malformed("cluster"))?;
+        self.shards(&map)?.check_lease_residency(name)?;
         let mut condition = Condition::Absent;
         if let Some(row) = self.read(Claim::row(name)).await? {
             let Claim(holder) = Claim::decode(row.value.unwrap_or_default()).map_err(unreadable)?;
@@ -240,7 +243,7 @@ impl Leases {
     pub(super) async fn delete_keys(&self, id: LeaseId) -> Result<(), TxnError> {
         let map = self.coordinator.router.map();
         let mut rest = id.attachments();
-        let shards = Shards::of(&map, self.keyspace)?;
+        let shards = self.shards(&map)?;
         let mut deletions = BTreeMap::<ShardId, Vec<Step>>::new();
         let mut read = 0;
         while read < KEYS_PER_ROUND_MAX {
@@ -292,9 +295,13 @@ impl Leases {
         }
     }
 
+    fn shards<'a>(&self, map: &'a ClusterMap) -> Result<Shards<'a>, TxnError> {
+        Shards::of(map, self.keyspace).map_err(|refused| plan_error(map, [self.keyspace], refused))
+    }
+
     fn sharding(&self) -> Result<Sharding, TxnError> {
         let map = self.coordinator.router.map();
-        Ok(Shards::of(&map, self.keyspace)?.sharding)
+        Ok(self.shards(&map)?.sharding)
     }
 
     /// `false` if a condition failed.
@@ -319,7 +326,7 @@ impl Leases {
         let mut run = Run::new(&self.coordinator, None, self.deadline);
         loop {
             let map = self.coordinator.router.map();
-            let shards = Shards::of(&map, self.keyspace).map_err(|refused| run.fail(refused))?;
+            let shards = self.shards(&map).map_err(|error| run.fail(error))?;
             let mut parts = Parts::default();
             for (at, step) in (0..).zip(&steps) {
                 let shard = match step {
@@ -329,7 +336,7 @@ impl Leases {
                     Step::Write(Table::Data, operation) => shards.holding(operation.key()),
                     _ => shards.lease_home(),
                 };
-                let part = parts.entry(&map.shards[&shard]);
+                let part = parts.entry(&map, shard);
                 part.principal.clone_from(&self.principal);
                 part.steps.push((at, step.clone()));
             }

@@ -15,6 +15,8 @@ mod participant;
 pub(crate) mod parts;
 pub(crate) mod plan;
 mod reaper;
+mod recall;
+mod residency;
 mod resolver;
 pub(crate) mod router;
 mod run;
@@ -29,10 +31,11 @@ pub use kvorum_storage::txn::{
     lease::{Lease, LeaseId},
 };
 pub use leases::{LeaseInfo, Leases, LockHolder};
+pub use recall::needs_recall;
 
 use crate::{
     context::NodeContext,
-    metadata::{MetadataService, ShardRow},
+    metadata::{ClusterMap, MetadataService, ShardRow},
     replicas::ReplicaRegistry,
     replicator::{RequestContext, WriteResult},
     worker::StepResult,
@@ -46,14 +49,16 @@ use kvorum_api::{
 };
 use kvorum_storage::{
     Condition, Entry, Operation, RequestId, StorageError, WriteCommand,
-    backup::BackupCommand,
+    backup::{BackupCommand, CopyBatch},
     command::Previous,
     cp_shard::Row,
+    fence::Fence,
     pages::StoredPage,
     splice::CollectionSplice,
     txn::{Pending, TxnCommand, TxnOutcome},
 };
-use plan::Plan;
+use plan::{Plan, plan_error};
+use recall::Recall;
 use router::Router;
 use run::Run;
 use std::{sync::Arc, time::Duration};
@@ -111,6 +116,26 @@ pub struct Request {
     pub actions: Vec<(KeyspaceId, Action)>,
     /// Lets an unconditional delete that asks for the previous entry return only its version.
     pub omits_deleted_values: bool,
+}
+
+impl Request {
+    fn plan<'a>(&self, map: &'a ClusterMap) -> Result<Plan<'a>, TxnError> {
+        let keyspaces = self.actions.iter().map(|(keyspace, _)| *keyspace);
+        Plan::of_request(map, self).map_err(|refused| plan_error(map, keyspaces, refused))
+    }
+
+    /// A caller without a request id expects no repeated outcome, and so could take a missing number for 0.
+    fn check_numbers(&self, reply: Reply) -> Result<Reply, TxnError> {
+        for ((_, action), result) in self.actions.iter().zip(reply.results.iter().flatten()) {
+            let is_increment = matches!(action, Action::Write(Operation::Increment { .. }, _));
+            if is_increment && result.number.is_none() && self.id.is_none() {
+                let why = "the transaction has committed, but the result of an increment in another region was not \
+                           kept: read its key";
+                return Err(TxnError::Unavailable { why: why.to_owned(), effect: Effect::Unknown });
+            }
+        }
+        Ok(reply)
+    }
 }
 
 /// The result of one action.
@@ -236,17 +261,28 @@ impl Transactions {
     /// # Errors
     /// It is invalid or had no outcome in time; see [`TxnError::effect`].
     pub async fn transact(&self, request: Request, time_limit: Duration) -> Result<Reply, TxnError> {
-        let mut run = Run::new(&self.coordinator, request.id, Instant::now() + time_limit);
+        let deadline = Instant::now() + time_limit;
+        let mut run = Run::new(&self.coordinator, request.id, deadline);
         let outcome = async {
             loop {
                 let map = self.router().map();
-                let plan = Plan::of_request(&map, &request).map_err(|refused| run.fail(refused))?;
+                let plan = request.plan(&map).map_err(|error| run.fail(error))?;
                 if plan.parts.len() > 1 && plan.parts.values().any(|part| part.notes().next().is_some()) {
                     return Err(run.fail(TxnError::Conflict));
                 }
                 yield_if_large(request.actions.len()).await;
-                if let Some(outcome) = run.execute(plan.parts).await? {
-                    return plan.layout.reply(&request.actions, outcome, self.router().context.hlc.now_advertised());
+                let mut outcome = None;
+                if plan.layout.has_predecessors() {
+                    let recall = Recall { coordinator: &self.coordinator, map: &map, deadline };
+                    let recalled = Box::pin(recall.transaction(&request, &plan.parts)).await;
+                    outcome = recalled.map_err(|error| run.fail(error))?;
+                }
+                if outcome.is_none() {
+                    outcome = run.execute(plan.parts).await?;
+                }
+                if let Some(outcome) = outcome {
+                    let stamp = self.router().context.hlc.now_advertised();
+                    return request.check_numbers(plan.layout.reply(&request.actions, outcome, stamp)?);
                 }
             }
         };
@@ -271,6 +307,31 @@ impl Transactions {
         batch::write(&self.coordinator, keyspace, command, context).await
     }
 
+    /// The result that a write to a CP keyspace had before a conversion; `None` if it must run. Call it before a write
+    /// to one shard for which [`needs_recall`] holds.
+    ///
+    /// # Errors
+    /// The request id has expired, or the old shard did not answer. The write must not run then.
+    pub async fn recall_write(
+        &self,
+        keyspace: KeyspaceId,
+        command: &WriteCommand,
+        time_limit: Duration,
+    ) -> Result<Option<WriteResult>, WriteError> {
+        Box::pin(batch::recall(&self.coordinator, keyspace, command, Instant::now() + time_limit)).await
+    }
+
+    /// The body that was stored under a note's id before a conversion, also one to AP. `None` if no old shard returns
+    /// one in time.
+    pub async fn recall_note(&self, keyspace: KeyspaceId, note: &Note, time_limit: Duration) -> Option<Bytes> {
+        let map = self.router().map();
+        let recall = Recall { coordinator: &self.coordinator, map: &map, deadline: Instant::now() + time_limit };
+        match Box::pin(recall.note(keyspace, note)).await {
+            Ok(Some(Previous::Found(entry))) => entry.value,
+            Ok(_) | Err(_) => None,
+        }
+    }
+
     /// Reserves what these gets and scans name. It lasts while it is renewed, for at most a minute.
     ///
     /// # Errors
@@ -283,7 +344,7 @@ impl Transactions {
         let request = Request { actions: keys, ..Request::default() };
         let deadline = Instant::now() + time_limit;
         loop {
-            let parts = Plan::of_request(&self.router().map(), &request)?.parts;
+            let parts = request.plan(&self.router().map())?.parts;
             let unfinished = match self.coordinator.reserve(parts, deadline).await {
                 Ok(reservation) => return Ok(reservation),
                 Err(unfinished) => unfinished,
@@ -362,6 +423,33 @@ impl Transactions {
         time_limit: Duration,
     ) -> Result<(), TxnError> {
         self.propose(shard, BackupCommand::LoadPages { pages }, time_limit).await.map(drop)
+    }
+
+    /// Loads a conversion's batch into a shard of its target. Returns the collections that must be sent whole.
+    pub(crate) async fn copy(
+        &self,
+        shard: ShardId,
+        batch: CopyBatch,
+        time_limit: Duration,
+    ) -> Result<Vec<Bytes>, TxnError> {
+        match self.propose(shard, BackupCommand::Copy { batch }, time_limit).await? {
+            Answer::Outcome(TxnOutcome::Copied { missing }, _) => Ok(missing),
+            _ => {
+                let why = format!("shard {shard} refused copied rows, because it has a later batch or fence");
+                Err(TxnError::Unavailable { why, effect: Effect::None })
+            }
+        }
+    }
+
+    /// Raises a shard's fence, and makes its later versions exceed `floor`.
+    pub(crate) async fn fence(
+        &self,
+        shard: ShardId,
+        fence: Fence,
+        floor: Stamp,
+        time_limit: Duration,
+    ) -> Result<(), TxnError> {
+        self.propose(shard, BackupCommand::Fence { fence, floor }, time_limit).await.map(drop)
     }
 
     async fn propose(&self, shard: ShardId, command: BackupCommand, time_limit: Duration) -> Result<Answer, TxnError> {

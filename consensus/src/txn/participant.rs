@@ -1,19 +1,20 @@
 //! Serves a coordinator's calls on the local replica of a shard, and keeps the timers of its transactions.
 
 use super::{
-    snapshot_replica,
+    recall, snapshot_replica,
     wire::{Answer, Call, ShardError},
 };
 use crate::{
-    cp::{Group, lock_wait, service::refuse_outcome},
+    cp::{Group, fence::announce_commit, lock_wait, service::refuse_outcome},
     metadata::MetadataService,
     replicas::{CpReplica, ReplicaRegistry, RequiredRole},
     replicator::RequestContext,
     span,
 };
-use kvorum_api::{GroupId, LogPosition, ReadError, ShardId, Stamp};
+use kvorum_api::{GroupId, LogPosition, ShardId, Stamp};
 use kvorum_storage::{
     Command, CpShard, Outcome,
+    backup::BackupCommand,
     codec::encode_outcomes,
     command::Previous,
     txn::{Footprint, Hold, Part, Pending, Step, StepResult, TxnCommand, TxnId, TxnOutcome, Verdict},
@@ -105,6 +106,7 @@ impl Participant {
                 let answer = Box::pin(snapshot_replica::serve(replica, &map, call, now + timeout)).await?;
                 return Ok(Answer::Snapshot(answer));
             }
+            Call::Recall(id, fence) => return recall::serve(replica, *id, *fence).await,
             Call::Propose(..) | Call::Backup(..) | Call::Read(_) => replica.hibernation.touch(),
         }
         if let Some(part) = part_of(call) {
@@ -147,6 +149,9 @@ impl Participant {
                 let left = timeout.saturating_sub(now.elapsed());
                 let applied =
                     active.group.writes.propose(Command::Backup(command.clone()), left, span::current()).await?;
+                if matches!(**command, BackupCommand::Fence { .. }) {
+                    Box::pin(announce_commit(&active.group)).await;
+                }
                 match applied.outcome {
                     Outcome::Txn(outcome) => Ok(Answer::Outcome(*outcome, applied.position)),
                     other => Err(refuse_outcome(&active.group, &other).into()),
@@ -174,11 +179,10 @@ impl Participant {
                         record_reads(&active.group, part, &verdict);
                         Ok(Answer::Outcome(TxnOutcome::Prepared { stamp: Stamp::default(), verdict }, position))
                     }
-                    Err(ReadError::NotLeader { leader, .. }) => Err(ShardError::NotLeader(leader.map(|it| it.node.0))),
-                    Err(error) => Err(ShardError::Unavailable(error.to_string())),
+                    Err(error) => Err(ShardError::of_read(error)),
                 }
             }
-            Call::List | Call::Renew(..) | Call::Snapshot(_) => unreachable!("answered above"),
+            Call::List | Call::Renew(..) | Call::Snapshot(_) | Call::Recall(..) => unreachable!("answered above"),
         }
     }
 

@@ -1,19 +1,28 @@
 //! The parts of a transaction, the order in which their shards are locked, and the choice of the primary.
 //!
 //! **Invariant.** Whatever splits happen between two attempts at one request, the later primary is the earlier one or a
-//! descendant of it. It therefore has the request's stored outcome.
+//! descendant of it. It therefore has the request's stored outcome. After a conversion it is in the successor of the
+//! earlier one's keyspace, which recalls the outcome.
 
-use crate::metadata::ShardRow;
+use crate::metadata::{ClusterMap, KeyspaceRow};
 use bytes::Bytes;
 use kvorum_api::{KeyspaceId, ShardId};
 use kvorum_storage::{planted, txn::Part};
 use std::{collections::BTreeMap, ops::Index};
 
+/// The place of a keyspace in the order of locking. A conversion changes neither of its parts.
+pub(super) type KeyspaceRank = (KeyspaceId, String);
+
+/// The name tells a converted keyspace from its undropped source.
+pub(super) fn keyspace_rank(row: &KeyspaceRow) -> KeyspaceRank {
+    (row.origin(), row.name.clone())
+}
+
 #[derive(Default)]
 pub(crate) struct Parts {
     by_shard: BTreeMap<ShardId, Part>,
     /// By keyspace and start of the range, so coordinators with maps of different ages lock keys in the same order.
-    order: BTreeMap<(KeyspaceId, Bytes), ShardId>,
+    order: BTreeMap<(KeyspaceRank, Bytes), ShardId>,
     /// For a batch, the shard of its first key. That is where its client expects the outcome to be kept.
     batch_home: Option<ShardId>,
 }
@@ -24,9 +33,10 @@ impl Parts {
     }
 
     /// The part of a shard, which is empty at first.
-    pub(super) fn entry(&mut self, row: &ShardRow) -> &mut Part {
-        self.by_shard.entry(row.shard).or_insert_with(|| {
-            self.order.insert((row.keyspace, row.range.start.clone()), row.shard);
+    pub(super) fn entry(&mut self, map: &ClusterMap, shard: ShardId) -> &mut Part {
+        self.by_shard.entry(shard).or_insert_with(|| {
+            let row = &map.shards[&shard];
+            self.order.insert((keyspace_rank(&map.keyspaces[&row.keyspace]), row.range.start.clone()), shard);
             Part::default()
         })
     }

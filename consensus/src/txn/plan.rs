@@ -1,10 +1,12 @@
 //! Splits a transaction into one part per shard, and joins the parts' results into its reply.
 
-use super::{Action, ActionResult, RangeCheck, Reply, Request, TxnError, coordinator::Outcome, parts::Parts};
+use super::{
+    Action, ActionResult, RangeCheck, Reply, Request, TxnError, coordinator::Outcome, parts::Parts, residency,
+};
 use crate::metadata::{ClusterMap, KeyspaceRow, ShardRow, ShardStage};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use kvorum_api::{
-    Feature, KeyspaceId, Mode, PlacementRange, Refused, SessionToken, ShardId, Sharding, Stamp, Version,
+    Feature, KeyspaceId, Mode, PlacementRange, Refused, SessionToken, ShardId, Sharding, Stamp, Version, WriteError,
     limits::{LARGE_TXN_STORED_BYTES_MAX, LEASES_MAX, TXN_BYTES_MAX, TXN_RANGE_ROWS_MAX, TXN_SHARDS_MAX},
     token::ShardPosition,
 };
@@ -23,6 +25,9 @@ use std::{
 /// Bytes of one shard's share of a range fingerprint: its id and the fingerprint of its rows.
 const FINGERPRINT_BYTES: usize = 8 + 16;
 
+/// No set of rows has this fingerprint, except by a collision of hashes.
+const NO_FINGERPRINT: u128 = u128::MAX;
+
 /// What a range costs in a shard besides its bounds.
 const SPAN_BYTES: usize = 256;
 
@@ -39,15 +44,46 @@ impl<'a> Shards<'a> {
     /// The keyspace cannot take part in a transaction.
     pub(super) fn of(map: &'a ClusterMap, keyspace: KeyspaceId) -> Result<Self, Refused> {
         let refuse = |problem: String| Err(Refused::Malformed { field: "keyspace", problem });
-        let rows = map.shards_of(keyspace);
-        let Some(row) = map.keyspaces.get(&keyspace).filter(|row| !row.is_dropped() && !rows.is_empty()) else {
+        let Some(shards) = Shards::even_if_dropped(map, keyspace).filter(|it| !it.keyspace.is_dropped()) else {
             return refuse(format!("keyspace number {keyspace} was dropped"));
         };
+        let row = shards.keyspace;
         if row.mode == Mode::Ap {
             return refuse(format!("{} is an AP keyspace: transactions and leases need one with --mode cp", row.name));
         }
         map.require(Feature::Transactions).map_err(|it| it.malformed("cluster"))?;
-        Ok(Shards { map, keyspace: row, sharding: row.sharding, rows })
+        Ok(shards)
+    }
+
+    /// `None` if the keyspace was purged.
+    pub(super) fn even_if_dropped(map: &'a ClusterMap, keyspace: KeyspaceId) -> Option<Self> {
+        let row = map.keyspaces.get(&keyspace)?;
+        let rows = map.shards_of(keyspace);
+        if rows.is_empty() { None } else { Some(Shards { map, keyspace: row, sharding: row.sharding, rows }) }
+    }
+
+    /// The last of the shards in which the actions have a step. The lease table is in the first, so it never decides.
+    pub(super) fn last_used_by<'b>(&self, actions: impl Iterator<Item = &'b Action>) -> Option<ShardId> {
+        let last_of = |action: &Action| {
+            let key = match action {
+                Action::Scan(range, _) | Action::CheckRange(RangeCheck { range, .. }) => {
+                    return self.spanned(range).last().map(|(shard, _)| shard);
+                }
+                Action::Write(operation, _) => operation.key(),
+                Action::Get(key)
+                | Action::Head(key)
+                | Action::Check(key, _)
+                | Action::Watch(key)
+                | Action::CheckWatch(key, _)
+                | Action::BreakWatches(key) => key,
+                Action::SpliceCollection(splice) => &splice.key,
+                Action::PutCollection(put) => &put.key,
+                Action::ReadPages(read) => &read.key,
+                Action::Note(note) => &note.key,
+            };
+            Some(self.place(key).0)
+        };
+        actions.filter_map(last_of).max_by_key(|shard| self.map.shards[shard].range.start.clone())
     }
 
     /// The shard of a placement key.
@@ -60,7 +96,25 @@ impl<'a> Shards<'a> {
         self.rows[0].shard
     }
 
-    fn place(&self, key: &Bytes) -> (ShardId, Key) {
+    /// With strict regions, refuses a key or a lock's name that the lease table would store outside its region.
+    pub(super) fn check_lease_residency(&self, key: &[u8]) -> Result<(), Refused> {
+        let options = &self.keyspace.options;
+        if options.zones.is_resident
+            && let Some(region) = options.layout.regions.iter().find(|region| key.starts_with(&region.prefix))
+            && !residency::is_within(self.map, self.lease_home(), region)
+        {
+            let problem = format!(
+                "{} has --strict-regions, and keeps its leases and locks outside the region {region}: use a keyspace \
+                 that is pinned as a whole (`kvctl keyspace create NAME --region ={}`), or a time to live",
+                self.keyspace.name,
+                region.zones.join(",")
+            );
+            return Err(Refused::Malformed { field: "lease", problem });
+        }
+        Ok(())
+    }
+
+    pub(super) fn place(&self, key: &Bytes) -> (ShardId, Key) {
         let key = self.sharding.placement_key(key);
         (self.holding(&key), Key(Table::Data, key))
     }
@@ -117,6 +171,9 @@ impl<'a> Shards<'a> {
             Action::Write(operation, lease) => {
                 let (shard, Key(table, placed)) = self.place(operation.key());
                 let lease = if lease.is_some() && is_final(operation.key()) { *lease } else { None };
+                if lease.is_some() {
+                    self.check_lease_residency(operation.key())?;
+                }
                 let mut operation = operation.clone();
                 let (Operation::Put { key, .. } | Operation::Delete { key, .. } | Operation::Increment { key, .. }) =
                     &mut operation;
@@ -159,10 +216,14 @@ impl<'a> Shards<'a> {
     }
 
     /// A fingerprint that names a retired shard is expected of each descendant in the range. That holds if one of them
-    /// has all of the range and is unchanged, and is a conflict otherwise.
+    /// has all of the range and is unchanged, and is a conflict otherwise. One from before a conversion is a conflict.
     fn range_check_steps(&self, check: &RangeCheck) -> Result<Vec<(ShardId, Step)>, Refused> {
         let entry = |mut bytes: &[u8]| (ShardId(bytes.get_u64()), bytes.get_u128());
         let mut seen: BTreeMap<_, _> = check.fingerprint.chunks_exact(FINGERPRINT_BYTES).map(entry).collect();
+        if seen.keys().any(|shard| self.was_converted_from(*shard)) {
+            let failing = |(shard, span)| (shard, Step::CheckSpan(span, NO_FINGERPRINT));
+            return Ok(self.spanned(&check.range).map(failing).collect());
+        }
         let mut steps = Vec::new();
         let mut used = Vec::new();
         for (shard, span) in self.spanned(&check.range) {
@@ -181,6 +242,11 @@ impl<'a> Shards<'a> {
             return Err(Refused::Malformed { field: "range_check", problem });
         }
         Ok(steps)
+    }
+
+    fn was_converted_from(&self, shard: ShardId) -> bool {
+        let predecessors = &self.keyspace.options.convert.predecessors;
+        predecessors.iter().any(|it| self.map.extent_of(shard).is_some_and(|(keyspace, _)| keyspace == it.keyspace))
     }
 
     /// Whether `shard` may come from a split of this keyspace whose seal the map does not show.
@@ -211,6 +277,28 @@ impl<'a> Shards<'a> {
         result.range_check = Some(RangeCheck { range, fingerprint: bytes.into() });
         result.rows = rows.into_iter().map(|row| (self.sharding.key(&row.key), row.entry)).collect();
     }
+}
+
+/// The error of a plan that was refused. If a conversion has replaced one of its keyspaces, that is a pause: the caller
+/// looks the name up again.
+pub(super) fn plan_error(
+    map: &ClusterMap,
+    keyspaces: impl IntoIterator<Item = KeyspaceId>,
+    refused: Refused,
+) -> TxnError {
+    for keyspace in keyspaces {
+        if is_converted(map, keyspace)
+            && let Some(first) = map.shards_of(keyspace).first()
+        {
+            return WriteError::paused(first.shard).into();
+        }
+    }
+    refused.into()
+}
+
+/// Whether the keyspace was the source of a conversion that is done.
+pub(super) fn is_converted(map: &ClusterMap, keyspace: KeyspaceId) -> bool {
+    map.keyspaces.get(&keyspace).is_some_and(|row| row.is_dropped() && row.options.convert.fence.is_closed())
 }
 
 /// An unconditional put without an expiry.
@@ -250,7 +338,7 @@ impl<'a> Plan<'a> {
                 if let Step::Scan(Span { bounds, .. }, _) | Step::CheckSpan(Span { bounds, .. }, _) = &step {
                     range_bytes += SPAN_BYTES + bounds.start.len() + bounds.end.as_ref().map_or(0, Bytes::len);
                 }
-                let part = parts.entry(&map.shards[&shard]);
+                let part = parts.entry(map, shard);
                 if part.steps.is_empty() {
                     part.principal.clone_from(&request.principal);
                     part.reservation = reservation;
@@ -373,6 +461,11 @@ pub(super) fn check_failure(failure: &Failure, shard: ShardId) -> Result<(), Txn
 }
 
 impl Layout<'_> {
+    /// Whether one of the keyspaces was converted so recently that old shards keep outcomes for it.
+    pub(super) fn has_predecessors(&self) -> bool {
+        self.0.values().any(|shards| !shards.keyspace.options.convert.predecessors.is_empty())
+    }
+
     /// The shard that an action writes; 0 for one that writes nothing.
     fn shard_written_by(&self, action: Option<&(KeyspaceId, Action)>) -> ShardId {
         match action {

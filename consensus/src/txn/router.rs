@@ -141,7 +141,7 @@ impl Router {
             Call::Backup(_, wait) => (wait.limit(), 0),
             Call::Read(part) => (CALL_TIMEOUT, timed_bytes(part)),
             Call::Snapshot(call) if let SnapshotCall::Read(_, part) = &**call => (CALL_TIMEOUT, timed_bytes(part)),
-            Call::Renew(..) | Call::List | Call::Snapshot(_) => (Duration::ZERO, 0),
+            Call::Renew(..) | Call::List | Call::Snapshot(_) | Call::Recall(..) => (Duration::ZERO, 0),
         };
         let timeout = deadline.saturating_duration_since(Instant::now()).min(wait + allowance + transfer_time(bytes));
         if node == self.context.me() {

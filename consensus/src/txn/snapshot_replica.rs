@@ -44,9 +44,9 @@ pub(super) async fn serve(
     match call {
         SnapshotCall::Log(command) => log(replica, map, command, deadline).await,
         SnapshotCall::Read(moment, part) => {
-            check_listed(replica, map).map_err(shard_error)?;
+            check_listed(replica, map).map_err(ShardError::of_read)?;
             let footprint = Footprint::of_steps(&part.steps, Hold::Nothing);
-            let view = match pin(replica, *moment, &footprint, deadline).await.map_err(shard_error)? {
+            let view = match pin(replica, *moment, &footprint, deadline).await.map_err(ShardError::of_read)? {
                 Ok(view) => view,
                 Err(refusal) => return Ok(SnapshotAnswer::Refused(refusal)),
             };
@@ -57,14 +57,9 @@ pub(super) async fn serve(
             Ok(SnapshotAnswer::Read(verdict, position))
         }
         SnapshotCall::Status => status(replica, deadline).await.map(SnapshotAnswer::Status),
-        SnapshotCall::CatchUp => catch_up(replica, deadline).await.map(|()| SnapshotAnswer::Done).map_err(shard_error),
-    }
-}
-
-fn shard_error(error: ReadError) -> ShardError {
-    match error {
-        ReadError::NotLeader { leader, .. } => ShardError::NotLeader(leader.map(|hint| hint.node.0)),
-        error => ShardError::Unavailable(error.to_string()),
+        SnapshotCall::CatchUp => {
+            catch_up(replica, deadline).await.map(|()| SnapshotAnswer::Done).map_err(ShardError::of_read)
+        }
     }
 }
 
@@ -122,7 +117,7 @@ async fn log(
         if has_intent_of_other_keyspace(replica, map) {
             let all = Footprint::of_scan(PlacementRange::all());
             let time = TimeLimit::starting_now(time_left(deadline));
-            wait_for_intents(&group.core, all, time).await.map_err(shard_error)?;
+            wait_for_intents(&group.core, all, time).await.map_err(ShardError::of_read)?;
         }
         // This covers the commits that were resolved since the barrier was applied.
         grant.stamp = grant.stamp.max(replica.shard.state().last_version.stamp);
@@ -281,7 +276,7 @@ async fn status(replica: &CpReplica, deadline: Instant) -> Result<ShardHistory, 
         let active = replica.acquire_group(RequiredRole::Leader, timeout).await;
         let active = active.map_err(|error| replica.write_error(error, timeout))?;
         let context = barrier_context(time_left(deadline));
-        active.group.reads.barrier(ReadLevel::Linearizable, &context).await.map_err(shard_error)?;
+        active.group.reads.barrier(ReadLevel::Linearizable, &context).await.map_err(ShardError::of_read)?;
     }
     Ok(local_history(replica))
 }

@@ -2,9 +2,9 @@
 //!
 //! ```text
 //!   call     │ 1 │ shard │ timeout ms │ 1 propose: command, wait   2 read: part   3 renew: id, flag   4 list │
-//!            │   │ 5 snapshot call │
+//!            │   │ 5 snapshot call   6 recall: request id, fence │
 //!   answer   │ 1 │ 0 │ 1 outcome, position   2 pending   3 snapshot answer   4 stored batch, position │
-//!            │   │   │ 5 pending of a sealed shard, its children │          │ 1 │ 1 │ error │
+//!            │   │   │ 5 pending of a sealed shard, its children   6 no or one recalled outcome │     │ 1 │ 1 │ error │
 //! ```
 
 use super::{
@@ -13,16 +13,17 @@ use super::{
 };
 use bytes::Bytes;
 use kvorum_api::{
-    Effect, LogPosition, Refused, ShardId, Stamp, WriteError, error::NamedRefusal, limits::TXN_SHARDS_MAX,
+    Effect, LogPosition, ReadError, Refused, ShardId, Stamp, WriteError, error::NamedRefusal, limits::TXN_SHARDS_MAX,
 };
 use kvorum_storage::{
-    StorageError,
+    RequestId, StorageError,
     backup::BackupCommand,
     codec::{
         Writer,
         field::{Field, decode, encode, encode_with_capacity},
         is_backup_next,
     },
+    fence::Fence,
     record, tagged,
     txn::{Part, Pending, TxnCommand, TxnId, TxnOutcome},
 };
@@ -63,6 +64,8 @@ pub(crate) enum Call {
     Renew(TxnId, bool),
     List,
     Snapshot(Arc<SnapshotCall>),
+    /// Looks a request id up, on any replica that has reached the fence. Needs feature version 6.
+    Recall(RequestId, Fence),
 }
 
 impl Call {
@@ -78,7 +81,7 @@ impl Call {
                     | TxnCommand::SetDropEpoch { .. }
             ),
             Call::List => true,
-            Call::Backup(..) | Call::Read(_) | Call::Renew(..) | Call::Snapshot(_) => false,
+            Call::Backup(..) | Call::Read(_) | Call::Renew(..) | Call::Snapshot(_) | Call::Recall(..) => false,
         }
     }
 }
@@ -93,6 +96,8 @@ pub(crate) enum Answer {
     StoredBatch(Bytes, LogPosition),
     /// The answer of a sealed shard to a freeze: as `Pending`, and the children, which the freeze has missed.
     SealedPending(Vec<(Pending, u64)>, Vec<ShardId>),
+    /// An encoded list with the outcome that the shard would repeat; empty if it would run the request.
+    Recalled(Bytes),
 }
 
 /// Why a shard has no answer.
@@ -112,6 +117,9 @@ pub(crate) enum ShardError {
     Split(ShardId, ShardId),
     /// A consumer refuses writes. Only a cluster at feature version 5 has consumers.
     BacklogFull,
+    /// A conversion has closed it. This and the next occur only at feature version 6.
+    Paused,
+    ReadOnly,
 }
 
 type Response = Result<Answer, ShardError>;
@@ -123,6 +131,7 @@ tagged!(Call {
     3 => Renew { 0: id, 1: is_reservation },
     4 => List {},
     5 => Snapshot { 0: call },
+    6 => Recall { 0: request, 1: fence },
 } put(writer) {
     Call::Propose(command, wait) => put_proposal(writer, command, *wait),
     Call::Backup(command, wait) => put_proposal(writer, command, *wait),
@@ -139,6 +148,7 @@ tagged!(Answer {
     3 => Snapshot { 0: answer },
     4 => StoredBatch { 0: outcome, 1: position },
     5 => SealedPending { 0: parts, 1: children },
+    6 => Recalled { 0: outcomes },
 });
 tagged!(ShardError {
     1 => NotLeader { 0: node },
@@ -149,6 +159,8 @@ tagged!(ShardError {
     6 => Dropped {},
     7 => Split { 0: low, 1: high },
     8 => BacklogFull {},
+    9 => Paused {},
+    10 => ReadOnly {},
 });
 
 fn put_proposal(writer: &mut Writer, command: &impl Field, wait: Wait) {
@@ -166,6 +178,8 @@ impl From<WriteError> for ShardError {
             WriteError::Refused(refused) if refused.named() == Some(NamedRefusal::BacklogFull) => {
                 ShardError::BacklogFull
             }
+            WriteError::Refused(refused) if refused.named() == Some(NamedRefusal::ReadOnly) => ShardError::ReadOnly,
+            error if error.is_paused() => ShardError::Paused,
             error if error.effect() == Effect::None => ShardError::Unavailable(error.to_string()),
             error => ShardError::Unknown(error.to_string()),
         }
@@ -173,6 +187,14 @@ impl From<WriteError> for ShardError {
 }
 
 impl ShardError {
+    pub(super) fn of_read(error: ReadError) -> Self {
+        match error {
+            ReadError::NotLeader { leader, .. } => ShardError::NotLeader(leader.map(|hint| hint.node.0)),
+            error if error.is_paused() => ShardError::Paused,
+            error => ShardError::Unavailable(error.to_string()),
+        }
+    }
+
     /// Whether the shard would give the same answer again.
     pub(super) fn is_final(&self) -> bool {
         match self {
@@ -180,6 +202,8 @@ impl ShardError {
             | ShardError::BacklogFull
             | ShardError::RequestIdExpired(_)
             | ShardError::Dropped
+            | ShardError::Paused
+            | ShardError::ReadOnly
             | ShardError::Split(..) => true,
             ShardError::NotLeader(_) | ShardError::Unavailable(_) | ShardError::Unknown(_) => false,
         }
@@ -197,6 +221,8 @@ impl ShardError {
             ShardError::DiskFull(why) => return WriteError::DiskFull { why }.into(),
             ShardError::BacklogFull => return Refused::backlog_full(shard).into(),
             ShardError::RequestIdExpired(why) => return WriteError::RequestIdExpired { why }.into(),
+            ShardError::Paused => return WriteError::paused(shard).into(),
+            ShardError::ReadOnly => return Refused::read_only().into(),
             ShardError::Dropped => {
                 let problem = format!("the keyspace of shard {shard} was dropped during the transaction");
                 return Refused::Malformed { field: "keyspace", problem }.into();
@@ -271,5 +297,17 @@ mod tests {
         let full = ShardError::from(WriteError::from(Refused::backlog_full(ShardId(4))));
         assert!(full.is_final());
         assert_eq!(encode_answer(Err(full)), [1, 1, 8][..]);
+    }
+
+    #[test]
+    fn conversion_golden_bytes() {
+        let id = RequestId { client: 4, sequence: 5, first_sent: Stamp(6), lowest_unanswered: 1 };
+        let call = Call::Recall(id, Fence(10));
+        let bytes = kvorum_storage::golden::golden("1 u64:2 u32:3 6 u64:0 u64:4 u64:5 u64:6 u64:1 u64:10");
+        assert_eq!(encode_call(ShardId(2), Duration::from_millis(3), &call), bytes);
+        assert_eq!(decode_call(bytes).unwrap().2, call);
+        assert_eq!(encode_answer(Ok(Answer::Recalled("x".into()))), [1, 0, 6, 0, 0, 0, 1, b'x'][..]);
+        assert_eq!(encode_answer(Err(WriteError::paused(ShardId(2)).into())), [1, 1, 9][..]);
+        assert_eq!(encode_answer(Err(WriteError::from(Refused::read_only()).into())), [1, 1, 10][..]);
     }
 }
