@@ -43,6 +43,7 @@ pub mod units;
 pub mod version;
 mod watch;
 mod write_order;
+pub mod zone;
 
 pub use error::{AdminError, Effect, ReadError, Refused, Retry, WriteError};
 pub use eviction::EvictionPolicy;

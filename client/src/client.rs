@@ -107,6 +107,18 @@ impl Client {
         self
     }
 
+    /// Names the zone (`node.zone`) that this client and all its clones run in. Replicas there are tried first. Reads
+    /// and writes at `local_quorum` are served only there, and fail while it is down. An empty name changes nothing.
+    ///
+    /// Without it, the client takes the zone of the first endpoint to answer; see [`Keyspace::with_local_quorum`].
+    #[must_use]
+    pub fn with_zone(self, zone: &str) -> Self {
+        if !zone.is_empty() {
+            self.inner.pool.name_zone(zone);
+        }
+        self
+    }
+
     /// Accepts the hashes, sets, sorted sets and lists of the Redis protocol in replies, for this client and all its
     /// clones. Call it before the first read, and check [`Entry::collection`](crate::Entry::collection) before using
     /// a value: that of a large collection is only a summary.

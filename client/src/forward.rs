@@ -5,18 +5,23 @@
 
 use crate::{
     client::{Client, Inner},
-    failure::{Failure, REQUEST_ID_EXPIRED},
+    failure::Failure,
     kv::{
         get::Origin,
         reply::{level_to_proto, unexpected_response},
         scan::{OpenScan, ShardScan},
         write::{Body, Identity, WriteContext, with_timeout},
     },
-    retry::{Attempt, Call, CallResponse, RetryPolicy, run, write_call::WriteCall},
+    retry::{
+        Attempt, Call, CallResponse, RetryPolicy, run,
+        state::CallFailure,
+        write_call::{RENEWALS_MAX, WriteCall},
+    },
     routing::{
         cache::ShardRoute,
         selector::{Health, Route},
         shard_map::Target,
+        zones::{LocalDefaults, confirm_local, mark_local},
     },
     snapshot::{GetAtCall, KeyHistoryCall, messages::Messages},
 };
@@ -50,6 +55,8 @@ pub struct Header {
     pub session_token: Bytes,
     /// Who made the request, for the change records of a write.
     pub principal: Option<Arc<str>>,
+    /// Whether a read's level `quorum` means `local_quorum`. A write at `local_quorum` then stays in this zone too.
+    pub is_local_quorum: bool,
 }
 
 /// One shard's part of a scan to forward.
@@ -113,6 +120,14 @@ impl Header {
 }
 
 impl Client {
+    /// As [`Client::with_zone`], but requests name no zone, and only [`Header::is_local_quorum`] keeps one in it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_preferred_zone(self, zone: &str) -> Self {
+        self.inner.pool.prefer_zone(zone);
+        self
+    }
+
     /// Replaces the hints about nodes.
     #[doc(hidden)]
     pub fn set_node_hints(&self, hints: &NodeHints) {
@@ -142,15 +157,16 @@ impl Client {
         let inner = &*self.inner;
         let started = Instant::now();
         let identity = if id.is_some() { Identity::None } else { Identity::Fresh };
-        let writing = WriteContext { identity, ack, ..self.keyspace(&header.keyspace).write_context() };
+        let reads_locally = header.is_local_quorum;
+        let writing = WriteContext { identity, ack, reads_locally, ..self.keyspace(&header.keyspace).write_context() };
         let write = WriteCall::new(writing, Body::Batch(operations.clone()));
         let mut call = ForwardedWrite { header, id, operations, write };
         inner.pool.cache.confirm(&header.keyspace, header.keyspace_id);
         let mut outcome = run(inner, &call, within).await;
-        // Refused at its first attempt, so never executed: the client's stamp was out of date.
-        if call.id.is_none()
-            && outcome.as_ref().is_err_and(|lost| lost.sent == 1 && lost.failure.is(REQUEST_ID_EXPIRED))
-        {
+        for _ in 0..RENEWALS_MAX {
+            if call.id.is_some() || !outcome.as_ref().is_err_and(CallFailure::is_id_refused) {
+                break;
+            }
             call.write.renew();
             outcome = run(inner, &call, within.saturating_sub(started.elapsed())).await;
         }
@@ -292,6 +308,10 @@ impl Call for ForwardedWrite<'_> {
         self.write.admit(inner, node, deadline).await
     }
 
+    fn stays_in_zone(&self, defaults: LocalDefaults) -> bool {
+        self.write.stays_in_zone(defaults)
+    }
+
     fn restamp(&self) {
         self.write.restamp();
     }
@@ -372,8 +392,12 @@ impl Call for ForwardedGet<'_> {
         self.header.session_token.clone()
     }
 
+    fn stays_in_zone(&self, _defaults: LocalDefaults) -> bool {
+        self.header.is_local_quorum
+    }
+
     fn supports_frames(&self) -> bool {
-        self.header.traceparent.is_empty()
+        self.header.traceparent.is_empty() && !self.header.is_local_quorum
     }
 
     fn to_frame(&self, _sending: &Attempt) -> Option<frame::Body> {
@@ -392,7 +416,10 @@ impl Call for ForwardedGet<'_> {
         let header = self.header.to_proto(sending, None);
         let level = Some(level_to_proto(Some(self.level)));
         let request = with_timeout(proto::GetRequest { header, key: self.key.clone(), level }, sending.budget);
-        let reply = sending.node.kv().get(request).await;
-        Ok(Reply::Unary(reply.map_err(|status| Failure::from_status(&status, &sending.node.address))?.into_inner()))
+        let node = &*sending.node.address;
+        let reply = sending.node.kv().get(mark_local(request, self.header.is_local_quorum)).await;
+        let reply = reply.map_err(|status| Failure::from_status(&status, node))?.into_inner();
+        confirm_local(reply.receipt.as_ref(), self.header.is_local_quorum, node)?;
+        Ok(Reply::Unary(reply))
     }
 }

@@ -20,6 +20,7 @@ use crate::{
     routing::{
         selector::Route,
         shard_map::{Address, Target},
+        zones::{LocalDefaults, confirm_local, mark_local},
     },
     transport::convert,
 };
@@ -43,12 +44,24 @@ pub(crate) struct ReadContext {
     pub(crate) keyspace: Arc<str>,
     pub(crate) timeout: Duration,
     pub(crate) level: Option<ReadLevel>,
+    /// Whether `level`, which is then `Quorum`, means `local_quorum`.
+    pub(crate) is_local_quorum: bool,
     pub(crate) session: Option<Arc<SessionState>>,
     /// The handle's own session, used when the keyspace's default level is `session`.
     pub(crate) implicit_session: Arc<SessionState>,
 }
 
 impl ReadContext {
+    pub(crate) fn set_level(&mut self, level: ReadLevel) {
+        self.level = Some(level);
+        self.is_local_quorum = false;
+    }
+
+    /// As [`Call::stays_in_zone`].
+    pub(crate) fn stays_in_zone(&self, defaults: LocalDefaults) -> bool {
+        self.is_local_quorum || (self.level.is_none() && defaults.reads)
+    }
+
     /// The level to request in an attempt.
     pub(crate) fn level_sent(&self, elapsed: Duration) -> Option<ReadLevel> {
         self.level.map(|level| level_after(level, elapsed))
@@ -134,6 +147,13 @@ impl Origin<'_> {
         }
     }
 
+    pub(crate) fn is_local_quorum(&self) -> bool {
+        match self {
+            Origin::Own(context) => context.is_local_quorum,
+            Origin::Forwarded(header) => header.is_local_quorum,
+        }
+    }
+
     /// The header of an attempt. A forwarded one has its caller's session token instead of `own_token`.
     pub(crate) fn header(&self, attempt: &Attempt, own_token: Bytes) -> Option<proto::RequestHeader> {
         match self {
@@ -201,7 +221,7 @@ impl Get {
 
     /// Sets the read level: how fresh the result must be.
     pub fn level(mut self, level: ReadLevel) -> Self {
-        self.context.level = Some(level);
+        self.context.set_level(level);
         self
     }
 
@@ -247,8 +267,13 @@ impl Call for Get {
         self.avoided.as_ref()
     }
 
+    fn stays_in_zone(&self, defaults: LocalDefaults) -> bool {
+        self.context.stays_in_zone(defaults)
+    }
+
+    /// A frame cannot name the level `local_quorum`.
     fn supports_frames(&self) -> bool {
-        true
+        !self.context.is_local_quorum
     }
 
     fn to_frame(&self, attempt: &Attempt) -> Option<Body> {
@@ -269,8 +294,10 @@ impl Call for Get {
         let level = Some(level_to_proto(self.context.level_sent(attempt.elapsed)));
         let request = proto::GetRequest { header: Some(header), key: self.key.clone(), level };
         let node = &*attempt.node.address;
-        let reply = attempt.node.kv().get(with_timeout(request, attempt.budget)).await;
+        let is_local = self.context.is_local_quorum;
+        let reply = attempt.node.kv().get(mark_local(with_timeout(request, attempt.budget), is_local)).await;
         let reply = reply.map_err(|status| Failure::from_status(&status, node))?.into_inner();
+        confirm_local(reply.receipt.as_ref(), is_local, node)?;
         Ok((meta_from(reply.receipt, node)?, reply.entry.map(entry_from), reply.context))
     }
 }

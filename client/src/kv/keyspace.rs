@@ -11,11 +11,7 @@ use super::{
     session::{Session, SessionState},
     write::{Batch, Identity, Write, WriteContext},
 };
-use crate::{
-    client::Inner,
-    options::finite,
-    routing::{refresh::refresh_briefly, selector::Health},
-};
+use crate::{client::Inner, options::finite, routing::refresh::refresh_briefly};
 use kvorum_api::{ReadLevel, proto};
 use std::{marker::PhantomData, sync::Arc, time::Duration};
 
@@ -34,6 +30,7 @@ pub struct Keyspace<M> {
     name: Arc<str>,
     timeout: Duration,
     level: Option<ReadLevel>,
+    is_local_quorum: bool,
     session: Option<Arc<SessionState>>,
     implicit_session: Arc<SessionState>,
     mode: PhantomData<M>,
@@ -61,6 +58,7 @@ impl<M> Keyspace<M> {
             name: name.into(),
             timeout,
             level: None,
+            is_local_quorum: false,
             session: None,
             implicit_session: Arc::default(),
             mode: PhantomData,
@@ -86,6 +84,26 @@ impl<M> Keyspace<M> {
     #[must_use]
     pub fn with_level(mut self, level: ReadLevel) -> Self {
         self.level = Some(level);
+        self.is_local_quorum = false;
+        self
+    }
+
+    /// Sets this handle's default read level to `local_quorum`: a majority of an AP keyspace's replicas in the
+    /// [client's zone](crate::Client::with_zone). Such a read sees every write that was acknowledged there at
+    /// [`crate::WriteAck::LocalQuorum`]. The handle sends neither to another zone.
+    ///
+    /// ```no_run
+    /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
+    /// let carts = client.with_zone("eu").keyspace("carts").leaderless().with_local_quorum();
+    /// carts.put("alice", "3 apples").ack(kvorum_client::WriteAck::LocalQuorum).await?;
+    /// assert!(carts.get("alice").await?.entry.is_some());
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn with_local_quorum(mut self) -> Self {
+        self.level = Some(ReadLevel::Quorum);
+        self.is_local_quorum = true;
         self
     }
 
@@ -110,10 +128,7 @@ impl<M> Keyspace<M> {
     #[doc(hidden)]
     pub async fn node_addresses(&self) -> Vec<String> {
         refresh_briefly(&self.inner, &self.name).await;
-        let pool = &self.inner.pool;
-        let mut addresses = pool.routable_addresses();
-        addresses.sort_by_cached_key(|address| pool.health(address).max(Health::Slow));
-        addresses.iter().map(ToString::to_string).collect()
+        self.inner.pool.routable_addresses_best_first().iter().map(ToString::to_string).collect()
     }
 
     /// Reads one key.
@@ -179,6 +194,7 @@ impl<M> Keyspace<M> {
             keyspace: self.name.clone(),
             timeout: self.timeout,
             level: self.level,
+            is_local_quorum: self.is_local_quorum,
             session: self.session.clone(),
             implicit_session: self.implicit_session.clone(),
         }
@@ -191,6 +207,7 @@ impl<M> Keyspace<M> {
             timeout: self.timeout,
             identity: Identity::Fresh,
             ack: None,
+            reads_locally: self.is_local_quorum,
             waits_for_disk_space: true,
             session: self.session.clone(),
             implicit_session: self.implicit_session.clone(),
@@ -220,8 +237,9 @@ impl Keyspace<Cp> {
     /// ```
     #[must_use]
     pub fn leaderless(&self) -> Keyspace<Ap> {
-        let Keyspace { inner, name, timeout, level, session, implicit_session, mode: PhantomData } = self.clone();
-        Keyspace { inner, name, timeout, level, session, implicit_session, mode: PhantomData }
+        let Keyspace { inner, name, timeout, level, is_local_quorum, session, implicit_session, mode: PhantomData } =
+            self.clone();
+        Keyspace { inner, name, timeout, level, is_local_quorum, session, implicit_session, mode: PhantomData }
     }
 
     /// Stores `new` only if the key holds exactly `expected`. Otherwise [`crate::ClientError::NotApplied`] carries the

@@ -26,6 +26,7 @@ use crate::{
     routing::{
         selector::Route,
         shard_map::{Address, Target},
+        zones::{LocalDefaults, confirm_local, mark_local},
     },
     snapshot::{
         ReadScope, failure_from,
@@ -108,7 +109,7 @@ impl Scan {
 
     /// Sets the read level, which applies per shard.
     pub fn level(mut self, level: ReadLevel) -> Self {
-        self.context.level = Some(level);
+        self.context.set_level(level);
         self
     }
 
@@ -481,7 +482,7 @@ impl ScanStream {
                     if *self.keyspace.get_or_insert(meta.keyspace.unwrap_or_default())
                         != meta.keyspace.unwrap_or_default()
                     {
-                        let text = "the keyspace was dropped and re-created during the scan".to_owned();
+                        let text = "the keyspace was converted, or dropped and re-created during the scan".to_owned();
                         return Err(self.fail(Failure::not_sent("UNKNOWN_KEYSPACE", text, None)));
                     }
                     if self.moment.scope().snapshot.is_some() {
@@ -553,6 +554,13 @@ impl Call for ShardScan<'_> {
         if self.request.at.is_some() { Route::Any } else { Route::of(self.level.or(default)) }
     }
 
+    fn stays_in_zone(&self, defaults: LocalDefaults) -> bool {
+        match self.origin {
+            Origin::Own(context) => context.stays_in_zone(defaults),
+            Origin::Forwarded(header) => header.is_local_quorum,
+        }
+    }
+
     fn uses_bulk_channel(&self) -> bool {
         true
     }
@@ -582,12 +590,17 @@ impl Call for ShardScan<'_> {
         let scan = request.scan.get_or_insert_default();
         scan.header = self.origin.header(attempt, token);
         scan.level = Some(level_to_proto(level));
-        open(attempt, request, self.skips_leased).await
+        open(attempt, request, self.skips_leased, self.origin.is_local_quorum()).await
     }
 }
 
 /// Starts a scan on a node and waits for its first message. Without a moment it reads the present.
-async fn open(attempt: &Attempt, request: proto::ScanAtRequest, skips_leased: bool) -> Result<OpenScan, Failure> {
+async fn open(
+    attempt: &Attempt,
+    request: proto::ScanAtRequest,
+    skips_leased: bool,
+    is_local: bool,
+) -> Result<OpenScan, Failure> {
     let node = &attempt.node;
     let to_failure = |status| Failure::from_status(&status, &node.address);
     // The timeout covers only the first message, but `grpc-timeout` would end the whole stream, so the client enforces
@@ -597,11 +610,14 @@ async fn open(attempt: &Attempt, request: proto::ScanAtRequest, skips_leased: bo
         let (metadata, stream, _) = response.map_err(|status| failure_from(&status, &node.address))?.into_parts();
         (metadata, Messages::At(stream))
     } else {
-        let response = node.scans().scan(with_metadata(request.scan.unwrap_or_default(), skips_leased)).await;
+        let request = with_metadata(request.scan.unwrap_or_default(), skips_leased);
+        let response = node.scans().scan(mark_local(request, is_local)).await;
         let (metadata, stream, _) = response.map_err(to_failure)?.into_parts();
         (metadata, Messages::Plain(stream))
     };
-    let first = messages.next().await.map_err(to_failure)?;
+    let first: Option<proto::ScanAtReply> = messages.next().await.map_err(to_failure)?;
+    let receipt = first.as_ref().and_then(|message| message.scan.as_ref()?.receipt.as_ref());
+    confirm_local(receipt, is_local, &node.address)?;
     Ok(OpenScan { first, messages, skips_leased: metadata.contains_key(SKIP_LEASED) })
 }
 

@@ -11,9 +11,11 @@ use super::{
 use crate::{
     client::Inner,
     error::ClientError,
-    failure::REQUEST_ID_EXPIRED,
     options::finite,
-    retry::{request_id::RequestId, write_call::WriteCall},
+    retry::{
+        request_id::RequestId,
+        write_call::{RENEWALS_MAX, WriteCall},
+    },
 };
 use bytes::Bytes;
 use kvorum_api::{Refused, WriteAck, limits, proto};
@@ -39,6 +41,8 @@ pub(crate) struct WriteContext {
     pub(crate) identity: Identity,
     /// `None` uses the keyspace's default.
     pub(crate) ack: Option<WriteAck>,
+    /// Whether the handle reads at `local_quorum`.
+    pub(crate) reads_locally: bool,
     /// `false` ends the write at the first `DISK_FULL`, for a caller that retries by itself.
     pub(crate) waits_for_disk_space: bool,
     pub(crate) session: Option<Arc<SessionState>>,
@@ -241,20 +245,20 @@ pub(crate) async fn start(context: WriteContext, body: Body) -> Result<Written, 
     let started = Instant::now();
     let is_fresh = matches!(context.identity, Identity::Fresh);
     let mut call = WriteCall::new(context, body);
-    let error = match call.send_until(timeout).await {
-        Ok(outcome) => return outcome,
-        Err(error) => error,
-    };
-    // An id rejected as expired on its first send was never executed, since no other copy exists. This happens after
-    // the machine was suspended. Retry once with a fresh stamp and id.
-    if is_fresh && error.sent == 1 && error.failure.is(REQUEST_ID_EXPIRED) {
-        call.renew();
-        return match call.send_until(timeout.saturating_sub(started.elapsed())).await {
-            Ok(outcome) => outcome,
-            Err(error) => Err(call.into_error(error, timeout)),
+    let mut renewals = 0;
+    let mut left = timeout;
+    loop {
+        let error = match call.send_until(left).await {
+            Ok(outcome) => return outcome,
+            Err(error) => error,
         };
+        if !is_fresh || !error.is_id_refused() || renewals == RENEWALS_MAX {
+            return Err(call.into_error(error, timeout));
+        }
+        call.renew();
+        renewals += 1;
+        left = timeout.saturating_sub(started.elapsed());
     }
-    Err(call.into_error(error, timeout))
 }
 
 /// The request with its deadline in the `grpc-timeout` header.

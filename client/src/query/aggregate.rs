@@ -137,7 +137,7 @@ impl Aggregate {
     /// How fresh each shard's rows must be. The default is the keyspace's level, except that `session` on an AP
     /// keyspace becomes `quorum` outside of a [`crate::Session`].
     pub fn level(mut self, level: ReadLevel) -> Self {
-        self.reading.level = Some(level);
+        self.reading.set_level(level);
         self
     }
 

@@ -3,6 +3,7 @@
 use crate::{
     failure::Failure,
     kv::{get::ReadContext, reply::meta_from},
+    routing::zones::confirm_local,
     snapshot::ReadScope,
 };
 use kvorum_api::{
@@ -138,6 +139,7 @@ pub(super) fn note_receipt(
     reading: &ReadContext,
     node: &str,
 ) -> Result<Receipt, Failure> {
+    confirm_local(receipt.as_ref(), reading.is_local_quorum, node)?;
     let delivered = meta_from(receipt, node)?;
     reading.observe(&delivered);
     Ok(delivered.receipt)

@@ -12,6 +12,7 @@ use crate::{
     routing::{
         selector::Route,
         shard_map::{Address, Target},
+        zones::{LocalDefaults, mark_local},
     },
     snapshot::{
         failure_from,
@@ -51,11 +52,12 @@ pub(super) trait QueryRequest: Clone + Send + Sync {
 pub(super) struct QuerySender<'a> {
     sending: &'a Attempt,
     deadline: Option<Instant>,
+    is_local_quorum: bool,
 }
 
 impl QuerySender<'_> {
     pub(super) fn request<T>(&self, message: T) -> Request<T> {
-        let mut request = Request::new(message);
+        let mut request = mark_local(Request::new(message), self.is_local_quorum);
         if let Some(deadline) = self.deadline {
             request.set_timeout(deadline.saturating_duration_since(Instant::now()));
         }
@@ -141,6 +143,10 @@ impl<Q: QueryRequest> Call for QueryCall<Q> {
         Route::Any
     }
 
+    fn stays_in_zone(&self, defaults: LocalDefaults) -> bool {
+        self.reading.stays_in_zone(defaults)
+    }
+
     fn uses_bulk_channel(&self) -> bool {
         true
     }
@@ -164,7 +170,7 @@ impl<Q: QueryRequest> Call for QueryCall<Q> {
     async fn send(&self, _inner: &Inner, sending: &Attempt) -> Result<Self::Reply, Failure> {
         let mut request = self.request.clone();
         request.prepare(&self.reading, sending);
-        let sender = QuerySender { sending, deadline: self.deadline };
+        let sender = QuerySender { sending, deadline: self.deadline, is_local_quorum: self.reading.is_local_quorum };
         let mut messages = request.open(&sender).await?;
         let first = messages.next().await.map_err(|status| Failure::from_status(&status, &sending.node.address))?;
         Ok((first, messages))

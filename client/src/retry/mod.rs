@@ -28,6 +28,7 @@ use crate::{
         cache::ShardRoute,
         selector::{Health, Route},
         shard_map::{Address, Target},
+        zones::LocalDefaults,
     },
     transport::connection::Connection,
 };
@@ -35,7 +36,7 @@ use bytes::Bytes;
 use direct::{DirectCall, DirectSender};
 use framed::FramedCall;
 use kvorum_api::{
-    Effect, Mode, ReadLevel, Retry, WriteAck,
+    Effect, ReadLevel, Retry, WriteAck,
     frame::{Body, Outcome},
 };
 use state::{CallFailure, RetryState};
@@ -113,6 +114,11 @@ pub(crate) trait Call: Sync {
     fn retry_policy(&self) -> RetryPolicy;
     /// The bytes it counts against the in-flight limit.
     fn bytes(&self) -> usize;
+
+    /// Whether only the client's zone may serve it, in an AP keyspace with these defaults.
+    fn stays_in_zone(&self, _defaults: LocalDefaults) -> bool {
+        false
+    }
 
     /// How many times [`crate::Options::attempt_timeout`] the next attempt gets.
     fn attempt_scale(&self) -> u32 {
@@ -356,9 +362,10 @@ async fn run_rounds<C: Call>(
 
 fn route<C: Call>(inner: &Inner, call: &C) -> Route {
     let cache = &inner.pool.cache;
-    match cache.mode(call.keyspace()) {
-        Some(Mode::Ap) => Route::Nearest,
-        Some(Mode::Cp) | None => call.route(cache.default_level(call.keyspace())),
+    match cache.local_defaults(call.keyspace()) {
+        Some(defaults) if call.stays_in_zone(defaults) => Route::Local,
+        Some(_) => Route::Nearest,
+        None => call.route(cache.default_level(call.keyspace())),
     }
 }
 
@@ -405,6 +412,9 @@ async fn try_node<C: Call>(
         && !inner.pool.cache.can_route(call.keyspace())
     {
         return Err(unknown.clone());
+    }
+    if route(inner, call) == Route::Local {
+        inner.pool.check_local(&node)?;
     }
     call.admit(inner, address, deadline).await?;
     // Calls in a frame are never forwarded.

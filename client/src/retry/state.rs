@@ -6,7 +6,7 @@
 
 use crate::{
     client::Inner,
-    failure::{CLIENT_OVERLOADED, DEADLINE_EXCEEDED, Failure, QUOTA_EXCEEDED},
+    failure::{CLIENT_OVERLOADED, DEADLINE_EXCEEDED, Failure, QUOTA_EXCEEDED, REQUEST_ID_EXPIRED},
     options::Options,
     retry::{RetryPolicy, attempt_log::AttemptLog},
     routing::shard_map::Address,
@@ -32,6 +32,15 @@ pub(crate) struct CallFailure {
     pub(crate) failure: Failure,
     /// How many times the request was handed to a connection.
     pub(crate) sent: u32,
+}
+
+impl CallFailure {
+    /// Whether the request id was refused while no attempt of this call was in doubt, whose reason would be the call's.
+    /// An id that only this call has sent was then never executed. That happens after the machine was suspended, and
+    /// after a conversion to AP.
+    pub(crate) fn is_id_refused(&self) -> bool {
+        self.failure.is(REQUEST_ID_EXPIRED)
+    }
 }
 
 /// The retry state of one call.
@@ -274,6 +283,17 @@ mod tests {
         state.record(&failure(Effect::Unknown, Retry::SameRequestId), RetryPolicy::WithSameId);
         state.record(&failure(Effect::None, Retry::Elsewhere), RetryPolicy::WithSameId);
         assert_eq!(state.into_failure(Duration::from_secs(1), true).failure.effect, Effect::Unknown);
+    }
+
+    #[test]
+    fn id_counts_as_refused_only_if_no_attempt_is_in_doubt() {
+        let expired = Failure { reason: REQUEST_ID_EXPIRED.to_owned(), ..failure(Effect::Unknown, Retry::Never) };
+        for effect in [Effect::None, Effect::Unknown] {
+            let mut state = RetryState { sent: 2, ..RetryState::default() };
+            state.record(&failure(effect, Retry::Elsewhere), RetryPolicy::WithSameId);
+            state.record(&expired, RetryPolicy::WithSameId);
+            assert_eq!(state.into_failure(Duration::from_secs(1), false).is_id_refused(), effect == Effect::None);
+        }
     }
 
     #[test]

@@ -22,7 +22,7 @@ use crate::{
         write::{Body, Identity, WriteContext, with_timeout},
     },
     retry::{Attempt, Call, RetryPolicy, run},
-    routing::{cache::ShardRoute, selector::Route, shard_map::Target},
+    routing::{cache::ShardRoute, selector::Route, shard_map::Target, zones::LocalDefaults},
     transport::convert,
 };
 use kvorum_api::{
@@ -36,6 +36,9 @@ use std::{
 };
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
+
+/// How often a write gets a new id. The handshake after a refusal may reach a node that still has an old map.
+pub(crate) const RENEWALS_MAX: u32 = 3;
 
 /// A write and its identity. Retries resend it unchanged, except for the stamp and the ack watermark.
 #[derive(Debug)]
@@ -207,6 +210,13 @@ impl Call for WriteCall {
             // No id: the write has not been sent yet, or the keyspace does not deduplicate (AP).
             Identity::Fresh | Identity::None => RetryPolicy::Never,
         }
+    }
+
+    /// A caller that names no zone, and does not read at `local_quorum`, keeps its failover to other zones.
+    fn stays_in_zone(&self, defaults: LocalDefaults) -> bool {
+        let context = &self.context;
+        let is_local = context.ack.map_or(defaults.writes, |ack| ack == WriteAck::LocalQuorum);
+        is_local && (context.reads_locally || defaults.reads || context.inner.pool.names_zone())
     }
 
     fn waits_for_disk_space(&self) -> bool {

@@ -9,7 +9,10 @@
 //! the keyspace's tickets. So no shard receives an ack watermark above a write that the new map sends to it. Keyspace
 //! ids only grow, so a lagging node's map with a lower id is ignored.
 
-use super::shard_map::{Address, KeyspaceMap, Target};
+use super::{
+    shard_map::{Address, KeyspaceMap, Target},
+    zones::LocalDefaults,
+};
 use crate::retry::inflight::{InflightWrites, Ticket, WindowFull};
 use kvorum_api::{KeyspaceId, Mode, ReadLevel, ShardId, Sharding, proto};
 use parking_lot::Mutex;
@@ -128,6 +131,11 @@ impl RoutingCache {
 
     pub(crate) fn default_level(&self, keyspace: &str) -> Option<ReadLevel> {
         self.known.lock().get(keyspace).and_then(|map| map.read_level)
+    }
+
+    /// `None` unless the keyspace is known to be AP.
+    pub(crate) fn local_defaults(&self, keyspace: &str) -> Option<LocalDefaults> {
+        self.known.lock().get(keyspace).filter(|map| map.mode == Mode::Ap).map(|map| map.local_defaults)
     }
 
     pub(crate) fn mode(&self, keyspace: &str) -> Option<Mode> {

@@ -4,3 +4,4 @@ pub(crate) mod cache;
 pub(crate) mod refresh;
 pub(crate) mod selector;
 pub(crate) mod shard_map;
+pub(crate) mod zones;

@@ -5,6 +5,9 @@
 //!   then the leader and the endpoints.
 //! - `Route::Nearest`: likewise, but strictly by latency, because the replica that served a session has what the
 //!   session has seen.
+//! - `Route::Local`: as `Nearest`, without the nodes of other zones.
+//!
+//! Among the replicas, and among the endpoints, those of the client's zone come first.
 //!
 //! Slow nodes go last, followed by those that just failed. Unresponsive nodes cost a timeout, so they are skipped
 //! unless all are unresponsive.
@@ -25,6 +28,8 @@ pub(crate) enum Route {
     Any,
     /// Any replica of an AP keyspace, preferring the lowest recent latency to rotation.
     Nearest,
+    /// As `Nearest`, but only in the client's zone: a call at `local_quorum`.
+    Local,
 }
 
 impl Route {
@@ -69,6 +74,28 @@ pub(crate) struct SelectionInputs<'a> {
     pub(crate) endpoints: &'a [Address],
     /// Round-robin counter.
     pub(crate) rotation: usize,
+    /// The addresses in other zones than the client's, sorted.
+    pub(crate) foreign: &'a [Address],
+}
+
+impl<'a> SelectionInputs<'a> {
+    fn is_foreign(&self, address: &Address) -> bool {
+        self.foreign.binary_search(address).is_ok()
+    }
+
+    /// The replicas in the order of a route that needs no leader. Each group is ordered only once it is reached.
+    fn ranked_replicas(self, route: Route, stats: impl Fn(&str) -> NodeStats) -> impl Iterator<Item = &'a Address> {
+        let groups = [(false, true), (false, false), (true, true), (true, false)];
+        groups.into_iter().flat_map(move |(is_foreign, is_endpoint)| {
+            let is_member =
+                |it: &&Address| self.is_foreign(it) == is_foreign && self.endpoints.contains(it) == is_endpoint;
+            let group: Vec<&'a Address> = self.replicas.iter().filter(is_member).collect();
+            match route {
+                Route::Nearest | Route::Local => fastest_first(group, self.rotation, &stats),
+                Route::Any | Route::Leader => near_first(group, self.rotation, &stats),
+            }
+        })
+    }
 }
 
 /// Orders the nodes for one round.
@@ -83,21 +110,21 @@ pub(crate) fn order(
     match route {
         Route::Leader => {
             all.extend(inputs.leader);
-            all.extend(inputs.replicas);
+            all.extend(inputs.replicas.iter().filter(|replica| !inputs.is_foreign(replica)));
+            all.extend(inputs.replicas.iter().filter(|replica| inputs.is_foreign(replica)));
         }
         Route::Any => {
-            let (named, others) = inputs.replicas.iter().partition(|replica| inputs.endpoints.contains(replica));
-            all.extend(near_first(named, inputs.rotation, &stats));
-            all.extend(near_first(others, inputs.rotation, &stats));
+            all.extend(inputs.ranked_replicas(route, &stats));
             all.extend(inputs.leader);
         }
-        Route::Nearest => {
-            let (named, others) = inputs.replicas.iter().partition(|replica| inputs.endpoints.contains(replica));
-            all.extend(fastest_first(named, inputs.rotation, &stats));
-            all.extend(fastest_first(others, inputs.rotation, &stats));
-        }
+        Route::Nearest | Route::Local => all.extend(inputs.ranked_replicas(route, &stats)),
     }
-    all.extend(endpoints);
+    all.extend(endpoints.clone().filter(|endpoint| !inputs.is_foreign(endpoint)));
+    all.extend(endpoints.filter(|endpoint| inputs.is_foreign(endpoint)));
+    // Without any node in the zone the others stay, for a newer map or an error that names the cause.
+    if route == Route::Local && all.iter().any(|address| !inputs.is_foreign(address)) {
+        all.retain(|address| !inputs.is_foreign(address));
+    }
     let mut by_health: [VecDeque<Address>; 4] = Default::default();
     for (index, address) in all.iter().enumerate() {
         if !all[..index].contains(address) {
@@ -124,22 +151,15 @@ pub(crate) fn first_of_healthy<'a>(
     stats: impl Fn(&str) -> NodeStats,
 ) -> Option<(&'a Address, Option<Duration>)> {
     let mut best_latency = None;
-    for replica in inputs.replicas {
+    let may_serve = |replica: &&Address| route != Route::Local || !inputs.is_foreign(replica);
+    for replica in inputs.replicas.iter().filter(may_serve) {
         let NodeStats { health: Health::Good, latency } = stats(replica) else { return None };
         best_latency = best_latency.into_iter().chain(latency).min();
     }
     if route == Route::Leader {
         return Some((inputs.replicas.iter().find(|replica| Some(*replica) == inputs.leader)?, best_latency));
     }
-    let mut candidates: Vec<_> = inputs.replicas.iter().filter(|replica| inputs.endpoints.contains(replica)).collect();
-    if candidates.is_empty() {
-        candidates.extend(inputs.replicas);
-    }
-    let ordered = match route {
-        Route::Nearest => fastest_first(candidates, inputs.rotation, stats),
-        Route::Any | Route::Leader => near_first(candidates, inputs.rotation, stats),
-    };
-    Some((ordered.first()?, best_latency))
+    Some((inputs.ranked_replicas(route, stats).find(may_serve)?, best_latency))
 }
 
 /// Near replicas in rotation, then the rest by latency. Unmeasured ones count as near, so that they get measured.
@@ -179,8 +199,13 @@ mod tests {
     fn leader_comes_first_and_no_node_repeats() {
         let replicas = owned(&["a", "b", "c"]);
         let endpoints = owned(&["c", "x"]);
-        let inputs =
-            SelectionInputs { leader: Some(&replicas[1]), replicas: &replicas, endpoints: &endpoints, rotation: 1 };
+        let inputs = SelectionInputs {
+            leader: Some(&replicas[1]),
+            replicas: &replicas,
+            endpoints: &endpoints,
+            rotation: 1,
+            foreign: &[],
+        };
         assert_eq!(order(Route::Leader, &inputs, good), owned(&["b", "a", "c", "x"]));
     }
 
@@ -214,8 +239,13 @@ mod tests {
             };
             NodeStats { health: Health::Good, latency: Some(Duration::from_millis(ms)) }
         };
-        let inputs =
-            SelectionInputs { leader: Some(&replicas[0]), replicas: &replicas, endpoints: &endpoints, rotation: 0 };
+        let inputs = SelectionInputs {
+            leader: Some(&replicas[0]),
+            replicas: &replicas,
+            endpoints: &endpoints,
+            rotation: 0,
+            foreign: &[],
+        };
         assert_eq!(order(Route::Any, &inputs, latency), owned(&["d", "a", "c", "b", "x"]));
         assert_eq!(
             order(Route::Any, &SelectionInputs { rotation: 1, ..inputs }, latency),
@@ -249,6 +279,31 @@ mod tests {
     }
 
     #[test]
+    fn own_zone_comes_first_and_is_all_that_a_local_call_tries() {
+        let replicas = owned(&["a", "b", "c"]);
+        let endpoints = owned(&["a", "x"]);
+        let foreign = owned(&["a", "b"]);
+        let inputs = SelectionInputs {
+            leader: None,
+            replicas: &replicas,
+            endpoints: &endpoints,
+            rotation: 0,
+            foreign: &foreign,
+        };
+        for route in [Route::Leader, Route::Any, Route::Nearest] {
+            assert_eq!(order(route, &inputs, good), owned(&["c", "a", "b", "x"]));
+        }
+        let led = SelectionInputs { leader: Some(&replicas[1]), ..inputs };
+        assert_eq!(order(Route::Leader, &led, good), owned(&["b", "c", "a", "x"]));
+        let zone_down = |address: &str| match address {
+            "c" | "x" => NodeStats { health: Health::Unresponsive, latency: None },
+            other => good(other),
+        };
+        assert_eq!(order(Route::Nearest, &inputs, zone_down), owned(&["a", "b"]));
+        assert_eq!(order(Route::Local, &inputs, zone_down), owned(&["c", "x"]));
+    }
+
+    #[test]
     fn round_is_empty_without_known_nodes() {
         assert!(order(Route::Leader, &SelectionInputs::default(), good).is_empty());
     }
@@ -266,10 +321,11 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn first_of_healthy_is_the_first_of_the_round(
-            route in proptest::sample::select(&[Route::Leader, Route::Any, Route::Nearest]),
+            route in proptest::sample::select(&[Route::Leader, Route::Any, Route::Nearest, Route::Local]),
             nodes: [(bool, bool, Option<u16>); 4],
             leader in 0..4_usize,
             rotation in 0..9_usize,
+            foreign in 0..3_usize,
         ) {
             let all: Vec<Address> = (0..4).map(|number| number.to_string().into()).collect();
             let endpoints: Vec<_> = all.iter().zip(nodes).filter(|(_, it)| it.0).map(|it| it.0.clone()).collect();
@@ -280,7 +336,8 @@ mod tests {
             };
             let replicas = &all[..3];
             let endpoints = &endpoints;
-            let inputs = SelectionInputs { leader: all.get(leader), replicas, endpoints, rotation };
+            let foreign = &all[..foreign];
+            let inputs = SelectionInputs { leader: all.get(leader), replicas, endpoints, rotation, foreign };
             match first_of_healthy(route, &inputs, stats) {
                 Some((first, _)) => assert_eq!(Some(first), order(route, &inputs, stats).front()),
                 None => assert!(nodes[0].1 || route == Route::Leader && leader == 3),

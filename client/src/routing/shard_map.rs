@@ -7,8 +7,11 @@
 //! **Invariant.** An older revision never replaces a newer one, and a shard never replaces those that it was split
 //! into. If a response names no leader, the last known leader is kept.
 
+use super::zones::LocalDefaults;
 use bytes::Bytes;
-use kvorum_api::{KeyspaceId, Mode, PlacementRange, ReadLevel, ShardId, Sharding, proto};
+use kvorum_api::{
+    KeyspaceId, Mode, PlacementRange, ReadLevel, ShardId, Sharding, WriteAck, proto, zone::LOCAL_QUORUM_LEVEL,
+};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// An address, `host:port`.
@@ -25,6 +28,7 @@ pub(crate) struct KeyspaceMap {
     pub(crate) sharding: Sharding,
     /// The default read level.
     pub(crate) read_level: Option<ReadLevel>,
+    pub(crate) local_defaults: LocalDefaults,
     pub(crate) revision: u64,
     /// The revision that the shards are from. A handshake for another keyspace raises only `revision`.
     pub(crate) shards_revision: u64,
@@ -72,6 +76,10 @@ impl KeyspaceMap {
             value_bytes_max: keyspace.value_bytes_max,
             sharding: Sharding::parse(&keyspace.shard_by).unwrap_or(Sharding::Range),
             read_level: parse_level(&keyspace.read_level),
+            local_defaults: LocalDefaults {
+                reads: keyspace.read_level == LOCAL_QUORUM_LEVEL,
+                writes: WriteAck::parse(&keyspace.write_ack) == Some(WriteAck::LocalQuorum),
+            },
             revision: known.map_or(revision, |known| known.revision.max(revision)),
             shards_revision: match known {
                 Some(known) if keeps => known.shards_revision,

@@ -12,12 +12,12 @@ use crate::{
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
-use kvorum_api::{Refused, collection};
+use kvorum_api::{Refused, collection, zone::ZONE};
 use std::{future::ready, io, net::IpAddr, time::Duration};
 use tokio::{net::TcpStream, time::timeout};
 use tonic::{
     Request, Status,
-    metadata::AsciiMetadataValue,
+    metadata::{AsciiMetadataValue, BinaryMetadataValue},
     service::{Interceptor, interceptor::InterceptedService},
     transport::{Endpoint, Uri},
 };
@@ -42,6 +42,7 @@ pub(crate) enum AcceptedTypes {
 pub struct CommonMetadata {
     authorization: Authorization,
     accepted: AcceptedTypes,
+    zone: Option<BinaryMetadataValue>,
 }
 
 impl Interceptor for CommonMetadata {
@@ -54,6 +55,9 @@ impl Interceptor for CommonMetadata {
         }
         if self.accepted == AcceptedTypes::Streams {
             request.metadata_mut().insert(collection::STREAMS_HEADER, AsciiMetadataValue::from_static("1"));
+        }
+        if let Some(zone) = &self.zone {
+            request.metadata_mut().insert_bin(ZONE, zone.clone());
         }
         Ok(request)
     }
@@ -91,6 +95,8 @@ pub(crate) struct ChannelFactory {
     authorization: Authorization,
     connect_timeout: Duration,
     pub(crate) accepted: AcceptedTypes,
+    /// The zone that every request names.
+    pub(crate) zone: Option<String>,
 }
 
 impl ChannelFactory {
@@ -105,7 +111,7 @@ impl ChannelFactory {
             (None, None) => None,
         };
         let authorization = security.credentials.as_ref().map(Authorization::new).transpose()?.unwrap_or_default();
-        Ok(ChannelFactory { connector, authorization, connect_timeout, accepted: AcceptedTypes::Plain })
+        Ok(ChannelFactory { connector, authorization, connect_timeout, accepted: AcceptedTypes::Plain, zone: None })
     }
 
     pub(crate) fn with_token(self, token: String) -> Result<Self, Refused> {
@@ -164,7 +170,8 @@ impl ChannelFactory {
             }
         };
         let authorization = self.authorization.clone();
-        let metadata = CommonMetadata { authorization, accepted: self.accepted };
+        let zone = self.zone.as_ref().map(|zone| BinaryMetadataValue::from_bytes(zone.as_bytes()));
+        let metadata = CommonMetadata { authorization, accepted: self.accepted, zone };
         InterceptedService::new(channel, metadata)
     }
 }

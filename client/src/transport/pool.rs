@@ -28,6 +28,7 @@ use crate::{
         cache::{RoutingCache, ShardRoute},
         selector::{Health, NodeStats, Route, SelectionInputs, first_of_healthy, order},
         shard_map::{Address, Target},
+        zones::Zones,
     },
     watch::connection::WatchConnection,
 };
@@ -73,6 +74,7 @@ struct PoolState {
     /// When each node last reported that it is poisoned. Its cluster map is frozen until it restarts.
     poisoned: BTreeMap<Address, Instant>,
     routing: Routing,
+    zones: Zones,
 }
 
 /// The open stream to the node that a call tries first.
@@ -135,6 +137,7 @@ impl ConnectionPool {
                 members_revision: 0,
                 poisoned: BTreeMap::new(),
                 routing: Routing::default(),
+                zones: Zones::default(),
             }),
             context: Arc::new(context),
             credential_changes: AtomicUsize::new(0),
@@ -167,6 +170,7 @@ impl ConnectionPool {
         let mut known = self.known.lock();
         let mut channels = replace(known.channels.clone())?;
         channels.accepted = known.channels.accepted;
+        channels.zone.clone_from(&known.channels.zone);
         for address in known.endpoints.iter() {
             channels.check(address)?;
         }
@@ -183,6 +187,33 @@ impl ConnectionPool {
             known.channels.accepted = types;
             known.nodes.clear();
         }
+    }
+
+    pub(crate) fn prefer_zone(&self, zone: &str) {
+        self.known.lock().zones.set_own(zone);
+    }
+
+    /// Also names the zone in every request. Replaces every connection, as [`ConnectionPool::accept`] does.
+    pub(crate) fn name_zone(&self, zone: &str) {
+        let mut known = self.known.lock();
+        known.zones.set_own(zone);
+        known.channels.zone = Some(zone.to_owned());
+        known.nodes.clear();
+    }
+
+    pub(crate) fn names_zone(&self) -> bool {
+        self.known.lock().channels.zone.is_some()
+    }
+
+    /// Refuses a node of another zone for a call at `local_quorum`, unless the request names the zone. Then the node
+    /// judges, which also knows whether that zone has replicas.
+    pub(crate) fn check_local(&self, node: &Connection) -> Result<(), Failure> {
+        let known = self.known.lock();
+        if known.channels.zone.is_some() {
+            return Ok(());
+        }
+        // The next handshake may bring a newer map, or reach another node behind a load balancer.
+        known.zones.check_local(&node.address).inspect_err(|_| node.reset_handshake())
     }
 
     pub(crate) fn endpoints(&self) -> Arc<[Address]> {
@@ -208,13 +239,16 @@ impl ConnectionPool {
             return false;
         }
         let shard_route = self.cache.route(keyspace, target);
-        let needs_leader = route() == Route::Leader;
+        let route = route();
         let known = self.known.lock();
         let is_unreachable = |address: &Address| known.nodes.get(address).is_some_and(|node| node.is_unreachable());
         match (known.routing, shard_route) {
             (Routing::Endpoints, _) => true,
             (Routing::Auto, Some(shard_route)) => match &shard_route.leader {
-                Some(leader) if needs_leader => is_unreachable(leader),
+                Some(leader) if route == Route::Leader => is_unreachable(leader),
+                _ if route == Route::Local => {
+                    shard_route.replicas.iter().all(|it| known.zones.is_foreign(it) || is_unreachable(it))
+                }
                 _ => shard_route.replicas.iter().all(is_unreachable),
             },
             (Routing::Auto | Routing::Direct, _) => false,
@@ -530,6 +564,7 @@ impl ConnectionPool {
             replicas: shard_route.as_ref().map_or(&[], |shard_route| &shard_route.replicas),
             endpoints: &entry_points,
             rotation,
+            foreign: nodes.zones.avoided(route, &nodes.endpoints),
         };
         let endpoints = if self.may_forward.load(Ordering::Relaxed) { inputs.endpoints } else { &[] };
         let candidates = inputs.replicas.iter().chain(endpoints).filter_map(|address| nodes.nodes.get(address));
@@ -552,7 +587,8 @@ impl ConnectionPool {
         let rotation = self.rotation.load(Ordering::Relaxed);
         let leader = shard_route.leader.as_ref();
         let replicas = &*shard_route.replicas;
-        let inputs = SelectionInputs { leader, replicas, endpoints: &known.endpoints, rotation };
+        let foreign = known.zones.avoided(route, &known.endpoints);
+        let inputs = SelectionInputs { leader, replicas, endpoints: &known.endpoints, rotation, foreign };
         let (address, best_latency) = first_of_healthy(route, &inputs, stats)?;
         let node = known.nodes.get(address).filter(|node| node.has_handshake())?;
         let stream = node.ready_stream()??;
@@ -604,6 +640,15 @@ impl ConnectionPool {
     pub(crate) fn routable_addresses(&self) -> Vec<Address> {
         let routing = self.known.lock().routing;
         if routing == Routing::Endpoints { self.endpoints().to_vec() } else { self.addresses() }
+    }
+
+    /// The routable addresses, with failed and unresponsive nodes last, and otherwise the client's zone first.
+    pub(crate) fn routable_addresses_best_first(&self) -> Vec<Address> {
+        let mut all = self.routable_addresses();
+        let known = self.known.lock();
+        let foreign = known.zones.avoided(Route::Any, &known.endpoints);
+        all.sort_by_cached_key(|it| (node_stats(&known, it).health.max(Health::Slow), foreign.contains(it)));
+        all
     }
 
     /// The routable addresses, beginning with another at each turn, and with failed and unresponsive nodes last.
@@ -663,6 +708,7 @@ impl ConnectionPool {
             return Err(Failure::not_sent("WRONG_CLUSTER", text, Some(address)));
         }
         known.cluster = Some(reply.cluster);
+        known.zones.update(address, reply.node, &reply.nodes);
         let is_stale = reply.map_revision < known.members_revision;
         known.members_revision = known.members_revision.max(reply.map_revision);
         for node in reply.nodes.iter().filter(|node| !node.address.is_empty()) {
