@@ -11,7 +11,7 @@ use super::{
     ShardAssessment, ShardRecoverability,
     traces::{ReplicaTraces, Trace},
 };
-use crate::metadata::{ClusterMap, METADATA_SHARD, TornTransaction, TornTransactions};
+use crate::metadata::{ClusterMap, KeyspaceRow, METADATA_SHARD, TornTransaction, TornTransactions};
 use kvorum_api::{NodeId, ShardId};
 use kvorum_storage::txn::TxnId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -95,6 +95,10 @@ pub(super) fn find(
             let Some(keyspace) = map.shards.get(shard).and_then(|row| map.keyspaces.get(&row.keyspace)) else {
                 continue;
             };
+            // The list is stored in every region.
+            if keyspace.options.zones.is_resident && map.region_of(*shard).is_some() {
+                continue;
+            }
             for key in &trace.keys {
                 key_bytes += key.len() + size_of::<ShardId>();
                 if key_bytes <= KEY_BYTES_MAX {
@@ -115,7 +119,10 @@ fn shards_at_risk(
 ) -> impl Iterator<Item = ShardId> {
     let time_ms = parts.values().map(|trace| trace.time_ms).max().unwrap_or(0);
     let primary = parts.values().find_map(|trace| trace.primary);
-    let order = move |shard: ShardId| (map.extent_of(shard).map(|(keyspace, range)| (keyspace, &range.start)), shard);
+    let order = move |shard: ShardId| {
+        let rank = |keyspace| map.keyspaces.get(&keyspace).map(KeyspaceRow::lock_rank);
+        (map.extent_of(shard).map(|(keyspace, range)| (rank(keyspace), &range.start)), shard)
+    };
     let at_risk = damaged.iter().filter(move |(shard, whole_until_ms)| match parts.get(shard) {
         // The primary may have forgotten the decision, after an entry that is lost now.
         Some(trace) => trace.is_in_doubt,

@@ -7,15 +7,15 @@ use super::{
     TxnError,
     coordinator::{Coordinator, Outcome},
     parts::Parts,
-    plan::{Shards, check_failure, plan_error, with_version},
-    recall::{Recall, needs_recall},
+    plan::{Shards, check_failure, is_converted, plan_error, with_version},
+    recall::Recall,
     run::Run,
 };
 use crate::{
     metadata::ClusterMap,
     replicator::{RequestContext, WriteResult},
 };
-use kvorum_api::{Effect, KeyspaceId, Mode, ReadLevel, Receipt, ShardId, Version, VersionVector, WriteError};
+use kvorum_api::{Effect, KeyspaceId, Mode, ReadLevel, Receipt, ShardId, Version, VersionVector, WriteAck, WriteError};
 use kvorum_storage::{
     Condition, Operation, OperationResult, Outcome as WriteOutcome, WriteCommand,
     command::{OperationStatus, Previous},
@@ -69,16 +69,23 @@ pub(super) async fn recall(
 ) -> Result<Option<WriteResult>, WriteError> {
     let Some((id, first)) = command.request.zip(command.operations.first()) else { return Ok(None) };
     let map = coordinator.router.map();
-    let shards =
-        Shards::of(&map, keyspace).map_err(|refused| write_error(plan_error(&map, [keyspace], refused), ShardId(0)))?;
-    if !needs_recall(&map.keyspaces[&keyspace], Some(&id)) {
-        return Ok(None);
-    }
+    let Some(shards) = Shards::even_if_dropped(&map, keyspace) else { return Ok(None) };
     let home = shards.holding(first.key());
+    if is_converted(&map, keyspace) {
+        return Err(WriteError::paused(home));
+    }
     let key = shards.sharding.key(first.key());
     let recall = Recall { coordinator, map: &map, deadline };
     let outcome = recall.write(keyspace, &key, id, home).await.map_err(|error| write_error(error, home))?;
-    outcome.map(|outcome| result_of(coordinator, &map, home, &command.operations, outcome)).transpose()
+    let Some(outcome) = outcome else { return Ok(None) };
+    let mut result = result_of(coordinator, &map, home, &command.operations, outcome)?;
+    if map.mode_of(home) == Mode::Ap {
+        // The conversion has copied its effect to every replica.
+        let durable_replicas = map.replicas_of(home).len() as u32;
+        result.receipt =
+            Receipt { mode: Mode::Ap, level: None, ack: Some(WriteAck::All), durable_replicas, ..result.receipt };
+    }
+    Ok(Some(result))
 }
 
 fn step_of(operation: &Operation) -> Step {

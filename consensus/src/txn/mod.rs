@@ -307,8 +307,8 @@ impl Transactions {
         batch::write(&self.coordinator, keyspace, command, context).await
     }
 
-    /// The result that a write to a CP keyspace had before a conversion; `None` if it must run. Call it before a write
-    /// to one shard for which [`needs_recall`] holds.
+    /// The result that a write had before its keyspace was converted; `None` if it was not executed there. Call it
+    /// before a write to one shard for which [`needs_recall`] holds.
     ///
     /// # Errors
     /// The request id has expired, or the old shard did not answer. The write must not run then.

@@ -4,25 +4,17 @@
 //! descendant of it. It therefore has the request's stored outcome. After a conversion it is in the successor of the
 //! earlier one's keyspace, which recalls the outcome.
 
-use crate::metadata::{ClusterMap, KeyspaceRow};
+use crate::metadata::ClusterMap;
 use bytes::Bytes;
 use kvorum_api::{KeyspaceId, ShardId};
 use kvorum_storage::{planted, txn::Part};
 use std::{collections::BTreeMap, ops::Index};
 
-/// The place of a keyspace in the order of locking. A conversion changes neither of its parts.
-pub(super) type KeyspaceRank = (KeyspaceId, String);
-
-/// The name tells a converted keyspace from its undropped source.
-pub(super) fn keyspace_rank(row: &KeyspaceRow) -> KeyspaceRank {
-    (row.origin(), row.name.clone())
-}
-
 #[derive(Default)]
 pub(crate) struct Parts {
     by_shard: BTreeMap<ShardId, Part>,
     /// By keyspace and start of the range, so coordinators with maps of different ages lock keys in the same order.
-    order: BTreeMap<(KeyspaceRank, Bytes), ShardId>,
+    order: BTreeMap<(KeyspaceId, String, Bytes), ShardId>,
     /// For a batch, the shard of its first key. That is where its client expects the outcome to be kept.
     batch_home: Option<ShardId>,
 }
@@ -36,7 +28,8 @@ impl Parts {
     pub(super) fn entry(&mut self, map: &ClusterMap, shard: ShardId) -> &mut Part {
         self.by_shard.entry(shard).or_insert_with(|| {
             let row = &map.shards[&shard];
-            self.order.insert((keyspace_rank(&map.keyspaces[&row.keyspace]), row.range.start.clone()), shard);
+            let (origin, name) = map.keyspaces[&row.keyspace].lock_rank();
+            self.order.insert((origin, name.to_owned(), row.range.start.clone()), shard);
             Part::default()
         })
     }

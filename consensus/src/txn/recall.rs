@@ -10,7 +10,7 @@
 use super::{
     Action, Request, TxnError,
     coordinator::{Coordinator, Outcome},
-    parts::{Parts, keyspace_rank},
+    parts::Parts,
     plan::Shards,
     router::Router,
     wire::{Answer, Call, ShardError},
@@ -21,7 +21,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::join_all;
-use kvorum_api::{KeyspaceId, LogPosition, ShardId, Version, WriteError};
+use kvorum_api::{Effect, KeyspaceId, LogPosition, Mode, ShardId, Version, WriteError};
 use kvorum_storage::{
     Entry, Outcome as Stored, RequestId,
     codec::{decode_outcomes, encode_outcomes},
@@ -125,7 +125,8 @@ impl Recall<'_> {
             }
             Some(stored) => (finished_of(stored)?, None),
         };
-        let positions = self.positions(vec![home]).await?;
+        let positions =
+            if self.map.mode_of(home) == Mode::Cp { self.positions(vec![home]).await? } else { BTreeMap::new() };
         Ok(Some(Outcome { finished, positions, stored_batch }))
     }
 
@@ -174,7 +175,14 @@ impl Recall<'_> {
         let deliveries = join_all(shards.iter().map(|shard| self.router().call(*shard, &call, self.deadline))).await;
         let mut positions = BTreeMap::new();
         for (shard, delivery) in shards.iter().zip(deliveries) {
-            if let Answer::Outcome(_, position) = delivery.result.map_err(|error| error.into_txn_error(*shard))? {
+            let answer = delivery.result.map_err(|error| TxnError::Unavailable {
+                why: format!(
+                    "the request has an outcome from before a conversion, but {}",
+                    error.into_txn_error(*shard)
+                ),
+                effect: Effect::Unknown,
+            })?;
+            if let Answer::Outcome(_, position) = answer {
                 positions.insert(*shard, position);
             }
         }
@@ -188,7 +196,7 @@ impl Recall<'_> {
 
 fn keyspace_of_primary(map: &ClusterMap, request: &Request) -> Option<KeyspaceId> {
     let rows = request.actions.iter().filter_map(|(keyspace, _)| map.keyspaces.get(keyspace));
-    rows.max_by_key(|row| keyspace_rank(row)).map(|row| row.id)
+    rows.max_by(|left, right| left.lock_rank().cmp(&right.lock_rank())).map(|row| row.id)
 }
 
 fn stored_of(answer: Result<Answer, ShardError>) -> Result<Option<Stored>, ShardError> {

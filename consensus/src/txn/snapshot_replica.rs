@@ -10,6 +10,7 @@ use super::{
 use crate::{
     context::NodeContext,
     cp::{
+        fence::check_readable,
         lock_wait::{TimeLimit, wait_for_intents},
         service::refuse_outcome,
     },
@@ -172,6 +173,7 @@ pub(crate) async fn pin(
     footprint: &Footprint,
     deadline: Instant,
 ) -> Result<Result<PastView, HistoryRefusal>, ReadError> {
+    check_readable(&replica.shard)?;
     let pinned = pin_unless_refused(replica, moment, footprint, deadline).await;
     if !matches!(pinned, Ok(Ok(_))) {
         // The children of a sealed shard may have the moment.

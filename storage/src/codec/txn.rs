@@ -71,7 +71,7 @@ with!(Entry, |writer, it| it.encode_into(writer), |reader| Entry::decode(reader.
 with!(crate::Operation, put_operation, operation);
 with!(crate::Condition, put_condition, condition);
 with!(crate::command::Previous, put_previous, previous);
-with!(Option<crate::RequestId>, |writer, it| put_request(writer, it.as_ref()), request);
+record!(crate::RequestId { client, sequence, first_sent, lowest_unanswered });
 with!(kvorum_api::PlacementRange, |writer, it| writer.range(Some(it)), |reader| {
     reader.range()?.ok_or_else(|| reader.format_error("a span without a range"))
 });

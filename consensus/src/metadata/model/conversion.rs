@@ -168,6 +168,12 @@ impl KeyspaceRow {
         self.options.convert.origin.unwrap_or(self.id)
     }
 
+    /// Its place in the order in which transactions lock keyspaces, which no conversion changes. The name tells it from
+    /// its undropped source.
+    pub(crate) fn lock_rank(&self) -> (KeyspaceId, &str) {
+        (self.origin(), &self.name)
+    }
+
     /// Names the current state of its conversion in a command; `None` unless it is a source.
     #[must_use]
     pub fn conversion_step(&self) -> Option<ConversionStep> {
