@@ -12,15 +12,11 @@ use crate::{
         scan::{OpenScan, ShardScan},
         write::{Body, Identity, WriteContext, with_timeout},
     },
-    retry::{
-        Attempt, Call, CallResponse, RetryPolicy, run,
-        state::CallFailure,
-        write_call::{RENEWALS_MAX, WriteCall},
-    },
+    retry::{Attempt, Call, CallResponse, RetryPolicy, run, write_call::WriteCall},
     routing::{
         cache::ShardRoute,
         selector::{Health, Route},
-        shard_map::Target,
+        shard_map::{Address, Target},
         zones::{LocalDefaults, confirm_local, mark_local},
     },
     snapshot::{GetAtCall, KeyHistoryCall, messages::Messages},
@@ -163,11 +159,11 @@ impl Client {
         let mut call = ForwardedWrite { header, id, operations, write };
         inner.pool.cache.confirm(&header.keyspace, header.keyspace_id);
         let mut outcome = run(inner, &call, within).await;
-        for _ in 0..RENEWALS_MAX {
-            if call.id.is_some() || !outcome.as_ref().is_err_and(CallFailure::is_id_refused) {
-                break;
-            }
-            call.write.renew();
+        if call.id.is_none()
+            && let Err(lost) = &outcome
+            && lost.is_id_refused()
+        {
+            call.write.renew(&lost.failure);
             outcome = run(inner, &call, within.saturating_sub(started.elapsed())).await;
         }
         let CallResponse { reply, node, .. } = outcome.map_err(|lost| lost.failure)?;
@@ -310,6 +306,10 @@ impl Call for ForwardedWrite<'_> {
 
     fn stays_in_zone(&self, defaults: LocalDefaults) -> bool {
         self.write.stays_in_zone(defaults)
+    }
+
+    fn preferred_node(&self) -> Option<&Address> {
+        self.write.preferred_node()
     }
 
     fn restamp(&self) {

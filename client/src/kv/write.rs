@@ -12,10 +12,7 @@ use crate::{
     client::Inner,
     error::ClientError,
     options::finite,
-    retry::{
-        request_id::RequestId,
-        write_call::{RENEWALS_MAX, WriteCall},
-    },
+    retry::{request_id::RequestId, write_call::WriteCall},
 };
 use bytes::Bytes;
 use kvorum_api::{Refused, WriteAck, limits, proto};
@@ -245,20 +242,18 @@ pub(crate) async fn start(context: WriteContext, body: Body) -> Result<Written, 
     let started = Instant::now();
     let is_fresh = matches!(context.identity, Identity::Fresh);
     let mut call = WriteCall::new(context, body);
-    let mut renewals = 0;
-    let mut left = timeout;
-    loop {
-        let error = match call.send_until(left).await {
-            Ok(outcome) => return outcome,
-            Err(error) => error,
+    let error = match call.send_until(timeout).await {
+        Ok(outcome) => return outcome,
+        Err(error) => error,
+    };
+    if is_fresh && error.is_id_refused() {
+        call.renew(&error.failure);
+        return match call.send_until(timeout.saturating_sub(started.elapsed())).await {
+            Ok(outcome) => outcome,
+            Err(error) => Err(call.into_error(error, timeout)),
         };
-        if !is_fresh || !error.is_id_refused() || renewals == RENEWALS_MAX {
-            return Err(call.into_error(error, timeout));
-        }
-        call.renew();
-        renewals += 1;
-        left = timeout.saturating_sub(started.elapsed());
     }
+    Err(call.into_error(error, timeout))
 }
 
 /// The request with its deadline in the `grpc-timeout` header.

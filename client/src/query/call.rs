@@ -42,6 +42,9 @@ const REPLY_BYTES_MAX: usize = 64 << 20;
 pub(super) trait QueryRequest: Clone + Send + Sync {
     type Reply: ReplyAt;
 
+    /// Whether it is one shard's part of a query, which has the level that its coordinator has chosen.
+    const IS_SHARD_TASK: bool = false;
+
     /// Fills in what changes from attempt to attempt.
     fn prepare(&mut self, reading: &ReadContext, sending: &Attempt);
 
@@ -144,7 +147,7 @@ impl<Q: QueryRequest> Call for QueryCall<Q> {
     }
 
     fn stays_in_zone(&self, defaults: LocalDefaults) -> bool {
-        self.reading.stays_in_zone(defaults)
+        if Q::IS_SHARD_TASK { self.reading.is_local_quorum } else { self.reading.stays_in_zone(defaults) }
     }
 
     fn uses_bulk_channel(&self) -> bool {
@@ -270,6 +273,8 @@ fn set_epoch(header: Option<&mut proto::RequestHeader>, sending: &Attempt) {
 impl QueryRequest for live::ShardTaskRequest {
     type Reply = proto::ShardTaskReply;
 
+    const IS_SHARD_TASK: bool = true;
+
     fn prepare(&mut self, _reading: &ReadContext, sending: &Attempt) {
         set_epoch(self.query.as_mut().and_then(|query| query.rows.as_mut()?.scan.as_mut()?.header.as_mut()), sending);
     }
@@ -283,6 +288,8 @@ impl QueryRequest for live::ShardTaskRequest {
 
 impl QueryRequest for proto::ShardQueryAtRequest {
     type Reply = proto::ShardQueryAtReply;
+
+    const IS_SHARD_TASK: bool = true;
 
     fn prepare(&mut self, _reading: &ReadContext, sending: &Attempt) {
         set_epoch(self.query.as_mut().and_then(|query| query.rows.as_mut()?.scan.as_mut()?.header.as_mut()), sending);

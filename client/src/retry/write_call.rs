@@ -22,7 +22,12 @@ use crate::{
         write::{Body, Identity, WriteContext, with_timeout},
     },
     retry::{Attempt, Call, RetryPolicy, run},
-    routing::{cache::ShardRoute, selector::Route, shard_map::Target, zones::LocalDefaults},
+    routing::{
+        cache::ShardRoute,
+        selector::Route,
+        shard_map::{Address, Target},
+        zones::LocalDefaults,
+    },
     transport::convert,
 };
 use kvorum_api::{
@@ -36,9 +41,6 @@ use std::{
 };
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
-
-/// How often a write gets a new id. The handshake after a refusal may reach a node that still has an old map.
-pub(crate) const RENEWALS_MAX: u32 = 3;
 
 /// A write and its identity. Retries resend it unchanged, except for the stamp and the ack watermark.
 #[derive(Debug)]
@@ -54,6 +56,8 @@ pub(crate) struct WriteCall {
     credential_changes: usize,
     /// An earlier call left the outcome unknown.
     is_repeat: bool,
+    /// The node that refused its first id. After a conversion, that one is certain to have the new map.
+    refused_by: Option<Address>,
 }
 
 impl WriteCall {
@@ -65,11 +69,21 @@ impl WriteCall {
         let target = Target::Key(body.key());
         let id = parking_lot::Mutex::new(id);
         let credential_changes = context.inner.pool.credential_changes();
-        WriteCall { context, body, target, ticket: OnceLock::new(), id, credential_changes, is_repeat: false }
+        WriteCall {
+            context,
+            body,
+            target,
+            ticket: OnceLock::new(),
+            id,
+            credential_changes,
+            is_repeat: false,
+            refused_by: None,
+        }
     }
 
     /// Discards the id and all handshakes, so that the next attempt gets a new id and a fresh stamp.
-    pub(crate) fn renew(&mut self) {
+    pub(crate) fn renew(&mut self, refusal: &Failure) {
+        self.refused_by = refusal.node.as_deref().map(Address::from);
         self.context.inner.pool.reset_handshakes();
         self.ticket = OnceLock::new();
         *self.id.lock() = None;
@@ -217,6 +231,10 @@ impl Call for WriteCall {
         let context = &self.context;
         let is_local = context.ack.map_or(defaults.writes, |ack| ack == WriteAck::LocalQuorum);
         is_local && (context.reads_locally || defaults.reads || context.inner.pool.names_zone())
+    }
+
+    fn preferred_node(&self) -> Option<&Address> {
+        self.refused_by.as_ref()
     }
 
     fn waits_for_disk_space(&self) -> bool {
