@@ -192,7 +192,9 @@ class Client(Resource[_native.Client]):
         *,
         mode: Literal["cp", "ap"] = "cp",
         shards: int | None = None,
-        replicas: int | None = None,
+        replicas: int | Mapping[str, int] | None = None,
+        read_level: str | None = None,
+        write_ack: Ack | None = None,
         merge: Literal["lww", "siblings", "counter", "set"] | None = None,
         write_order: Literal["quorum", "clock"] | None = None,
         changes: Literal["keys", "new", "new_and_old"] | None = None,
@@ -216,14 +218,22 @@ class Client(Resource[_native.Client]):
         `keep_together` stay in one shard. `regions` keeps prefixes in zones, as in `{"eu/": ["zone-a", "zone-b"]}`.
         `leaders="together"` keeps the leaders on one node if it holds every shard, or else on a few. That saves CPU,
         but one failure can interrupt every shard.
+
+        An AP keyspace takes `replicas` for each zone, such as `{"eu": 3, "us": 3}`.
         """
+        by_zone = None
+        if isinstance(replicas, Mapping):
+            by_zone = ",".join(f"{zone}={count}" for zone, count in replicas.items())
+            replicas = sum(replicas.values())
         if 0 in (shards, replicas):
             raise ValueError("shards and replicas are at least 1: leave them out for the defaults")
         spec = {"mode": mode, "shard_by": "hash" if shards else "", "shards": shards or 0, "replicas": replicas or 0}
         more = {"merge": merge or "", "changes": changes or "", "columnar": columnar, "schema": schema}
         splits = {"split": split, "split_size": split_size, "keep_together": keep_together}
         zones = {"regions": list(regions.items()) if regions else [], "leader_zone": leader_zone, "leaders": leaders}
-        return self._native.create_keyspace(name, {**spec, **more, **splits, **zones, "write_order": write_order})
+        levels = {"read_level": read_level or "", "write_ack": write_ack or "", "write_order": write_order}
+        arguments = {**spec, **more, **splits, **zones, **levels, "zone_replicas": by_zone}
+        return self._native.create_keyspace(name, arguments)
 
     def _drop_keyspace(self, name: str) -> Op[None]:
         """Drops a keyspace and all its data."""

@@ -31,6 +31,7 @@ class Settings:
     token: str | None = field(repr=False)
     login: tuple[str, str] | None = field(repr=False)
     streams: bool = False
+    zone: str | None = None
 
 
 def settings(
@@ -38,6 +39,7 @@ def settings(
     *,
     timeout: Seconds = 5.0,
     routing: Literal["auto", "direct", "endpoints"] = "auto",
+    zone: str | None = None,
     collections: bool = False,
     streams: bool = False,
     ca: File | None = None,
@@ -53,7 +55,7 @@ def settings(
     With `routing="endpoints"` no other address is used, as behind a load balancer. `ca` switches TLS on; it,
     `certificate` and `key` are paths of PEM files. With `collections`, reads return the hashes, sets, sorted sets and
     lists of the Redis protocol as JSON (see `Entry.collection`); without it they fail. `streams` does the same, and
-    also accepts the summaries of streams.
+    also accepts the summaries of streams. Replicas in `zone` are tried first, and only they serve "local_quorum".
     """
     if (certificate is None) != (key is None) or (user is None) != (password is None):
         raise ValueError("certificate goes with key, and user with password: give both or neither")
@@ -69,4 +71,5 @@ def settings(
         None if token is None else token.strip(),
         None if user is None or password is None else (user, password),
         streams,
+        zone,
     )

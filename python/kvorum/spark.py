@@ -17,7 +17,7 @@ from pyspark.sql.types import StructType
 from ._settings import settings
 from .flight import Dataset, plan
 
-_CONNECTION = ("routing", "ca", "certificate", "key", "token", "user", "password")
+_CONNECTION = ("routing", "zone", "ca", "certificate", "key", "token", "user", "password")
 _SELECTION = ("prefix", "start", "end", "schema", "level", "at")
 _OTHERS = ("endpoints", "path", "columns", "where", "raw", "collections", "streams", "timeout")
 

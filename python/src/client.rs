@@ -24,6 +24,7 @@ struct Settings {
     endpoints: Vec<String>,
     timeout: Seconds,
     routing: String,
+    zone: Option<String>,
     collections: bool,
     streams: bool,
     ca: Option<Data>,
@@ -40,6 +41,9 @@ struct Spec {
     shard_by: String,
     shards: u32,
     replicas: u32,
+    zone_replicas: Option<String>,
+    read_level: String,
+    write_ack: String,
     merge: String,
     changes: String,
     columnar: bool,
@@ -119,6 +123,7 @@ impl Client {
             security = security.password(user, password);
         }
         let endpoints = settings.endpoints;
+        let zone = settings.zone.unwrap_or_default();
         let accepts_collections = settings.collections;
         let accepts_streams = settings.streams;
         let options = Options { timeout: settings.timeout.0, ..Options::default() };
@@ -129,7 +134,7 @@ impl Client {
             } else if accepts_collections {
                 client = client.with_collections();
             }
-            Ok(Client(Owned::new(client.with_routing(routing))))
+            Ok(Client(Owned::new(client.with_routing(routing).with_zone(&zone))))
         }))
     }
 
@@ -146,8 +151,10 @@ impl Client {
         timeout: Option<Seconds>,
     ) -> PyResult<Keyspace> {
         let mut handle = self.0.get()?.keyspace(name);
-        if let Some(level) = level {
-            handle = handle.with_level(convert::level(level)?);
+        match level {
+            Some(kvorum_api::zone::LOCAL_QUORUM_LEVEL) => handle = handle.with_local_quorum(),
+            Some(level) => handle = handle.with_level(convert::level(level)?),
+            None => {}
         }
         if let Some(timeout) = timeout {
             handle = handle.with_timeout(timeout.0);
@@ -159,11 +166,38 @@ impl Client {
     fn create_keyspace(&self, name: String, spec: Spec) -> PyResult<Op> {
         let admin = self.0.get()?.admin();
         let placement = spec.placement()?;
-        let Spec { mode, shard_by, shards, replicas, merge, changes, columnar, schema, write_order, .. } = spec;
-        let spec = KeyspaceSpec { mode, shard_by, shards, replicas, merge, changes, ..KeyspaceSpec::default() };
+        let Spec {
+            mode,
+            shard_by,
+            shards,
+            replicas,
+            merge,
+            changes,
+            columnar,
+            schema,
+            write_order,
+            zone_replicas,
+            read_level,
+            write_ack,
+            ..
+        } = spec;
+        let spec = KeyspaceSpec {
+            mode,
+            shard_by,
+            shards,
+            replicas,
+            merge,
+            changes,
+            read_level,
+            write_ack,
+            ..KeyspaceSpec::default()
+        };
         let mut options = KeyspaceOptions::default();
         if columnar || !schema.is_empty() {
             options = options.columnar(columnar).schema(schema);
+        }
+        if let Some(counts) = zone_replicas {
+            options = options.zone_replicas(counts);
         }
         if let Some(name) = write_order {
             let order = WriteOrder::parse(&name).ok_or_else(|| invalid("write_order is quorum or clock"))?;

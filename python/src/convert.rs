@@ -104,7 +104,7 @@ pub fn level(text: &str) -> PyResult<ReadLevel> {
         Some(bound) => units::duration(bound).ok().map(Bounded),
         None => [Linearizable, Session, Local, One, Quorum, All].into_iter().find(|level| level.as_str() == text),
     };
-    let levels = "linearizable, session, bounded:<time>, local, one, quorum or all";
+    let levels = "linearizable, session, bounded:<time>, local, one, local_quorum, quorum or all";
     level.ok_or_else(|| invalid(format!("{text:?} is not a level: write {levels}")))
 }
 
