@@ -10,6 +10,7 @@
 //!   splits         the seal, what children inherit, claims
 //!   eviction       the policies, the checks of `Evict`, the walk
 //!   consumers      their table, trimming, full backlogs, batches
+//!   conversions    the fence, copied batches, recall
 //! ```
 //!
 //! A case can only restart the engine on its disk. Performance is not tested, and the engine has its own suite.
@@ -20,6 +21,7 @@ pub(super) mod bounds;
 mod changelog;
 pub(super) mod collections;
 pub(super) mod consumers;
+mod conversions;
 mod crashes;
 pub(super) mod eviction;
 mod expiry;
@@ -66,6 +68,7 @@ pub fn cases() -> Vec<Case> {
         bounds::CASES,
         eviction::CASES,
         consumers::CASES,
+        conversions::CASES,
     ]
     .concat()
 }
