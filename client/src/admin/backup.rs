@@ -9,7 +9,10 @@ use crate::{
     retry::RetryPolicy,
     transport::{channel::Channel, connection::REPLY_BYTES_MAX},
 };
-use kvorum_api::proto::{self, backup_client::BackupClient, restores_client::RestoresClient};
+use kvorum_api::{
+    live,
+    proto::{self, backup_client::BackupClient, restores_client::RestoresClient},
+};
 use std::{
     collections::BTreeMap,
     time::{Duration, SystemTime},
@@ -81,11 +84,28 @@ impl Backups {
         &self,
         request: proto::BeginPlacedRestoreRequest,
     ) -> Result<proto::BackupKeyspace, ClientError> {
+        let restore = live::convert(&request.restore.unwrap_or_default());
+        self.begin_restore_with(restore, request.placement.unwrap_or_default()).await
+    }
+
+    /// Calls the oldest method that has all the fields. The caller checks the feature version for the newest options.
+    pub async fn begin_restore_with(
+        &self,
+        restore: live::BeginRestoreRequest,
+        placement: proto::PlacementOptions,
+    ) -> Result<proto::BackupKeyspace, ClientError> {
+        let released: proto::BeginRestoreRequest = live::convert(&restore);
+        if placement == proto::PlacementOptions::default()
+            && live::convert::<live::BeginRestoreRequest>(&released) == restore
+        {
+            return self.begin_restore(released).await;
+        }
+        let request = live::BeginPlacedRestoreRequest { restore: Some(restore), placement: Some(placement) };
         let send = async |channel, budget| {
-            let mut stub = RestoresClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX);
-            stub.begin_placed(with_timeout(request.clone(), budget)).await
+            let stub = live::restores_client::RestoresClient::new(channel);
+            stub.max_decoding_message_size(REPLY_BYTES_MAX).begin_placed(with_timeout(request.clone(), budget)).await
         };
-        self.call(RetryPolicy::Never, send).await
+        Ok(live::convert(&self.call(RetryPolicy::Never, send).await?))
     }
 
     pub async fn finish_restore(&self, keyspace: u32, name: String) -> Result<proto::RestoreReply, ClientError> {

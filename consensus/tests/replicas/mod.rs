@@ -2,6 +2,7 @@
 
 mod cross_shard_batch;
 mod failover;
+mod fence;
 mod gc;
 mod hibernate;
 mod moving;

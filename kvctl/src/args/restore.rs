@@ -2,6 +2,7 @@
 
 use super::{BackupLocation, parse};
 use clap::Args;
+use std::ffi::OsString;
 
 #[derive(Debug, Args)]
 pub struct RestoreBackup {
@@ -16,6 +17,15 @@ pub struct RestoreBackup {
     /// Restore this backup [default: the newest]
     #[arg(long = "backup", value_name = "ID")]
     pub id: Option<String>,
+    /// Restore the keyspace in this mode, without the settings that the mode lacks [default: as in the backup]
+    #[arg(long, value_name = "cp|ap", value_parser = ["cp", "ap"], hide_possible_values = true)]
+    pub mode: Option<String>,
+    /// Restore the keyspace into other shards: `range`, or `hash:N` for N shards [default: as in the backup]
+    #[arg(long, value_name = "range|hash:N")]
+    pub shard_by: Option<String>,
+    /// A key at which a shard begins; may be given more than once, in ascending order (`range`)
+    #[arg(long, value_name = "KEY")]
+    pub split_at: Vec<OsString>,
     /// Replicas of each shard [default: as in the backup, or as many as the cluster allows]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub replicas: Option<u32>,

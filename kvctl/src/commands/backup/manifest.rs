@@ -74,6 +74,11 @@ pub struct KeyspaceBackup {
     /// Whether it has `--write-order clock`.
     #[serde(default)]
     pub is_ordered_by_clock: bool,
+    /// The replicas of each zone, as in `eu=3,us=3`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone_replicas: Option<String>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_strict_regions: bool,
     /// The settings of its history, whose versions are not in the backup. 0 is the default.
     #[serde(default)]
     pub history_keep_ms: u64,

@@ -281,7 +281,9 @@ impl Run {
         for keyspace in selected {
             let manifest = &mut self.manifest;
             let proto::BackupKeyspace { id, name, created_ms, settings, shards } = keyspace;
-            if may_add && !manifest.keyspaces.iter().any(|kept| kept.id == id) {
+            // A conversion gives the name to a new id. A single backup that has begun must not end without it.
+            let is_successor = manifest.keyspaces.iter().any(|kept| kept.name == name);
+            if (may_add || is_successor) && !manifest.keyspaces.iter().any(|kept| kept.id == id) {
                 // A restored keyspace gets its name long after it was created.
                 let absent_ms = created_ms.saturating_sub(1).max(last_catalog_ms);
                 manifest.keyspaces.push(KeyspaceBackup { id, created_ms, absent_ms, ..KeyspaceBackup::default() });
@@ -340,7 +342,7 @@ impl Run {
         Ok(())
     }
 
-    /// Notes what the catalog lacks: protection, indexes, consumers, placement, bounds, write order, history. The
+    /// Notes what the catalog lacks: protection, indexes, consumers, placement, bounds, newer options, history. The
     /// client repeats each call until its timeout. A released server has none of these settings.
     async fn follow_settings(&mut self) -> Result<(), ClientError> {
         let admin = self.shared.connections.cluster().client.admin();
@@ -384,6 +386,8 @@ impl Run {
             keyspace.default_ttl_ms = bound.default_ttl.as_millis() as u64;
             if let Some(options) = options.get(&keyspace.name) {
                 keyspace.is_ordered_by_clock = options.write_order == Some(WriteOrder::Clock);
+                keyspace.zone_replicas.clone_from(&options.zone_replicas);
+                keyspace.has_strict_regions = options.strict_regions == Some(true);
             }
             keyspace.is_protected = drops.protected.contains(&keyspace.name);
             names.push(keyspace.name.as_str());

@@ -2,6 +2,7 @@
 
 mod bank;
 mod checks;
+mod converting;
 mod failures;
 mod mock_s3;
 mod moments;

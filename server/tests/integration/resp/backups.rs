@@ -415,3 +415,14 @@ async fn list_of_a_million_elements_is_restored() {
         assert!(strings(&reply) == numbers.map(element).collect::<Vec<_>>());
     }
 }
+
+#[tokio::test]
+async fn collections_are_restored_into_other_shards_but_not_as_ap() {
+    let (cluster, _client, mut redis) = start_with_jobs(2).await;
+    let place = destination(&cluster);
+    populate(&mut redis);
+    kvctl(&cluster, &["backup", "create", &place]).await.ok();
+    let as_ap = kvctl(&cluster, &["backup", "restore", &place, "-k", "jobs", "--as", "first", "--mode", "ap"]).await;
+    assert_fails(as_ap, 2, &["has collections"]);
+    assert_eq!(checked_steps(&mut restore(&cluster, 1, &["--split-at", "m"]).await), 0);
+}

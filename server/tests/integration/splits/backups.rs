@@ -231,6 +231,8 @@ async fn restored_keyspace_keeps_the_placement_that_its_cluster_can_honour() {
 
     let crowded = run(&source, &format!("backup restore {place} -k tenants --as crowded --replicas 3")).await;
     crowded.refused(&["3 replicas need as many nodes", "--without-regions"]);
+    let hashed = run(&source, &format!("backup restore {place} -k tenants --as hashed --shard-by hash:2")).await;
+    hashed.refused(&["--shard-by range", "--without-regions"]);
     let restore = format!("backup restore {place} -k tenants");
     run(&elsewhere, &restore).await.refused(&["--region eu/=a", "no active node is in zone", "--without-regions"]);
     assert_eq!(client_of(&elsewhere).admin().keyspaces(&[]).await.unwrap().len(), 1);

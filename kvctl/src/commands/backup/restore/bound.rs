@@ -18,9 +18,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the number of evicted rows. Called after the load, so that no row is evicted while its pages are loaded.
 /// Fails if a bound may be missing and another run could set it.
-pub async fn restore(admin: &Admin, keyspaces: &[(&KeyspaceBackup, &str)]) -> anyhow::Result<u64> {
+pub async fn restore(admin: &Admin, keyspaces: &[(KeyspaceBackup, &str)]) -> anyhow::Result<u64> {
     let mut bounded = Vec::new();
-    for &(backup, name) in keyspaces {
+    for (backup, name) in keyspaces {
         if backup.max_bytes == 0 && backup.default_ttl_ms == 0 {
             continue;
         }
@@ -33,7 +33,7 @@ pub async fn restore(admin: &Admin, keyspaces: &[(&KeyspaceBackup, &str)]) -> an
         }
         match admin.configure_bound(name, options).await {
             Ok(_) if backup.max_bytes == 0 => {}
-            Ok(_) => bounded.push(name),
+            Ok(_) => bounded.push(*name),
             Err(error) if is_refusal(&error) || error.failure().is_some_and(|it| it.kind == FailureKind::Denied) => {
                 print_stderr(&format!(
                     "warning: keyspace {name} had --max-bytes {} and --default-ttl {}ms with --eviction {}, and has \

@@ -4,12 +4,12 @@
 //!
 //! **Invariant.** It counts only acknowledged rows. Every save is conditional on the last, so of two runs one stops.
 
-use super::{choice::Request, temporary};
+use super::{choice::Request, target::is_converted, temporary};
 use crate::{
     commands::backup::{Cluster, loader::ShardPosition},
     exit::{Conflict, Incomplete},
 };
-use kvorum_api::proto;
+use kvorum_api::{live, proto};
 use kvorum_client::{ClientError, Condition, Version};
 use parking_lot::Mutex;
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
@@ -69,8 +69,12 @@ pub struct Checkpoint<'a> {
 }
 
 pub fn target_of(request: Request<'_>) -> String {
-    let target = serde_json::json!([request.only, request.args.name, request.args.replicas]);
-    if request.args.without_regions { format!("{target} without regions") } else { target.to_string() }
+    let args = request.args;
+    let mut target = serde_json::json!([request.only, args.name, args.replicas]);
+    if is_converted(args) {
+        target = serde_json::json!([target, args.mode, args.shard_by, args.split_at]);
+    }
+    if args.without_regions { format!("{target} without regions") } else { target.to_string() }
 }
 
 pub fn selection_of(request: Request<'_>) -> String {
@@ -109,7 +113,7 @@ impl<'a> Checkpoint<'a> {
 
     pub async fn create(cluster: &'a Cluster, request: Request<'_>, saved: RestoreState) -> anyhow::Result<Self> {
         let spec = proto::KeyspaceWish { value_bytes_max: VALUE_BYTES_MAX, ..Default::default() };
-        let settings = proto::BackupSettings { spec: Some(spec), options: None };
+        let settings = live::BackupSettings { spec: Some(spec), options: None };
         let keyspace =
             temporary::create(cluster, &name_of(request), settings, proto::PlacementOptions::default()).await?;
         let saved = Mutex::new(RestoreState { run: new_run(), ..saved });

@@ -14,6 +14,7 @@ mod choice;
 mod consumers;
 mod names;
 mod placement;
+mod target;
 mod temporary;
 
 use super::{
@@ -36,18 +37,15 @@ use crate::{
 use checkpoint::{Checkpoint, RestoreState, SavedKeyspace};
 use choice::{Choice, Request};
 use indicatif::HumanCount;
-use kvorum_api::{
-    Feature,
-    proto::{self, KeyspaceDescription},
-};
+use kvorum_api::{Feature, live, proto::KeyspaceDescription};
 use kvorum_client::{
     ClientError, FailureKind,
     admin::{KeyspaceOptions, KeyspaceSpec, WriteOrder},
     snapshot::HistoryOptions,
 };
-use prost::Message as _;
 use serde_json::json;
 use std::{collections::BTreeMap, process::ExitCode, time::Duration};
+use target::Target;
 use tokio::{sync::Notify, time::sleep};
 
 /// How often the checkpoint is saved while rows are loaded.
@@ -130,6 +128,7 @@ impl<'a> Restore<'a> {
             return Ok(restore);
         }
         let chosen = chosen?;
+        target::check(&chosen, request.args)?;
         if let Some(name) = chosen.keyspace_with(|file| file.has_streams)
             && !Feature::Streams.is_in(cluster.client.admin().upgrade_status().await?.behaviour)
         {
@@ -229,17 +228,21 @@ impl<'a> Restore<'a> {
     }
 
     async fn create(&self, backup: &KeyspaceBackup, name: &str) -> anyhow::Result<KeyspaceDescription> {
-        let mut settings = proto::BackupSettings::decode(backup.settings.0.clone())?;
-        let spec = settings.spec.get_or_insert_default();
         let args = self.request.args;
+        let Target { backup, mut spec, placement: mut wanted, left_out } = Target::of(backup, args)?;
+        if !left_out.is_empty() {
+            let settings = left_out.join(", ");
+            print_stderr(&format!("warning: in its new form, keyspace {name} is restored without its {settings}"));
+        }
+        let options = Box::pin(placement::options(self.cluster, &backup, name, args, &mut spec)).await?;
         let had = spec.replicas;
-        spec.replicas = placement::replicas(args, had, self.active_nodes);
+        if options.zone_replicas.is_none() {
+            spec.replicas = placement::replicas(args, had, self.active_nodes);
+        }
         if args.replicas.is_none() && spec.replicas < had {
             let gets = spec.replicas;
             note(self.output, &format!("keyspace {name} had {had} replicas, and gets {gets} in this cluster"));
         }
-        placement::fit_split_keys(spec);
-        let mut wanted = proto::PlacementOptions::decode(backup.placement.0.clone())?;
         if args.without_regions && !wanted.regions.is_empty() {
             wanted.regions.clear();
             note(self.output, &format!("keyspace {name} is restored without its --region rules"));
@@ -248,7 +251,8 @@ impl<'a> Restore<'a> {
             // The regions add the boundaries that the keyspace had not been split at yet.
             spec.shards = 0;
         }
-        let keyspace = placement::create(self.cluster, name, settings, &wanted).await?;
+        let settings = live::BackupSettings { spec: Some(spec), options: Some(options) };
+        let keyspace = Box::pin(placement::create(self.cluster, name, settings, &wanted)).await?;
         let saved = SavedKeyspace {
             id: keyspace.id,
             incarnations: temporary::incarnations(&keyspace),
@@ -293,7 +297,11 @@ impl<'a> Restore<'a> {
         names::give(self.cluster, &self.names()).await?;
         let admin = self.cluster.client.admin();
         let mut consumer_failures = Vec::new();
+        let mut keyspaces = Vec::new();
         for (backup, name) in &self.choice.keyspaces {
+            keyspaces.push((Target::of(backup, self.request.args)?.backup, *name));
+        }
+        for (backup, name) in &keyspaces {
             let keep = Duration::from_millis(backup.history_keep_ms);
             let options = HistoryOptions::default().keep(keep).bytes_max(backup.history_bytes_max);
             if !history::is_default(options)
@@ -317,7 +325,7 @@ impl<'a> Restore<'a> {
                 print_stderr(&format!("warning: keyspace {name} was protected from drops, and is not now: {error}"));
             }
         }
-        let evicted_rows = Box::pin(bound::restore(&admin, &self.choice.keyspaces)).await?;
+        let evicted_rows = Box::pin(bound::restore(&admin, &keyspaces)).await?;
         Ok(Published { access: restored, consumer_failures, evicted_rows })
     }
 

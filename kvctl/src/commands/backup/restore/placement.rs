@@ -2,15 +2,18 @@
 //!
 //! **Invariant.** Only `--without-regions` leaves a region out.
 
-use super::{choice::Choice, temporary};
+use super::{choice::Choice, needs_upgrade, temporary};
 use crate::{
-    args::RestoreBackup,
-    commands::backup::Cluster,
+    args::{RestoreBackup, parse::LOCAL_QUORUM},
+    commands::backup::{Cluster, manifest::KeyspaceBackup},
     exit::{Usage, print_stderr},
     output::escaped,
 };
 use kvorum_api::{
+    Feature,
     limits::SPLIT_BYTES_MAX,
+    live,
+    placement::zone_counts,
     proto::{self, KeyspaceDescription, PlacementOptions},
 };
 use kvorum_client::{ClientError, FailureKind};
@@ -18,8 +21,51 @@ use prost::Message as _;
 
 /// The replicas of a restored keyspace that `had` this many.
 pub fn replicas(args: &RestoreBackup, had: u32, active_nodes: u32) -> u32 {
-    let largest_odd = active_nodes.saturating_sub(1) | 1;
-    args.replicas.unwrap_or(had.min(largest_odd))
+    // Counts by zone may have had an even sum.
+    let largest_odd = had.min(active_nodes).saturating_sub(1) | 1;
+    args.replicas.unwrap_or(largest_odd)
+}
+
+/// The options to create the keyspace with, including those for zones that the cluster can honour. Without its counts a
+/// zone may have no replica, so the levels of `spec` go from `local_quorum` to `quorum`.
+pub async fn options(
+    cluster: &Cluster,
+    backup: &KeyspaceBackup,
+    name: &str,
+    args: &RestoreBackup,
+    spec: &mut proto::KeyspaceSpec,
+) -> anyhow::Result<live::KeyspaceOptions> {
+    let mut options = live::BackupSettings::decode(backup.settings.0.clone())?.options.unwrap_or_default();
+    let is_strict = backup.has_strict_regions && !args.without_regions;
+    if backup.zone_replicas.is_none() && !is_strict && spec.read_level != LOCAL_QUORUM {
+        return Ok(options);
+    }
+    let admin = cluster.client.admin();
+    if !Feature::ZoneReplicas.is_in(admin.upgrade_status().await?.behaviour) {
+        anyhow::bail!(needs_upgrade(name, "options for zones", Feature::ZoneReplicas));
+    }
+    if is_strict {
+        options.strict_regions = Some(true);
+    }
+    let Some(text) = &backup.zone_replicas else { return Ok(options) };
+    let warn = |rest: String| print_stderr(&format!("warning: keyspace {name} is restored {rest}"));
+    if args.replicas.is_none() {
+        let nodes = admin.nodes().await?;
+        let nodes_in = |zone: &str| nodes.iter().filter(|node| node.state == "active" && node.zone == zone).count();
+        if zone_counts(text).is_ok_and(|counts| counts.iter().all(|(zone, count)| nodes_in(zone) >= *count as usize)) {
+            options.zone_replicas = Some(text.clone());
+            return Ok(options);
+        }
+        let counts = escaped(text.as_bytes());
+        warn(format!("without its --replicas {counts}: add nodes to these zones, then use `kvctl keyspace convert`"));
+    }
+    for (flag, level) in [("--read-level", &mut spec.read_level), ("--write-ack", &mut spec.write_ack)] {
+        if *level == LOCAL_QUORUM {
+            *level = "quorum".to_owned();
+            warn(format!("with {flag} quorum instead of {LOCAL_QUORUM}"));
+        }
+    }
+    Ok(options)
 }
 
 /// Fails if the cluster would refuse a region of a chosen keyspace, before the restore has changed anything.
@@ -78,7 +124,7 @@ fn region_problem(
 pub async fn create(
     cluster: &Cluster,
     name: &str,
-    settings: proto::BackupSettings,
+    settings: live::BackupSettings,
     wanted: &PlacementOptions,
 ) -> anyhow::Result<KeyspaceDescription> {
     let mut first_refusal = None;

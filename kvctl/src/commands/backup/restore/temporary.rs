@@ -9,7 +9,10 @@ use crate::{
     exit::Conflict,
     output::Output,
 };
-use kvorum_api::proto::{self, KeyspaceDescription};
+use kvorum_api::{
+    live,
+    proto::{self, KeyspaceDescription},
+};
 use kvorum_client::ClientError;
 use tokio::time::{Instant, sleep};
 
@@ -20,16 +23,11 @@ pub const PREFIX: &str = "restoring-";
 pub async fn create(
     cluster: &Cluster,
     name: &str,
-    settings: proto::BackupSettings,
+    settings: live::BackupSettings,
     placement: proto::PlacementOptions,
 ) -> Result<KeyspaceDescription, ClientError> {
-    let request = proto::BeginRestoreRequest { name: name.to_owned(), settings: Some(settings) };
-    let created = if placement == proto::PlacementOptions::default() {
-        cluster.backups.begin_restore(request).await?
-    } else {
-        let placed = proto::BeginPlacedRestoreRequest { restore: Some(request), placement: Some(placement) };
-        cluster.backups.begin_placed_restore(placed).await?
-    };
+    let request = live::BeginRestoreRequest { name: name.to_owned(), settings: Some(settings) };
+    let created = Box::pin(cluster.backups.begin_restore_with(request, placement)).await?;
     let describe = |shard: &proto::Shard| proto::ShardDescription {
         id: shard.id,
         incarnation: shard.incarnation,

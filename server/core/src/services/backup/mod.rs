@@ -274,7 +274,7 @@ async fn store(call: &AdminCall, request: proto::LoadRecordsRequest) -> Result<p
     let now_ms = now_ms(call).await?;
     let _pass = frontend.admit(&call.caller.authorizer()?, [Intent::Grant(ADMIN)], Cost::request(bytes))?;
     let row = &keyspace.row;
-    if !row.options.is_restoring {
+    if !row.options.is_restoring || row.is_conversion_target() {
         let problem = "is not of a keyspace that is being restored".to_owned();
         return Err(Refused::Malformed { field: "shard", problem }.into());
     }

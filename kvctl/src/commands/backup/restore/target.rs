@@ -1,0 +1,142 @@
+//! Derives the settings of a restored keyspace from its backup, `--mode`, `--shard-by` and `--split-at`. Pure.
+//!
+//! **Invariant.** Rows that the new mode cannot hold are refused, and so is the loss of a region. Any other setting
+//! that does not fit is left out and named, since a backup cannot be altered first.
+
+use super::{choice::Choice, placement};
+use crate::{
+    args::RestoreBackup,
+    commands::{backup::manifest::KeyspaceBackup, keyspace::spec},
+    exit::Usage,
+    output::escaped,
+};
+use kvorum_api::proto::{BackupSettings, KeyspaceSpec, PlacementOptions};
+use prost::Message as _;
+use std::mem::take;
+
+/// What a keyspace is restored as.
+pub struct Target {
+    /// The backup's entry, without the settings that are left out.
+    pub backup: KeyspaceBackup,
+    pub spec: KeyspaceSpec,
+    pub placement: PlacementOptions,
+    /// The settings that the new mode or sharding does not have.
+    pub left_out: Vec<&'static str>,
+}
+
+/// Whether the arguments ask for another mode or other shards.
+pub fn is_converted(args: &RestoreBackup) -> bool {
+    args.mode.is_some() || is_resharded(args)
+}
+
+fn is_resharded(args: &RestoreBackup) -> bool {
+    args.shard_by.is_some() || !args.split_at.is_empty()
+}
+
+/// Fails unless the chosen keyspace can be restored as the arguments ask.
+pub fn check(choice: &Choice<'_>, args: &RestoreBackup) -> anyhow::Result<()> {
+    if is_converted(args) && choice.keyspaces.len() > 1 {
+        let problem = "--mode, --shard-by and --split-at are for one keyspace, and the backup has several";
+        anyhow::bail!(Usage(format!("{problem}: choose it with -k")));
+    }
+    if args.mode.as_deref() == Some("ap")
+        && let Some(name) = choice.keyspace_with(|file| file.has_collections)
+    {
+        anyhow::bail!(Usage(format!(
+            "the backup of {} has collections, which an ap keyspace cannot hold: leave out --mode, or delete them and \
+             make a full backup",
+            escaped(name.as_bytes())
+        )));
+    }
+    for (backup, _) in &choice.keyspaces {
+        Target::of(backup, args)?;
+    }
+    Ok(())
+}
+
+impl Target {
+    pub fn of(backup: &KeyspaceBackup, args: &RestoreBackup) -> anyhow::Result<Self> {
+        let mut target = Target {
+            backup: backup.clone(),
+            spec: BackupSettings::decode(backup.settings.0.clone())?.spec.unwrap_or_default(),
+            placement: PlacementOptions::decode(backup.placement.0.clone())?,
+            left_out: Vec::new(),
+        };
+        match args.mode.as_deref().filter(|mode| *mode != target.spec.mode) {
+            Some("ap") => target.change_to_ap(),
+            Some(_) => target.change_to_cp()?,
+            None => {}
+        }
+        if is_resharded(args) {
+            target.reshard(args)?;
+        } else {
+            placement::fit_split_keys(&mut target.spec);
+        }
+        Ok(target)
+    }
+
+    fn change_to_ap(&mut self) {
+        let Target { backup, spec, placement, .. } = self;
+        let removed = [
+            ("--read-level", spec.read_level != "linearizable"),
+            ("--leases", spec.leases == Some(true)),
+            ("--split", placement.split.take().is_some()),
+            ("--leader-zone", placement.leader_zone.take().is_some()),
+            ("--leaders", placement.leaders.take().is_some()),
+            ("--history", take(&mut backup.history_keep_ms) > 0),
+            ("--max-bytes", take(&mut backup.max_bytes) > 0),
+            ("--default-ttl", take(&mut backup.default_ttl_ms) > 0),
+            ("indexes", !take(&mut backup.indexes).is_empty()),
+            ("consumers", !take(&mut backup.consumers).is_empty()),
+        ];
+        placement.split_bytes = None;
+        backup.history_bytes_max = 0;
+        self.set_mode("ap", &removed);
+    }
+
+    fn change_to_cp(&mut self) -> Result<(), Usage> {
+        if matches!(self.spec.merge.as_str(), "siblings" | "set") {
+            return Err(Usage(format!(
+                "keyspace {} merges by {}, and a cp keyspace has one value for each key: leave out --mode",
+                escaped(self.backup.name.as_bytes()),
+                self.spec.merge
+            )));
+        }
+        let removed = [
+            ("--read-level", self.spec.read_level != "session"),
+            ("--write-order", take(&mut self.backup.is_ordered_by_clock)),
+            ("--replicas by zone", self.backup.zone_replicas.take().is_some()),
+        ];
+        self.set_mode("cp", &removed);
+        Ok(())
+    }
+
+    /// Gives the spec the defaults of `mode`. `removed` says of each setting whether the keyspace had it.
+    fn set_mode(&mut self, mode: &str, removed: &[(&'static str, bool)]) {
+        let KeyspaceSpec { shard_by, shards, split_at, replicas, value_bytes_max, changes, .. } = take(&mut self.spec);
+        let mode = mode.to_owned();
+        self.spec =
+            KeyspaceSpec { mode, shard_by, shards, split_at, replicas, value_bytes_max, changes, ..Default::default() };
+        self.left_out.extend(removed.iter().filter(|(_, had)| *had).map(|(setting, _)| *setting));
+    }
+
+    fn reshard(&mut self, args: &RestoreBackup) -> Result<(), Usage> {
+        let layout = spec::of_sharding(args.shard_by.as_deref(), None, args.split_at.clone()).map_err(Usage)?;
+        if layout.shard_by == "hash" {
+            if !self.placement.regions.is_empty() && !args.without_regions {
+                return Err(Usage(format!(
+                    "keyspace {} has --region rules, which need --shard-by range: use that, or pass --without-regions \
+                     to allow its rows on any node",
+                    escaped(self.backup.name.as_bytes())
+                )));
+            }
+            if self.placement.keep_together.take().is_some() {
+                self.left_out.push("--keep-together");
+            }
+        }
+        self.spec.shard_by = layout.shard_by;
+        self.spec.shards = layout.shards;
+        self.spec.split_at = layout.split_at;
+        Ok(())
+    }
+}

@@ -1,0 +1,122 @@
+//! Restores into another mode or other shards, and backups of keyspaces that are converted.
+
+use super::{resuming::checkpoint, *};
+
+async fn run(cluster: &Cluster, line: &str) -> Run {
+    kvctl(cluster, &line.split_whitespace().collect::<Vec<_>>()).await
+}
+
+/// The mode, the sharding and the number of shards.
+async fn layout(client: &Client, name: &str) -> String {
+    let spec = client.admin().keyspaces(&[name]).await.unwrap().remove(0).wish.unwrap();
+    format!("{} {}:{}", spec.mode, spec.shard_by, spec.shards)
+}
+
+/// Keys with their values, and whether they expire.
+async fn rows(client: &Client, name: &str) -> Vec<(Bytes, Bytes, bool)> {
+    content(client, name).await.into_iter().map(|(key, value, _, expires)| (key, value, expires)).collect()
+}
+
+#[tokio::test]
+async fn read_only_keyspace_is_restored_as_ap_and_back() {
+    let (cluster, client) = start(1).await;
+    let place = destination(&cluster);
+    run(&cluster, "keyspace create carts --split auto --keep-together : --history 1h").await.ok();
+    fill(&client, "carts", 0..100, 20).await;
+    client.keyspace("carts").put("brief", "v").ttl(HOUR).await.unwrap();
+    run(&cluster, "keyspace alter carts --read-only").await.ok();
+    run(&cluster, &format!("backup create {place} -k carts")).await.ok();
+
+    let ap = run(&cluster, &format!("backup restore {place} --as loose --mode ap --shard-by hash:3")).await.ok();
+    assert!(ap.err.contains("without its --split, --history, --keep-together"), "{ap:?}");
+    assert_eq!(layout(&client, "loose").await, "ap hash:3");
+    assert_eq!(rows(&client, "loose").await, rows(&client, "carts").await);
+
+    fill(&client, "loose", 90..110, 20).await;
+    run(&cluster, &format!("backup create {place} -k loose")).await.ok();
+    run(&cluster, &format!("backup restore {place} -k loose --as strict --mode cp --split-at key/000050")).await.ok();
+    assert_eq!(layout(&client, "strict").await, "cp range:2");
+    assert_eq!(rows(&client, "strict").await, rows(&client, "loose").await);
+}
+
+#[tokio::test]
+async fn counters_become_integers_and_what_does_not_fit_is_refused() {
+    let (cluster, client) = start(1).await;
+    let place = destination(&cluster);
+    client.admin().create_keyspace("likes", ap("counter")).await.unwrap();
+    client.admin().create_keyspace("tags", ap("set")).await.unwrap();
+    client.keyspace("likes").counters().increment("k", -7).await.unwrap();
+    run(&cluster, &format!("backup create {place}")).await.ok();
+    for (flags, named) in [
+        ("--mode ap", "choose it with -k"),
+        ("-k tags --as copy --mode cp", "merges by set"),
+        ("-k tags --as copy --mode both", "--mode"),
+        ("-k tags --as copy --shard-by hash", "number of shards"),
+        ("-k tags --as copy --shard-by hash:2 --split-at m", "--split-at is for"),
+        ("-k tags --as copy --split-at m --split-at a", "must ascend"),
+    ] {
+        assert_fails(run(&cluster, &format!("backup restore {place} {flags}")).await, 2, &[named]);
+    }
+    assert_eq!(keyspace_names(&client).await, ["default", "likes", "tags"]);
+
+    run(&cluster, &format!("backup restore {place} -k likes --as copy --mode cp")).await.ok();
+    assert_eq!(layout(&client, "copy").await, "cp hash:2");
+    client.keyspace("copy").increment("k", 10).await.unwrap();
+    assert_eq!(entries(&client, "copy").await[0].value, "3");
+}
+
+#[tokio::test]
+async fn interrupted_restore_is_not_continued_into_another_layout() {
+    let (cluster, client) = start(1).await;
+    let place = destination(&cluster);
+    fill(&client, "default", 0..300, 1_000).await;
+    run(&cluster, &format!("backup create {place}")).await.ok();
+    let killed = Background::start(&cluster, &["backup", "restore", &place, "--as", "copy", "--rate", "4KiB"], &[]);
+    checkpoint(&client, |saved| saved["keyspaces"]["copy"].is_object()).await;
+    drop(killed);
+    run(&cluster, &format!("backup restore {place} --as copy --shard-by hash:2")).await.ok();
+    assert_eq!(layout(&client, "copy").await, "cp hash:2");
+    assert!(entries(&client, "copy").await == entries(&client, "default").await);
+}
+
+#[tokio::test]
+async fn restore_keeps_the_zone_counts_that_its_cluster_can_hold() {
+    let mut source = Cluster::prepare(tempfile::tempdir().unwrap(), 1);
+    source.nodes[0].configure(&format!("zone = \"eu\"\n{}", source.configuration(crate::cluster::FAST_ELECTIONS)));
+    source.node(1).start();
+    let (elsewhere, _) = start(1).await;
+    source.node(1).ready().await;
+    let place = destination(&source);
+    run(&source, "keyspace create carts --mode ap --replicas eu=1 --read-level local_quorum").await.ok();
+    run(&source, &format!("backup create {place} -k carts")).await.ok();
+
+    run(&source, &format!("backup restore {place} --as copy")).await.ok();
+    let options = connect(&source).admin().keyspace_options().await.unwrap();
+    assert_eq!(options["copy"], options["carts"]);
+    let warned = run(&elsewhere, &format!("backup restore {place}")).await.ok();
+    assert!(warned.err.contains("without its --replicas eu=1"), "{warned:?}");
+}
+
+#[tokio::test]
+async fn backups_follow_a_keyspace_through_conversions() {
+    let (cluster, client) = start(1).await;
+    let place = destination(&cluster);
+    client.admin().create_keyspace("carts", KeyspaceSpec::default()).await.unwrap();
+    fill(&client, "carts", 0..20, 20).await;
+    fill(&client, "default", 0..3_000, 1_000).await;
+    // The other keyspace keeps the backup running. Whenever the conversion ends, the backup must have the carts.
+    let mut slow = Background::start(&cluster, &["backup", "create", &place, "--rate", "400KiB"], &[]);
+    run(&cluster, "keyspace convert carts --shard-by hash:2 --yes").await.ok();
+    assert_eq!(slow.exit_code().await, 0);
+    let (elsewhere, restored) = start(1).await;
+    run(&elsewhere, &format!("backup restore {place}")).await.ok();
+    assert_eq!(rows(&restored, "carts").await, rows(&client, "carts").await);
+
+    run(&cluster, "keyspace convert carts --mode ap --yes").await.ok();
+    let client = connect(&cluster);
+    fill(&client, "carts", 10..30, 20).await;
+    run(&cluster, &format!("backup create {place} --incremental")).await.ok();
+    run(&cluster, &format!("backup restore {place} -k carts --as copy")).await.ok();
+    assert_eq!(layout(&client, "copy").await, "ap hash:2");
+    assert_eq!(rows(&client, "copy").await, rows(&client, "carts").await);
+}
