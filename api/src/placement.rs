@@ -167,6 +167,28 @@ pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     Some(end)
 }
 
+/// Parses replica counts by zone, such as `eu=3,us=3`, and orders them by zone.
+///
+/// # Errors
+/// What is wrong with the text.
+#[doc(hidden)]
+pub fn zone_counts(text: &str) -> Result<Vec<(String, u32)>, &'static str> {
+    const FORM: &str = "write each zone with a count from 1 to 255, such as eu=3,us=3";
+    let mut counts = std::collections::BTreeMap::new();
+    for part in text.split(',') {
+        let (zone, count) = part.rsplit_once('=').ok_or(FORM)?;
+        let zone = zone.trim();
+        let count: u8 = count.trim().parse().map_err(|_| FORM)?;
+        if zone.is_empty() || count == 0 {
+            return Err(FORM);
+        }
+        if counts.insert(zone.to_owned(), u32::from(count)).is_some() {
+            return Err("a zone is named twice: give each one count");
+        }
+    }
+    Ok(counts.into_iter().collect())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

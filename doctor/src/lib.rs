@@ -4,8 +4,10 @@
 //!
 //! **Invariant.** A check whose facts could not be read says so; it never passes silently.
 
+mod conversion;
 mod state;
 
+pub use conversion::{ConversionFacts, RunningConversion, check_conversions};
 pub use state::{LoadState, ShardHealth};
 
 use kvorum_api::{
@@ -535,7 +537,7 @@ impl Findings {
             missing => format!("add {} (`kvctl node add`), then ", plural(missing, "node")),
         };
         let fix = |name: &str| format!("{first}`kvctl keyspace alter {name} --replicas {REPLICAS_SAFE}`");
-        let single = keyspaces_in_use(sample).filter(|keyspace| keyspace.replicas < REPLICAS_SAFE);
+        let single = keyspaces_in_use(sample).filter(|keyspace| keyspace.replicas == 1);
         let single: Vec<&str> = single.map(|keyspace| keyspace.name.as_str()).collect();
         if single.len() > SINGLE_REPLICA_FINDINGS_MAX {
             let message = format!("{} have one replica, so a lost disk loses their data", named("keyspace", &single));

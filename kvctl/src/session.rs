@@ -31,7 +31,7 @@ pub struct KeyspaceAccess {
 impl KeyspaceAccess {
     pub fn open(globals: &Globals) -> anyhow::Result<Self> {
         let client = client(globals, TIMEOUT_DEFAULT)?;
-        let keyspace = client.keyspace(&globals.keyspace);
+        let keyspace = with_level(client.keyspace(&globals.keyspace), globals);
         let Some(path) = &globals.session else { return Ok(KeyspaceAccess { client, keyspace, session: None }) };
         let session = match read(path)? {
             Some(token) => Session::from_token(&keyspace, &token.encode())?,
@@ -39,7 +39,11 @@ impl KeyspaceAccess {
         };
         // Send nothing unless the token can be saved.
         write(path, &fs::read(path).unwrap_or_default())?;
-        Ok(KeyspaceAccess { client, keyspace: Keyspace::clone(&session), session: Some((session, path.clone())) })
+        Ok(KeyspaceAccess {
+            client,
+            keyspace: with_level(Keyspace::clone(&session), globals),
+            session: Some((session, path.clone())),
+        })
     }
 
     /// Saves the session and returns `outcome`. A request error takes precedence over a failure to save.
@@ -83,6 +87,11 @@ impl Deref for KeyspaceAccess {
     fn deref(&self) -> &Keyspace<Cp> {
         &self.keyspace
     }
+}
+
+/// Applies `--level local_quorum`, which a single request cannot name.
+pub fn with_level(keyspace: Keyspace<Cp>, globals: &Globals) -> Keyspace<Cp> {
+    if globals.is_local_quorum { keyspace.with_local_quorum() } else { keyspace }
 }
 
 /// `None` = there is no session yet.

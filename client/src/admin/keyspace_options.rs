@@ -1,4 +1,4 @@
-//! Keyspace options (columnar mirror, row cache, write order) and row cache statistics, through [`Admin`].
+//! Keyspace options (such as the columnar mirror), row cache statistics and the lag of zones, through [`Admin`].
 
 use super::status::broadcast;
 use crate::{
@@ -8,9 +8,12 @@ use crate::{
     kv::write::with_timeout,
     retry::RetryPolicy,
 };
-use kvorum_api::{NodeId, RowCachePolicy, WriteOrder, live as proto};
+use kvorum_api::{Feature, NodeId, RowCachePolicy, WriteOrder, live as proto};
 use proto::keyspaces_client::KeyspacesClient;
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 /// Options of a keyspace. In a request, `None` keeps the default (create) or the current value (alter).
 ///
@@ -34,6 +37,12 @@ pub struct KeyspaceOptions {
     pub row_cache: Option<RowCachePolicy>,
     /// What orders the writes. Only an AP keyspace that merges by `lww` has this.
     pub write_order: Option<WriteOrder>,
+    /// Whether it refuses writes. This and the following are listed only while they are in use.
+    pub read_only: Option<bool>,
+    /// The replicas of each zone, as in `eu=3,us=3` (AP). Only a conversion changes them.
+    pub zone_replicas: Option<String>,
+    /// Whether it refuses leases and locks that would store a pinned key outside its region.
+    pub strict_regions: Option<bool>,
 }
 
 impl KeyspaceOptions {
@@ -61,10 +70,40 @@ impl KeyspaceOptions {
         KeyspaceOptions { write_order: Some(order), ..self }
     }
 
+    /// Refuses or allows writes. Needs feature version 6.
+    #[must_use]
+    pub fn read_only(self, is_read_only: bool) -> Self {
+        KeyspaceOptions { read_only: Some(is_read_only), ..self }
+    }
+
+    /// Sets the replicas of each zone, as in `eu=3,us=3`. Needs feature version 6.
+    #[must_use]
+    pub fn zone_replicas(self, counts: impl Into<String>) -> Self {
+        KeyspaceOptions { zone_replicas: Some(counts.into()), ..self }
+    }
+
+    /// Refuses or allows leases and locks that would store a pinned key outside its region. Needs feature version 6.
+    #[must_use]
+    pub fn strict_regions(self, is_strict: bool) -> Self {
+        KeyspaceOptions { strict_regions: Some(is_strict), ..self }
+    }
+
+    /// An option that is set, and that a node of an earlier release would ignore.
+    pub(super) fn newest_option(&self) -> Option<(&'static str, Feature)> {
+        let options = [
+            ("write_order", Feature::WriteOrder, self.write_order.is_some()),
+            ("read_only", Feature::Conversions, self.read_only.is_some()),
+            ("zone_replicas", Feature::ZoneReplicas, self.zone_replicas.is_some()),
+            ("strict_regions", Feature::ZoneReplicas, self.strict_regions.is_some()),
+        ];
+        options.into_iter().find(|(_, _, is_set)| *is_set).map(|(name, feature, _)| (name, feature))
+    }
+
     pub(super) fn into_proto(self) -> proto::KeyspaceOptions {
         let row_cache = self.row_cache.map(|policy| policy.to_string());
         let write_order = self.write_order.map(|order| order.to_string());
-        proto::KeyspaceOptions { columnar: self.columnar, schema: self.schema, row_cache, write_order }
+        let KeyspaceOptions { columnar, schema, read_only, zone_replicas, strict_regions, .. } = self;
+        proto::KeyspaceOptions { columnar, schema, row_cache, write_order, read_only, zone_replicas, strict_regions }
     }
 }
 
@@ -153,9 +192,29 @@ impl Admin {
         let read = |(name, options): (String, proto::KeyspaceOptions)| {
             let row_cache = options.row_cache.as_deref().and_then(RowCachePolicy::parse);
             let write_order = options.write_order.as_deref().and_then(WriteOrder::parse);
-            (name, KeyspaceOptions { columnar: options.columnar, schema: options.schema, row_cache, write_order })
+            let proto::KeyspaceOptions { columnar, schema, read_only, zone_replicas, strict_regions, .. } = options;
+            (
+                name,
+                KeyspaceOptions { columnar, schema, row_cache, write_order, read_only, zone_replicas, strict_regions },
+            )
         };
         Ok(reply.keyspaces.into_iter().map(read).collect())
+    }
+
+    /// For each zone, the age of the oldest AP write that one of its replicas is not known to have. Only the writes on
+    /// the nodes that answer count.
+    pub async fn zone_lag(&self) -> BTreeMap<String, Duration> {
+        let send = async |channel, budget| {
+            KeyspacesClient::new(channel).zone_lag(with_timeout(proto::ZoneLagRequest {}, budget)).await
+        };
+        let mut lags: BTreeMap<String, Duration> = BTreeMap::new();
+        for (_, answer) in broadcast(self.inner(), self.timeout(), send).await {
+            for (zone, lag_ms) in answer.unwrap_or_default().lag_ms {
+                let longest = lags.entry(zone).or_default();
+                *longest = Duration::from_millis(lag_ms).max(*longest);
+            }
+        }
+        lags
     }
 
     /// The row cache of every node, queried concurrently. An unreachable node is in the list with its failure.

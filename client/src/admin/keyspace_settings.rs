@@ -162,8 +162,10 @@ impl Admin {
                 Change::Alter => self.alter_keyspace(name, settings.spec).await,
             };
         }
-        if settings.options.write_order.is_some() && !Feature::WriteOrder.is_in(self.feature_version().await?) {
-            return Err(needs_version_6("write_order"));
+        if let Some((option, feature)) = settings.options.newest_option()
+            && !feature.is_in(self.feature_version().await?)
+        {
+            return Err(needs_version_6(option));
         }
         let is_placed = settings.placement != PlacementOptions::default() && !settings.has_further_settings();
         let request = settings.into_request(name);
@@ -185,7 +187,8 @@ impl Admin {
     }
 
     /// The cluster's feature version, or 0 from a node of an earlier release.
-    pub(super) async fn feature_version(&self) -> Result<u32, ClientError> {
+    #[doc(hidden)]
+    pub async fn feature_version(&self) -> Result<u32, ClientError> {
         let send = async |channel, budget| {
             let mut admin = AdminClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX);
             admin.list_nodes(with_timeout(live::ListNodesRequest {}, budget)).await

@@ -11,6 +11,7 @@
 mod backup;
 mod bounds;
 mod consumers;
+mod conversions;
 mod drops;
 pub mod events;
 pub mod gossip;
@@ -46,6 +47,7 @@ use tonic::Status;
 
 pub use backup::{BackupPages, Backups};
 pub use bounds::{BoundDescription, BoundOptions, BoundSettings, ShardBound};
+pub use conversions::{ConversionPlan, ConversionStatus, ConvertOptions};
 pub use drops::{DropOptions, DropOutcome, DroppedKeyspace, Drops, UndropOptions};
 pub use indexes::IndexInfo;
 pub use keyspace_options::{KeyspaceOptions, KeyspaceRowCache, RowCacheStats};

@@ -44,8 +44,8 @@ use kvorum_analytics::query::{Statement, Table};
 use kvorum_client::{ReadLevel, RequestId, Security};
 pub use moment::Moment;
 pub use operator::{
-    Alter, Create, Drain, DropKeyspace, Keyspace, KeyspaceFlags, MoveReplica, Node, Operator, OperatorList,
-    PurgeKeyspace, Shard, ShardName, SplitShard, Transfer, UndropKeyspace, Workers,
+    Alter, ConvertKeyspace, Create, Drain, DropKeyspace, Keyspace, KeyspaceFlags, MoveReplica, Node, Operator,
+    OperatorList, PurgeKeyspace, Shard, ShardName, SplitShard, Transfer, UndropKeyspace, Workers,
 };
 pub use reading::Reading;
 pub use recover::{Execute, Recover};
@@ -92,12 +92,20 @@ pub struct Globals {
     /// Send reads and writes only to this node or load balancer, which forwards them if it must
     #[arg(long, global = true, value_name = "HOST:PORT")]
     pub via: Option<String>,
-    /// How fresh a read must be: linearizable, session, bounded(500ms), local, one, quorum, all [default: the
-    /// keyspace's]
+    /// How fresh a read must be: linearizable, session, bounded(500ms), local, one, local_quorum, quorum, all
+    /// [default: the keyspace's]
     #[arg(long, global = true, value_name = "LEVEL", value_parser = parse::level)]
     pub level: Option<ReadLevel>,
+    /// Whether `level` was given as `local_quorum`. Set by [`parse_words`].
+    #[arg(skip)]
+    pub is_local_quorum: bool,
+    /// Prefer the nodes of this zone, and count its replicas for local_quorum [default: that of the first endpoint
+    /// to answer]
+    #[arg(long, global = true, value_name = "ZONE", env = "KVCTL_ZONE")]
+    pub zone: Option<String>,
     /// Total timeout of one request over all attempts: 300ms, 5s, 2m [default: 5s; import, export, apply, keyspace
-    /// create, shard split, snapshot create, consumer create and reset: 30s; aggregate: as long as the nodes work]
+    /// create and convert, shard split, snapshot create, consumer create and reset: 30s; aggregate: as long as the
+    /// nodes work]
     #[arg(long, global = true, value_name = "TIME", value_parser = parse::duration)]
     pub timeout: Option<Duration>,
     /// Output format
@@ -126,6 +134,13 @@ pub struct Globals {
     /// Set by [`crate::credentials::resolve`] or [`crate::credentials::defer`].
     #[arg(skip)]
     pub source: Option<crate::credentials::Source>,
+}
+
+impl Globals {
+    /// The level to set on a read. `local_quorum` is set on its handle instead, by [`crate::session::with_level`].
+    pub fn request_level(&self) -> Option<ReadLevel> {
+        if self.is_local_quorum { None } else { self.level }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -199,7 +214,7 @@ pub enum Command {
     Query(Query),
     /// Compute a correlation matrix of the columns of a keyspace or a file
     Correlate(Correlate),
-    /// Create, describe, alter, drop keyspaces
+    /// Create, describe, alter, convert, drop keyspaces
     #[command(subcommand)]
     Keyspace(Keyspace),
     /// Create, list and drop indexes on JSON fields, which queries use for `=` and `IN`
@@ -276,7 +291,9 @@ pub fn parse_words(words: &[impl AsRef<OsStr>]) -> Result<(Cli, ArgMatches), cla
     }
     let parsed = help::grouped(Cli::command()).try_get_matches_from(&line);
     let matches = parsed.map_err(|error| suggest_put(error, &line[1..]))?;
-    Ok((Cli::from_arg_matches(&matches)?, matches))
+    let mut cli = Cli::from_arg_matches(&matches)?;
+    cli.globals.is_local_quorum = matches.get_raw("level").into_iter().flatten().any(|it| it == parse::LOCAL_QUORUM);
+    Ok((cli, matches))
 }
 
 /// Users of Redis expect `set KEY VALUE` to store a value.
@@ -410,6 +427,9 @@ pub fn refuse_unused(cli: &Cli, matches: &ArgMatches) -> Result<(), String> {
     if cli.globals.via.is_some() && is_given(matches, "endpoints") {
         return Err("--via replaces --endpoints: keep one".to_owned());
     }
+    if is_given(matches, "zone") && !connects(&cli.command) {
+        return Err(format!("`kvctl {name}` has no use for --zone: leave it out"));
+    }
     if cli.globals.verbose && !connects(&cli.command) {
         return Err(format!("`kvctl {name}` has no use for --verbose: leave it out"));
     }
@@ -473,6 +493,18 @@ mod tests {
     #[test]
     fn clap_definition_is_valid() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn local_quorum_is_found_before_and_after_the_command() {
+        for (line, is_local) in [
+            ("--level local_quorum get a", true),
+            ("set list a --level local_quorum", true),
+            ("get a --level quorum", false),
+        ] {
+            let (cli, _) = parse_words(&line.split(' ').collect::<Vec<_>>()).unwrap();
+            assert_eq!((cli.globals.level, cli.globals.is_local_quorum), (Some(ReadLevel::Quorum), is_local), "{line}");
+        }
     }
 
     #[test]
@@ -660,6 +692,8 @@ mod tests {
             "kvctl export --prefix a --from b",
             "kvctl export f --resume --overwrite",
             "kvctl keyspace create",
+            "kvctl keyspace convert a --cancel --mode ap",
+            "kvctl keyspace convert a --cancel --status",
             "kvctl apply -f c.yaml --yes",
             "kvctl keyspace create a --replicas 0",
             "kvctl keyspace create a --read-level fresh",

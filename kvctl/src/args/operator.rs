@@ -2,7 +2,7 @@
 
 use super::parse;
 use clap::{Args, Subcommand};
-use kvorum_client::{ReadLevel, WriteAck};
+use kvorum_client::WriteAck;
 use std::{ffi::OsString, time::Duration};
 
 #[derive(Debug, Subcommand)]
@@ -12,6 +12,8 @@ pub enum Keyspace {
     /// Change a keyspace's settings; omitted ones stay unchanged
     #[command(visible_alias = "update")]
     Alter(Alter),
+    /// Change a keyspace's mode, shards or replicas by zone, while it serves
+    Convert(ConvertKeyspace),
     /// Show a keyspace's settings and shards
     Describe(Name),
     /// List all keyspaces
@@ -39,10 +41,11 @@ pub struct Name {
 /// Settings shared by `keyspace create` and `keyspace alter`.
 #[derive(Debug, Default, Args)]
 pub struct KeyspaceFlags {
-    /// Default read level: linearizable, session, local, bounded:200ms; in ap session, one, quorum, all, bounded:200ms
-    #[arg(long, value_name = "LEVEL", value_parser = parse::level)]
-    pub read_level: Option<ReadLevel>,
-    /// Default number of replicas that must acknowledge a write (ap): one, quorum, all
+    /// Default read level: linearizable, session, local, bounded:200ms; in ap session, one, local_quorum, quorum, all,
+    /// bounded:200ms
+    #[arg(long, value_name = "LEVEL", value_parser = parse::default_level)]
+    pub read_level: Option<parse::DefaultLevel>,
+    /// Default number of replicas that must acknowledge a write (ap): one, local_quorum, quorum, all
     #[arg(long, value_name = "ACK", value_parser = parse::ack)]
     pub write_ack: Option<WriteAck>,
     /// Maximum value size: 64KiB, 1MiB
@@ -92,9 +95,10 @@ pub struct Create {
     /// A key at which a shard begins; may be given more than once, in ascending order (`range`)
     #[arg(long, value_name = "KEY")]
     pub split_at: Vec<OsString>,
-    /// Replicas of each shard, odd [default: 3, or 1 while the cluster has fewer than 3 nodes]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    pub replicas: Option<u32>,
+    /// Replicas of each shard, odd; in ap also a count for each zone: eu=3,us=3 [default: 3, or 1 while the cluster
+    /// has fewer than 3 nodes]
+    #[arg(long, value_name = "N|ZONE=N,…", value_parser = parse::replicas)]
+    pub replicas: Option<parse::Replicas>,
     #[command(flatten)]
     pub flags: KeyspaceFlags,
 }
@@ -104,10 +108,53 @@ pub struct Alter {
     #[command(flatten)]
     pub keyspace: Name,
     /// Replicas of each shard, an odd number; they are added or removed in the background
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    pub replicas: Option<u32>,
+    #[arg(long, value_name = "N", value_parser = parse::replicas)]
+    pub replicas: Option<parse::Replicas>,
     #[command(flatten)]
     pub flags: KeyspaceFlags,
+}
+
+/// The flags that describe a new conversion.
+const CONVERT_FLAGS: [&str; 8] =
+    ["mode", "shard_by", "split_at", "replicas", "rate", "pause_max", "dry_run", "no_wait"];
+
+#[derive(Debug, Args)]
+pub struct ConvertKeyspace {
+    #[command(flatten)]
+    pub keyspace: Name,
+    /// The new mode
+    #[arg(long, value_name = "cp|ap", value_parser = ["cp", "ap"])]
+    pub mode: Option<String>,
+    /// `hash:N` for N shards, or `range`, which without --split-at merges all shards [default: the same shards]
+    #[arg(long, value_name = "range|hash:N")]
+    pub shard_by: Option<String>,
+    /// A key at which a shard begins; may be given more than once, in ascending order (`range`)
+    #[arg(long, value_name = "KEY")]
+    pub split_at: Vec<OsString>,
+    /// Replicas of each shard, odd; in ap also a count for each zone: eu=3,us=3
+    #[arg(long, value_name = "N|ZONE=N,…", value_parser = parse::replicas)]
+    pub replicas: Option<parse::Replicas>,
+    /// Copy at most this much a second: 32MiB [default: unlimited]
+    #[arg(long, value_name = "SIZE", value_parser = parse::size)]
+    pub rate: Option<u64>,
+    /// End a longer pause of the requests, and try again [default: 1500ms]
+    #[arg(long, value_name = "TIME", value_parser = parse::duration)]
+    pub pause_max: Option<Duration>,
+    /// Show what would change, what would be refused afterwards, and the disk space, without changing anything
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    pub yes: bool,
+    /// Return once it has begun
+    #[arg(long, conflicts_with = "dry_run")]
+    pub no_wait: bool,
+    /// Show the running or the last conversion
+    #[arg(long, conflicts_with_all = CONVERT_FLAGS, conflicts_with = "cancel")]
+    pub status: bool,
+    /// Cancel the running conversion, which leaves the keyspace as it was
+    #[arg(long, conflicts_with_all = CONVERT_FLAGS)]
+    pub cancel: bool,
 }
 
 #[derive(Debug, Args)]

@@ -14,6 +14,7 @@ use std::{
 
 pub use kvorum_api::text::size as bytes;
 pub use kvorum_api::units::{positive_duration as duration, positive_size as size};
+pub use kvorum_api::zone::LOCAL_QUORUM_LEVEL as LOCAL_QUORUM;
 
 /// A node id.
 pub fn node(text: &str) -> Result<u64, String> {
@@ -45,8 +46,42 @@ fn number(text: &str) -> Option<u64> {
     text.parse().ok().filter(|number| *number > 0)
 }
 
-/// A read level, as receipts print it; `bounded` also as `bounded:500ms`.
+/// The replicas of each shard.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Replicas {
+    pub total: u32,
+    /// `eu=3,us=3`, in the order of the zones.
+    pub by_zone: Option<String>,
+}
+
+pub fn replicas(text: &str) -> Result<Replicas, &'static str> {
+    if !text.contains('=') {
+        return match text.parse::<u32>() {
+            Ok(0) | Err(_) => Err("write a whole number above 0, such as 3, or one for each zone, such as eu=3,us=3"),
+            Ok(total) => Ok(Replicas { total, by_zone: None }),
+        };
+    }
+    let counts = kvorum_api::placement::zone_counts(text)?;
+    let parts: Vec<String> = counts.iter().map(|(zone, count)| format!("{zone}={count}")).collect();
+    Ok(Replicas { total: counts.iter().map(|(_, count)| count).sum(), by_zone: Some(parts.join(",")) })
+}
+
+/// A keyspace's read level.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DefaultLevel {
+    Level(ReadLevel),
+    LocalQuorum,
+}
+
+pub fn default_level(text: &str) -> Result<DefaultLevel, String> {
+    if text == LOCAL_QUORUM { Ok(DefaultLevel::LocalQuorum) } else { level(text).map(DefaultLevel::Level) }
+}
+
+/// A read level, as receipts print it; `bounded` also as `bounded:500ms`. [`LOCAL_QUORUM`] gives `Quorum`.
 pub fn level(text: &str) -> Result<ReadLevel, String> {
+    if text == LOCAL_QUORUM {
+        return Ok(ReadLevel::Quorum);
+    }
     if let Some(bound) = text.strip_prefix("bounded") {
         let inside = bound.strip_prefix('(').and_then(|rest| rest.strip_suffix(')'));
         let bound = inside.or_else(|| bound.strip_prefix([':', '=']));
@@ -65,7 +100,8 @@ pub fn level(text: &str) -> Result<ReadLevel, String> {
         ReadLevel::All,
     ];
     levels.into_iter().find(|level| level.as_str() == text).ok_or_else(|| {
-        "levels are linearizable, session, bounded:<time>, local (cp); session, bounded:<time>, one, quorum, all (ap)"
+        "levels are linearizable, session, bounded:<time>, local (cp); session, bounded:<time>, one, local_quorum, \
+         quorum, all (ap)"
             .to_owned()
     })
 }
@@ -174,6 +210,15 @@ mod tests {
         assert_eq!(level("bounded:2s"), Ok(ReadLevel::Bounded(Duration::from_secs(2))));
         for bad in ["", "strong", "bounded", "bounded()", "bounded(5)"] {
             assert!(level(bad).is_err(), "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn replicas_are_a_number_or_counts_by_zone() {
+        assert_eq!(replicas("3"), Ok(Replicas { total: 3, by_zone: None }));
+        assert_eq!(replicas("us=1, eu=3"), Ok(Replicas { total: 4, by_zone: Some("eu=3,us=1".to_owned()) }));
+        for bad in ["", "0", "eu", "eu=", "=3", "eu=0", "eu=3,", "eu=1,eu=2", "eu=4294967295,us=2"] {
+            assert!(replicas(bad).is_err(), "{bad:?}");
         }
     }
 

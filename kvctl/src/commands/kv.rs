@@ -16,7 +16,7 @@ pub async fn get(globals: &Globals, output: &Output, get: Get, at: Option<ReadAt
     let key = parse::key(get.key);
     let access = KeyspaceAccess::open(globals)?;
     let mut request = access.get(&key);
-    if let Some(level) = globals.level {
+    if let Some(level) = globals.request_level() {
         request = request.level(level);
     }
     let (entry, receipt, scope) = if let Some(at) = at {

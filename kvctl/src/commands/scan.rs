@@ -15,7 +15,7 @@ use std::process::ExitCode;
 pub async fn run(globals: &Globals, output: &Output, scan: Scan) -> anyhow::Result<ExitCode> {
     let access = KeyspaceAccess::open(globals)?;
     let mut request = access.scan();
-    if let Some(level) = globals.level {
+    if let Some(level) = globals.request_level() {
         request = request.level(level);
     }
     if let Some(at) = scan.moment.at() {

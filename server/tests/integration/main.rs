@@ -14,6 +14,7 @@ mod compatibility;
 mod configuration;
 mod consumer_cli;
 mod consumers;
+mod conversion;
 mod damage;
 mod demo;
 mod discovery;

@@ -58,7 +58,7 @@ async fn star_columns(
     at: &mut Option<ReadAt>,
 ) -> anyhow::Result<Vec<String>> {
     let mut scan = access.scan();
-    if let Some(level) = globals.level {
+    if let Some(level) = globals.request_level() {
         scan = scan.level(level);
     }
     if let Some(at) = at.clone() {
@@ -119,7 +119,7 @@ fn request_of(
             Some(Distribution::LoadBalanced) => query::Distribution::LoadBalanced,
             Some(Distribution::Affinity) => query::Distribution::Affinity,
         });
-    if let Some(level) = globals.level {
+    if let Some(level) = globals.request_level() {
         request = request.level(level);
     }
     if let Some(timeout) = globals.timeout {
@@ -370,7 +370,7 @@ async fn read_series(
 ) -> anyhow::Result<Input> {
     let scan = || {
         let mut scan = access.scan();
-        if let Some(level) = globals.level {
+        if let Some(level) = globals.request_level() {
             scan = scan.level(level);
         }
         if let Some(at) = at.clone() {

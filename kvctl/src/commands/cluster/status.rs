@@ -13,16 +13,22 @@ use crate::{
     },
     shard_status::ShardStatuses,
 };
-use kvorum_api::proto::{KeyspaceDescription, NodeStatusReply, ReplicaStatus};
-use kvorum_client::NodeReport;
+use kvorum_api::{
+    proto::{KeyspaceDescription, NodeStatusReply, ReplicaStatus},
+    text,
+};
+use kvorum_client::{Client, NodeReport};
 use serde_json::{Value, json};
-use std::process::ExitCode;
+use std::{collections::BTreeMap, process::ExitCode, time::Duration};
 
 /// Shards listed by id in a warning; the rest are only counted.
 const NAMED_MAX: usize = 10;
 
 /// The fewest replicas that survive the loss of a node.
 const REPLICAS_SAFE: u32 = 3;
+
+/// The status has waited for unreachable nodes already.
+const ZONE_LAG_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn status(globals: &Globals, output: &Output, flags: ClusterStatus) -> anyhow::Result<ExitCode> {
     let client = client(globals, TIMEOUT_DEFAULT)?;
@@ -33,18 +39,23 @@ pub async fn status(globals: &Globals, output: &Output, flags: ClusterStatus) ->
     // The default endpoints assume three nodes, so addresses that belong to no member are left out of the table.
     let non_members: Vec<NodeReport> = reports.extract_if(.., |report| responded > 0 && !report.is_member).collect();
     let view = gossip::fetch_view(&client, &reports).await;
+    let lags = Box::pin(zone_lag_ms(&client, &reports)).await;
     match output.format {
         OutputFormat::Json => {
             let mut nodes: Vec<Value> = reports.iter().map(node_json).collect();
             for (node, report) in nodes.iter_mut().zip(&reports) {
                 node["gossip"] = view.as_ref().map_or(Value::Null, |view| gossip::node_json(view, report));
             }
-            output.json(&json!({ "nodes": nodes }))?;
+            output.json(&json!({ "nodes": nodes, "zone_lag_ms": lags }))?;
         }
         OutputFormat::Table | OutputFormat::Raw => {
             output.line(&nodes_table(&reports))?;
             if let Some(table) = view.as_ref().and_then(|view| gossip::unreachable_table(view, &reports)) {
                 output.line(&format!("\n{table}"))?;
+            }
+            if !lags.is_empty() {
+                let rows = lags.iter().map(|(zone, lag_ms)| [text_or_dash(zone), text::duration(*lag_ms)]);
+                output.line(&format!("\n{}", table(["ZONE", "AP LAG"], rows)))?;
             }
             if flags.shards {
                 output.line(&format!("\n{}", replicas_table(&reports)))?;
@@ -70,8 +81,17 @@ pub async fn status(globals: &Globals, output: &Output, flags: ClusterStatus) ->
     Ok(ExitCode::SUCCESS)
 }
 
+/// Empty in a cluster without zones or AP keyspaces.
+async fn zone_lag_ms(client: &Client, reports: &[NodeReport]) -> BTreeMap<String, u64> {
+    if !reports.iter().any(|report| report.status.as_ref().is_ok_and(|status| !status.zone.is_empty())) {
+        return BTreeMap::new();
+    }
+    let lags = client.admin().with_timeout(ZONE_LAG_TIMEOUT).zone_lag().await;
+    lags.into_iter().map(|(zone, lag)| (zone, lag.as_millis() as u64)).collect()
+}
+
 fn warn_of_few_replicas(keyspace: &KeyspaceDescription) {
-    if keyspace.wish.as_ref().is_some_and(|spec| spec.replicas < REPLICAS_SAFE) {
+    if keyspace.wish.as_ref().is_some_and(|spec| spec.replicas == 1) {
         let name = &keyspace.name;
         print_stderr(&format!(
             "warning: keyspace {name} has 1 replica and is lost with one node, though the cluster could hold \

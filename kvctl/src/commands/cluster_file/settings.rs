@@ -115,7 +115,7 @@ impl Settings {
     /// The request that creates a keyspace. An error names the settings as flags.
     pub fn of_create(given: &[Setting]) -> Result<Self, String> {
         let create = parse(given)?;
-        let options = create.flags.options.to_options();
+        let options = create.flags.options.to_create_options(create.replicas.as_ref());
         let protect = create.flags.protect;
         let history = create.flags.history.to_options();
         let bound = create.flags.bound.to_options();
@@ -131,7 +131,7 @@ impl Settings {
         let history = flags.history.to_options();
         let bound = flags.bound.to_options();
         let placement = flags.placement.to_options()?;
-        Ok(Settings { spec: spec::of_alter(flags, replicas)?, options, protect, history, bound, placement })
+        Ok(Settings { spec: spec::of_alter(flags, replicas.as_ref())?, options, protect, history, bound, placement })
     }
 
     /// Every setting in one spelling, so that equal settings have equal values.
@@ -158,9 +158,10 @@ impl Settings {
             ("split-size", json!(size_text(placement.split_bytes.unwrap_or(SPLIT_SIZE_DEFAULT)))),
             ("keep-together", key_value(delimiter.unwrap_or(placement::OFF.as_bytes()))),
             ("region", regions.iter().map(|region| key_value(region)).collect()),
+            ("strict-regions", json!(options.strict_regions.unwrap_or(false))),
             ("leader-zone", or(placement.leader_zone.as_deref().unwrap_or_default(), placement::OFF)),
             ("leaders", json!(placement.leaders.unwrap_or_default().as_str())),
-            ("replicas", json!(spec.replicas)),
+            ("replicas", options.zone_replicas.as_ref().map_or(json!(spec.replicas), |counts| json!(counts))),
             ("read-level", json!(level_text(spec))),
             ("write-ack", or(&spec.write_ack, "quorum")),
             ("write-order", json!(options.write_order.unwrap_or_default().as_str())),
@@ -175,6 +176,7 @@ impl Settings {
             ("max-bytes", json!(max_bytes.as_deref().unwrap_or("off"))),
             ("eviction", json!(bound.eviction.unwrap_or_default().as_str())),
             ("default-ttl", json!(bound::ttl_text(*bound))),
+            ("read-only", json!(options.read_only.unwrap_or(false))),
             ("protect", json!(protect.unwrap_or(false))),
         ]
     }
@@ -193,6 +195,8 @@ impl Settings {
             "leader-zone" => self.placement.leader_zone.is_some(),
             "leaders" => self.placement.leaders.is_some(),
             "write-order" => self.options.write_order == Some(WriteOrder::Clock),
+            "read-only" => self.options.read_only == Some(true),
+            "strict-regions" => self.options.strict_regions == Some(true),
             "eviction" => bound::has_policy(self.bound),
             "schema" => self.options.columnar == Some(true),
             "shards" => false,

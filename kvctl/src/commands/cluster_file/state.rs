@@ -173,9 +173,9 @@ pub async fn read(client: &Client, caller: WhoAmIReply) -> Result<State, ClientE
         state.feature_version = admin.upgrade_status().await?.behaviour;
         state.access = Some(read_access(client).await?);
     } else {
-        // This caller may not ask. Access control is on, which needs version 4.
+        // An earlier release does not tell this caller. Access control is on, which needs version 4.
         let newest = if drops.is_enabled { Feature::Undrop } else { Feature::AccessControl };
-        state.feature_version = newest.version();
+        state.feature_version = newest.version().max(admin.feature_version().await?);
     }
     state.caller = caller;
     Ok(state)

@@ -18,10 +18,10 @@ use kvorum_client::{
         hot::{HotShard, ListHotRequest},
     },
 };
-use kvorum_doctor::{self as checks, ERROR, Facts, Thresholds, WARNING};
+use kvorum_doctor::{self as checks, ConversionFacts, ERROR, Facts, RunningConversion, Thresholds, WARNING};
 use serde_json::{Value, json};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     path::PathBuf,
     process::ExitCode,
     time::{Duration, SystemTime},
@@ -50,8 +50,9 @@ pub async fn run(globals: &Globals, output: &Output, doctor: Doctor) -> anyhow::
     let file = doctor.bundle.as_deref().map(bundle::Bundle::create).transpose()?;
     let client = client(globals, TIMEOUT)?;
     let admin = client.admin();
-    let (facts, hot_shards, consumers) =
-        tokio::join!(Box::pin(facts(&client)), Box::pin(hot_shards(&client)), Box::pin(admin.consumers(None)));
+    let probing = Box::pin(conversion_facts(&client));
+    let (facts, hot_shards, consumers, probed) =
+        tokio::join!(Box::pin(facts(&client)), Box::pin(hot_shards(&client)), Box::pin(admin.consumers(None)), probing);
     let facts = facts?;
     let thresholds = Thresholds { backup_age_max: doctor.backup_age_max, cert_ttl_min: doctor.cert_ttl_min };
     let mut findings = checks::check(&facts, thresholds);
@@ -61,6 +62,7 @@ pub async fn run(globals: &Globals, output: &Output, doctor: Doctor) -> anyhow::
     }
     findings.extend(checks::check_consumers(&consumers.map_err(|error| error.to_string()), &facts.sample));
     findings.extend(checks::check_splits(&Box::pin(split_sizes(&client)).await, &facts.sample));
+    findings.extend(checks::check_conversions(&probed, &facts.sample));
     for ExpiryWarning { message, fix, has_expired, .. } in expiring(&globals.credentials, doctor.cert_ttl_min) {
         let severity = if has_expired { ERROR } else { WARNING }.to_owned();
         findings.push(Finding { severity, check: "certificate".to_owned(), message, fix, node: None });
@@ -126,6 +128,29 @@ async fn split_sizes(client: &Client) -> Result<BTreeMap<String, u64>, String> {
     let mut placements = client.admin().placements().await.map_err(|error| error.to_string())?;
     placements.retain(|_, placement| placement.split == SplitMode::Auto && !placement.keep_together.is_empty());
     Ok(placements.into_iter().map(|(name, placement)| (name, placement.split_bytes)).collect())
+}
+
+/// One node's answer is enough, since nodes that are down or run an older build have findings of their own.
+async fn conversion_facts(client: &Client) -> Result<ConversionFacts, String> {
+    let admin = client.admin();
+    let probes = admin.probe_shards().await;
+    if probes.iter().all(|probe| probe.as_ref().is_err_and(|failure| failure.reason != "UNIMPLEMENTED"))
+        && let Some(Err(failure)) = probes.first()
+    {
+        return Err(failure.to_string());
+    }
+    let mut facts = ConversionFacts::default();
+    let mut converting = BTreeSet::new();
+    for probe in probes.into_iter().flatten() {
+        facts.empty.extend(probe.empty);
+        facts.filled.extend(probe.filled);
+        converting.extend(probe.converting);
+    }
+    for name in converting {
+        let status = admin.conversion(&name, None).await.map_err(|error| error.to_string())?;
+        facts.running.insert(name, RunningConversion { age_ms: status.age_ms, waits_for: status.detail });
+    }
+    Ok(facts)
 }
 
 fn finding_json(finding: &Finding) -> Value {

@@ -11,6 +11,7 @@ use crate::{
     commands::{keyspace::is_leaderless, snapshot},
     exit::print_stderr,
     output::escaped,
+    session::with_level,
 };
 use bytes::Bytes;
 use kvorum_api::proto::KeyspaceDescription;
@@ -73,7 +74,7 @@ pub struct Source<'a> {
 fn raised_level(keyspace: &KeyspaceDescription) -> Option<ReadLevel> {
     let own = keyspace.wish.as_ref()?.read_level.as_str();
     match own {
-        "session" | "one" if is_leaderless(keyspace) => Some(ReadLevel::Quorum),
+        "session" | "one" | "local_quorum" if is_leaderless(keyspace) => Some(ReadLevel::Quorum),
         "session" | "local" | "bounded" if !is_leaderless(keyspace) => Some(ReadLevel::Linearizable),
         _ => None,
     }
@@ -197,8 +198,8 @@ impl<'a> Source<'a> {
     }
 
     fn scan(&self) -> Scan {
-        let mut scan = self.client.keyspace(&self.globals.keyspace).scan();
-        scan = match (&self.moment, self.attempt, self.globals.level) {
+        let mut scan = with_level(self.client.keyspace(&self.globals.keyspace), self.globals).scan();
+        scan = match (&self.moment, self.attempt, self.globals.request_level()) {
             (Moment::Default(id), ..) => scan.at(id.clone()),
             (Moment::Requested(at), ..) => scan.at(at.clone()),
             (_, Attempt::AsGiven, None) => scan,

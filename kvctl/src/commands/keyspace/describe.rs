@@ -1,7 +1,7 @@
 //! `kvctl keyspace describe`: a keyspace's settings, and the observed state of each shard.
 
 use super::{
-    bound, find,
+    bound, convert, find,
     history::{self, HistoryReport},
     is_leaderless, merge_rule, placement,
 };
@@ -37,12 +37,15 @@ pub async fn run(globals: &Globals, output: &Output, name: &str) -> anyhow::Resu
     let indexes = admin.indexes(Some(name)).await?;
     let usage = admin.describe_bound(name).await?;
     let placed = admin.placement(name).await?;
+    // An older node lacks the call, and a policy may deny it.
+    let conversion = Box::pin(admin.conversion(name, None)).await.ok().filter(|status| status.id != 0);
     if output.format == OutputFormat::Json {
         let mut document = super::options::add_to(keyspace_json(&keyspace, Some(&statuses)), &options);
         document["protected"] = is_protected.into();
         document["indexes"] = index::list_json(&indexes);
         document["bound"] = bound::description_json(&usage);
         document["placement"] = json!(placed.as_ref().map(placement::json));
+        document["conversion"] = json!(conversion.as_ref().map(convert::status_json));
         document["history"] = json!(history.as_ref().map(HistoryReport::json));
         output.json(&super::mirrors::add_to(document, mirrors.as_deref()))?;
         return Ok(ExitCode::SUCCESS);
@@ -61,6 +64,9 @@ pub async fn run(globals: &Globals, output: &Output, name: &str) -> anyhow::Resu
     let KeyspaceDescription { id, map_revision, .. } = &keyspace;
     output.line(&format!("{} (id {id}), map revision {map_revision}\nspec: {spec}\n", keyspace.name))?;
     output.line(&shards_table([&keyspace], &statuses))?;
+    if let Some(status) = &conversion {
+        output.line(&format!("\nconversion: {}", convert::status_text(status)))?;
+    }
     if let Some(line) = placement::pins_text(&placed) {
         output.line(&format!("\n{line}"))?;
     }

@@ -1,6 +1,7 @@
-//! `kvctl keyspace`: create, alter, describe, list, drop and undrop keyspaces.
+//! `kvctl keyspace`: create, alter, convert, describe, list, drop and undrop keyspaces.
 
 pub mod bound;
+mod convert;
 mod describe;
 pub(super) mod drops;
 pub mod history;
@@ -31,6 +32,7 @@ pub async fn run(globals: &Globals, output: &Output, command: Keyspace) -> anyho
     match command {
         Keyspace::Create(create) => self::create(globals, output, create).await,
         Keyspace::Alter(alter) => self::alter(globals, output, alter).await,
+        Keyspace::Convert(args) => Box::pin(convert::run(globals, output, args)).await,
         Keyspace::Describe(name) => describe::run(globals, output, &name.name).await,
         Keyspace::List { dropped: false } => list(globals, output).await,
         Keyspace::List { dropped: true } => drops::list(globals, output).await,
@@ -84,7 +86,7 @@ pub async fn target(admin: &Admin, name: &str) -> anyhow::Result<KeyspaceDescrip
 
 async fn create(globals: &Globals, output: &Output, create: Create) -> anyhow::Result<ExitCode> {
     let name = create.keyspace.name.clone();
-    let options = create.flags.options.to_options();
+    let options = create.flags.options.to_create_options(create.replicas.as_ref());
     let protect = create.flags.protect == Some(true);
     let history = create.flags.history.to_options();
     let has_history = !history::is_default(history);
@@ -166,7 +168,7 @@ async fn alter(globals: &Globals, output: &Output, alter: Alter) -> anyhow::Resu
     let changes_bound = bound != BoundOptions::default();
     let placement = alter.flags.placement.to_options().map_err(Usage)?;
     let changes_placement = placement != PlacementOptions::default();
-    let spec = spec::of_alter(alter.flags, alter.replicas).map_err(Usage)?;
+    let spec = spec::of_alter(alter.flags, alter.replicas.as_ref()).map_err(Usage)?;
     let admin = client(globals, TIMEOUT_DEFAULT)?.admin();
     let name = &alter.keyspace.name;
     if changes_history {
@@ -240,7 +242,7 @@ async fn alter(globals: &Globals, output: &Output, alter: Alter) -> anyhow::Resu
     }
     let is_changing = |count| altered.shards.iter().any(|shard| shard.replicas.len() != count as usize);
     let is_moving = placed.is_some_and(|placed| !placed.misplaced.is_empty());
-    if (alter.replicas.is_some_and(is_changing) || is_moving) && !output.quiet {
+    if (alter.replicas.map(|replicas| replicas.total).is_some_and(is_changing) || is_moving) && !output.quiet {
         print_stderr(&format!(
             "note: the balancer adds or removes the replicas in the background; `kvctl keyspace describe {}` shows them",
             altered.name

@@ -1,6 +1,6 @@
-//! The flags and the output for a keyspace's options: columnar mirror, row cache and write order.
+//! The flags and the output for a keyspace's options, such as the columnar mirror and the row cache.
 
-use crate::output::escaped;
+use crate::{args::parse::Replicas, output::escaped};
 use clap::Args;
 use kvorum_client::admin::{Admin, KeyspaceOptions, RowCachePolicy, WriteOrder};
 use serde_json::{Value, json};
@@ -20,6 +20,12 @@ pub struct OptionFlags {
     /// earlier one through a node whose clock is ahead [default: quorum]
     #[arg(long, value_name = "ORDER", value_parser = write_order)]
     write_order: Option<WriteOrder>,
+    /// Refuse writes, until `alter --read-only=false`
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    read_only: Option<bool>,
+    /// Refuse leases and locks that would store a pinned key outside its region
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    strict_regions: Option<bool>,
 }
 
 impl OptionFlags {
@@ -29,6 +35,17 @@ impl OptionFlags {
         options.schema = self.schema.clone();
         options.row_cache = self.row_cache;
         options.write_order = self.write_order;
+        options.read_only = self.read_only;
+        options.strict_regions = self.strict_regions;
+        options
+    }
+
+    /// Leaves out what a new keyspace has anyway, so that `false` needs no newer cluster.
+    pub fn to_create_options(&self, replicas: Option<&Replicas>) -> KeyspaceOptions {
+        let mut options = self.to_options();
+        options.read_only.take_if(|is_on| !*is_on);
+        options.strict_regions.take_if(|is_on| !*is_on);
+        options.zone_replicas = replicas.and_then(|replicas| replicas.by_zone.clone());
         options
     }
 }
@@ -61,6 +78,15 @@ pub fn text(options: &KeyspaceOptions) -> String {
     if options.write_order == Some(WriteOrder::Clock) {
         text += ", write order clock";
     }
+    if let Some(counts) = &options.zone_replicas {
+        text += &format!(", replicas by zone {}", escaped(counts.as_bytes()));
+    }
+    if options.strict_regions == Some(true) {
+        text += ", strict regions";
+    }
+    if options.read_only == Some(true) {
+        text += ", read-only";
+    }
     text
 }
 
@@ -73,6 +99,14 @@ pub fn add_to(mut keyspace: Value, options: &KeyspaceOptions) -> Value {
     });
     if let Some(order) = options.write_order {
         keyspace["options"]["write_order"] = json!(order.as_str());
+    }
+    if let Some(counts) = &options.zone_replicas {
+        keyspace["options"]["zone_replicas"] = json!(counts);
+    }
+    for (name, flag) in [("read_only", options.read_only), ("strict_regions", options.strict_regions)] {
+        if flag == Some(true) {
+            keyspace["options"][name] = json!(true);
+        }
     }
     keyspace
 }

@@ -28,7 +28,7 @@ pub struct PlacementFlags {
     #[arg(long, value_name = "DELIMITER|off", value_parser = OsStringValueParser::new().try_map(delimiter))]
     keep_together: Option<OsString>,
     /// Keep the keys with this prefix in these zones, as in eu/=zone-a,zone-b (`range`); may be given more than once,
-    /// and replaces all earlier regions [default: off]
+    /// and replaces all earlier regions. An empty prefix pins the whole keyspace [default: off]
     #[arg(long, value_name = "PREFIX=ZONES|off", value_parser = OsStringValueParser::new().try_map(region))]
     region: Vec<RegionFlag>,
     /// Prefer leaders in this zone (cp) [default: off]
@@ -111,7 +111,7 @@ fn region(text: OsString) -> Result<RegionFlag, &'static str> {
     let equals = bytes.iter().rposition(|byte| *byte == b'=').ok_or(FORM)?;
     let Ok(zones) = str::from_utf8(&bytes[equals + 1..]) else { return Err(FORM) };
     let zones: Vec<&str> = zones.split(',').map(str::trim).collect();
-    if equals == 0 || zones.contains(&"") {
+    if zones.contains(&"") {
         return Err(FORM);
     }
     Ok(RegionFlag::Pinned(Region::new(&bytes[..equals], zones)))
@@ -238,7 +238,7 @@ mod tests {
 
     #[test]
     fn malformed_values_are_refused() {
-        for region in ["eu/", "=a", "eu/=", "eu/=a,,b", ""] {
+        for region in ["eu/", "=", "eu/=", "eu/=a,,b", ""] {
             let problem = flags(&format!("--region={region}")).unwrap_err().to_string();
             assert!(problem.contains("eu/=zone-a,zone-b"), "{region}: {problem}");
         }

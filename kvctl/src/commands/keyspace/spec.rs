@@ -4,23 +4,44 @@
 //! what depends on the cluster.
 
 use super::{bound, history};
-use crate::args::{Create, KeyspaceFlags};
+use crate::args::{
+    ConvertKeyspace, Create, KeyspaceFlags,
+    parse::{DefaultLevel, LOCAL_QUORUM, Replicas},
+};
 use kvorum_api::{MergeRule, Mode, capabilities::offer_of_level, placement::SHARDS_MAX, proto::KeyspaceSpec};
 use kvorum_client::ReadLevel;
-use std::os::unix::ffi::OsStringExt;
+use std::{ffi::OsString, os::unix::ffi::OsStringExt};
 
 pub fn of_create(create: Create) -> Result<KeyspaceSpec, String> {
     check_mode(&create)?;
-    let (shard_by, counted) = sharding(create.shard_by.as_deref())?;
-    let split_at: Vec<Vec<u8>> = create.split_at.into_iter().map(OsStringExt::into_vec).collect();
-    if let (Some(counted), Some(shards)) = (counted, create.shards)
+    let KeyspaceSpec { shard_by, shards, split_at, .. } =
+        of_sharding(create.shard_by.as_deref(), create.shards, create.split_at)?;
+    let shard_count = (shards as usize).max(split_at.len() + 1);
+    bound::check(create.flags.bound.to_options(), &create.mode, shard_count)?;
+    let mut spec = common(create.flags)?;
+    spec.replicas = create.replicas.map_or(0, |replicas| replicas.total);
+    spec.mode = create.mode;
+    spec.merge = create.merge.unwrap_or_default();
+    spec.interval_ms = create.durability;
+    Ok(KeyspaceSpec { shard_by, shards, split_at, ..spec })
+}
+
+/// A spec with only the fields of `--shard-by`, `--shards` and `--split-at`.
+pub fn of_sharding(
+    shard_by: Option<&str>,
+    shards: Option<u32>,
+    split_at: Vec<OsString>,
+) -> Result<KeyspaceSpec, String> {
+    let (shard_by, counted) = sharding(shard_by)?;
+    let split_at: Vec<Vec<u8>> = split_at.into_iter().map(OsStringExt::into_vec).collect();
+    if let (Some(counted), Some(shards)) = (counted, shards)
         && counted != shards
     {
         return Err(format!(
             "--shard-by hash:{counted} means {counted} shards, but --shards is {shards}: give only one of them"
         ));
     }
-    let shards = counted.or(create.shards);
+    let shards = counted.or(shards);
     if shard_by == "hash" {
         if !split_at.is_empty() {
             return Err("--split-at is for --shard-by range: hash:N cuts N equal parts by itself".to_owned());
@@ -31,31 +52,36 @@ pub fn of_create(create: Create) -> Result<KeyspaceSpec, String> {
     } else {
         check_splits(&split_at, shards)?;
     }
-    let shard_count = shards.map_or(split_at.len() + 1, |shards| shards as usize);
-    bound::check(create.flags.bound.to_options(), &create.mode, shard_count)?;
-    let mut spec = common(create.flags)?;
-    spec.replicas = create.replicas.unwrap_or(0);
-    spec.mode = create.mode;
-    spec.merge = create.merge.unwrap_or_default();
-    spec.interval_ms = create.durability;
-    spec.shard_by = shard_by.to_owned();
-    spec.shards = shards.unwrap_or(0);
-    spec.split_at = split_at.into_iter().map(Into::into).collect();
+    let split_at = split_at.into_iter().map(Into::into).collect();
+    Ok(KeyspaceSpec { shard_by: shard_by.to_owned(), shards: shards.unwrap_or(0), split_at, ..KeyspaceSpec::default() })
+}
+
+/// What is not given stays unset, and so as it is.
+pub fn of_convert(convert: &ConvertKeyspace) -> Result<KeyspaceSpec, String> {
+    let mut spec = KeyspaceSpec::default();
+    if convert.shard_by.is_some() || !convert.split_at.is_empty() {
+        spec = of_sharding(convert.shard_by.as_deref(), None, convert.split_at.clone())?;
+    }
+    spec.mode = convert.mode.clone().unwrap_or_default();
+    spec.replicas = convert.replicas.as_ref().map_or(0, |replicas| replicas.total);
     Ok(spec)
 }
 
-pub fn of_alter(flags: KeyspaceFlags, replicas: Option<u32>) -> Result<KeyspaceSpec, String> {
+pub fn of_alter(flags: KeyspaceFlags, replicas: Option<&Replicas>) -> Result<KeyspaceSpec, String> {
+    if replicas.is_some_and(|replicas| replicas.by_zone.is_some()) {
+        return Err("--replicas by zone takes a conversion: use `kvctl keyspace convert`".to_owned());
+    }
     let has_options = flags.options.to_options() != Default::default()
         || flags.history.to_options() != Default::default()
         || flags.bound.to_options() != Default::default()
         || flags.placement.to_options()? != Default::default()
         || flags.protect.is_some();
-    let flags = KeyspaceSpec { replicas: replicas.unwrap_or(0), ..common(flags)? };
+    let flags = KeyspaceSpec { replicas: replicas.map_or(0, |replicas| replicas.total), ..common(flags)? };
     if flags == KeyspaceSpec::default() && !has_options {
         let flag_names = "--replicas, --read-level, --write-ack, --value-bytes-max, --changes, --leases, --protect, --columnar, \
              --row-cache, --history, --max-bytes, --default-ttl, --split, --split-size, --keep-together, --region, \
-             --eviction, --write-order, --leader-zone or --leaders";
-        return Err(format!("nothing to alter: pass {flag_names}. The mode and --shard-by cannot be changed"));
+             --eviction, --write-order, --read-only, --strict-regions, --leader-zone or --leaders";
+        return Err(format!("nothing to alter: pass {flag_names}. For the mode and shards, use `keyspace convert`"));
     }
     Ok(flags)
 }
@@ -63,13 +89,14 @@ pub fn of_alter(flags: KeyspaceFlags, replicas: Option<u32>) -> Result<KeyspaceS
 fn common(flags: KeyspaceFlags) -> Result<KeyspaceSpec, String> {
     let (read_level, staleness_ms_max) = match flags.read_level {
         None => ("", 0),
-        Some(ReadLevel::Bounded(bound)) => {
+        Some(DefaultLevel::LocalQuorum) => (LOCAL_QUORUM, 0),
+        Some(DefaultLevel::Level(ReadLevel::Bounded(bound))) => {
             let bound_ms = u32::try_from(bound.as_millis()).map_err(|_too_long| {
                 "--read-level bounded: at most 49 days; --read-level local (ap: one) has no bound at all".to_owned()
             })?;
             ("bounded", bound_ms)
         }
-        Some(level) => (level.as_str(), 0),
+        Some(DefaultLevel::Level(level)) => (level.as_str(), 0),
     };
     let changes = flags.changes.unwrap_or_default();
     if !["", "keys", "new", "new_and_old", "off"].contains(&changes.as_str()) {
@@ -123,9 +150,14 @@ fn check_mode(create: &Create) -> Result<(), String> {
             Some(_) => {}
         }
     }
-    match create.flags.read_level.filter(|level| !offer_of_level(*level, mode).is_served()) {
-        None => Ok(()),
-        Some(level) => {
+    if mode == Mode::Cp && create.replicas.as_ref().is_some_and(|replicas| replicas.by_zone.is_some()) {
+        return Err("--replicas by zone is for --mode ap: give a cp keyspace one odd number".to_owned());
+    }
+    match create.flags.read_level {
+        Some(DefaultLevel::LocalQuorum) if mode == Mode::Cp => {
+            Err(format!("--read-level {LOCAL_QUORUM}: a cp keyspace reads {}; or use --mode ap", mode.levels()))
+        }
+        Some(DefaultLevel::Level(level)) if !offer_of_level(level, mode).is_served() => {
             let nearest = match (mode, level) {
                 (Mode::Cp, ReadLevel::One) => ReadLevel::Local,
                 (Mode::Cp, _) => ReadLevel::Linearizable,
@@ -135,6 +167,7 @@ fn check_mode(create: &Create) -> Result<(), String> {
             let offered = mode.levels();
             Err(format!("--read-level {level}: a {mode} keyspace reads {offered}; the nearest is {nearest}"))
         }
+        _ => Ok(()),
     }
 }
 
@@ -204,6 +237,8 @@ mod tests {
     fn invalid_flags_are_rejected_with_nearest_alternative() {
         let refusals = [
             ("--mode eventual", "ap (eventually consistent)"),
+            ("--replicas eu=3,us=3", "--mode ap"),
+            ("--read-level local_quorum", "--mode ap"),
             ("--write-ack one", "--mode ap"),
             ("--merge counter", "--mode ap"),
             ("--mode ap --merge crdt", "lww, siblings, counter or set"),

@@ -50,7 +50,7 @@ impl Launcher {
         let program = if cfg!(target_os = "linux") { "/proc/self/exe".into() } else { env::current_exe()? };
         let mut flags = Vec::new();
         // `--level session` is valid only once `--session` is there.
-        for id in ["session", "level", "timeout", "output", "transport", "via", "quiet", "verbose"] {
+        for id in ["session", "level", "timeout", "output", "transport", "via", "zone", "quiet", "verbose"] {
             if !is_given(matches, id) {
                 continue;
             }

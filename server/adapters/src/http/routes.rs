@@ -122,6 +122,7 @@ pub const KEY_IN_QUERY: &str = "/v1/keyspaces/{keyspace}/key";
 const VERSIONS: &str = "/v1/keyspaces/{keyspace}/versions";
 const KEYSPACE: &str = "/v1/keyspaces/{keyspace}";
 const BOUND: &str = "/v1/keyspaces/{keyspace}/bound";
+const CONVERSION: &str = "/v1/keyspaces/{keyspace}/conversion";
 const INDEXES: &str = "/v1/keyspaces/{keyspace}/indexes";
 const LEASES: &str = "/v1/keyspaces/{keyspace}/leases";
 const KEEP_ALIVE: &str = "/v1/keyspaces/{keyspace}/leases/{lease}/keep-alive";
@@ -230,6 +231,10 @@ pub static ROUTES: &[Route] = &[
     admin("POST", "/v1/keyspaces/{keyspace}/drop", "Drops/DropWith", "name", "Drop a keyspace at once, or by force"),
     admin("POST", "/v1/keyspaces/{keyspace}/undrop", "Drops/Undrop", "name", "Bring a dropped keyspace back"),
     admin("POST", "/v1/keyspaces/{keyspace}/protect", "Drops/Protect", "name", "Refuse or allow drops"),
+    admin("POST", CONVERSION, "Keyspaces/Convert", "name", "Convert a keyspace to another mode or sharding"),
+    admin("GET", CONVERSION, "Keyspaces/DescribeConversion", "name", "The progress or result of a conversion"),
+    admin("POST", "/v1/keyspaces/{keyspace}/conversion/cancel", "Keyspaces/CancelConversion", "name",
+          "Cancel a conversion"),
     admin("GET", "/v1/drops", "Drops/ListDrops", "", "List the dropped and the protected keyspaces"),
     admin("POST", "/v1/drops/purge", "Drops/Purge", "", "Free the space of a dropped keyspace"),
     admin("GET", "/v1/keyspaces/{keyspace}/history", "History/DescribeHistory", "keyspace", "How much history is kept"),
@@ -266,6 +271,7 @@ pub static ROUTES: &[Route] = &[
     admin("GET", "/v1/events", "Diagnostics/ListEvents", "", "List recent cluster events"),
     admin("GET", "/v1/backups", "Diagnostics/BackupStatus", "", "Each keyspace's last backup, and unfinished restores"),
     admin("GET", "/v1/row-cache", "Keyspaces/RowCacheStats", "", "This node's row cache statistics"),
+    admin("GET", "/v1/zone-lag", "Keyspaces/ZoneLag", "", "How far each zone lags behind this node's AP replicas"),
     admin("GET", "/v1/capabilities", "Admin/Capabilities", "", "What each mode supports"),
     admin("GET", "/v1/nodes", "Admin/ListNodes", "", "List nodes"),
     admin("GET", "/v1/nodes/{node}", "Diagnostics/InspectNode", "node", "A node's status, replicas and settings"),

@@ -12,7 +12,7 @@ use kvorum_consensus::{
     replicas::NodeLiveness,
     replicator::Role,
 };
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// Maximum under-replicated shards listed individually.
 const UNDER_REPLICATED_SHOWN_MAX: usize = 20;
@@ -73,7 +73,7 @@ pub fn spec(keyspace: &Keyspace) -> proto::KeyspaceSpec {
             kvorum_api::Sharding::Hash => Vec::new(),
         },
         replicas: *replicas,
-        read_level: read_level.as_str().to_owned(),
+        read_level: level_name(&keyspace.row).to_owned(),
         staleness_ms_max: match read_level {
             ReadLevel::Bounded(bound) => bound.as_millis() as u32,
             _ => 0,
@@ -89,6 +89,26 @@ pub fn spec(keyspace: &Keyspace) -> proto::KeyspaceSpec {
         merge: merge_name(&keyspace.row),
         interval_ms: (!is_cp).then_some(*interval_ms),
     }
+}
+
+/// The default read level, without its bound.
+#[must_use]
+pub fn level_name(row: &KeyspaceRow) -> &'static str {
+    if row.options.zones.reads_locally { "local_quorum" } else { row.read_level.as_str() }
+}
+
+/// How far each zone lags behind this node, in the AP shard where it lags most.
+#[must_use]
+pub fn zone_lag(node: &Node) -> BTreeMap<String, Duration> {
+    let mut lags: BTreeMap<String, Duration> = BTreeMap::new();
+    for replica in node.replicas().ap_replicas() {
+        for (zone, lag) in replica.zone_lag() {
+            let longest = lags.entry(zone).or_default();
+            *longest = lag.max(*longest);
+        }
+    }
+    lags.remove("");
+    lags
 }
 
 /// Empty for CP keyspaces, which have no merge rule.

@@ -101,6 +101,9 @@ fn collect_replica_metrics(context: &ServerContext) {
     if let Some(offset) = status.clock_offset_ms {
         gauge!("kv_consensus_clock_offset_seconds").set(offset as f64 / 1_000.0);
     }
+    for (zone, lag) in describe::zone_lag(&context.frontend.node) {
+        gauge!("kv_consensus_zone_lag_seconds", "zone" => zone).set(lag.as_secs_f64());
+    }
     for status in &status.replicas {
         replica(status);
     }

@@ -42,7 +42,8 @@ const FOR_ANY_WRITER: [&str; 6] = [
 ];
 
 /// What a user may call that can read some key of the keyspace.
-const FOR_ANY_READER: [&str; 9] = [
+const FOR_ANY_READER: [&str; 10] = [
+    "Keyspaces/DescribeConversion",
     "Consumers/Describe",
     "Hotspots/ListHot",
     "Bounds/DescribeBound",
@@ -91,6 +92,9 @@ const NAMES_A_KEYSPACE: &[&str] = &[
     "Leases/ListLeases",
     "Keyspaces/Create",
     "Keyspaces/Alter",
+    "Keyspaces/Convert",
+    "Keyspaces/CancelConversion",
+    "Keyspaces/DescribeConversion",
     "Drops/DropWith",
     "Drops/Undrop",
     "Drops/Purge",

@@ -25,6 +25,10 @@ include-operation-id = "SplitsAlterPlaced"
 parameters = { "path.keyspace" = "spare" }
 
 [[operations]]
+include-operation-id = "KeyspacesConvert"
+parameters = { "path.keyspace" = "spare" }
+
+[[operations]]
 include-operation-id = "WatchWatch"
 parameters = { "query.timeout" = "5ms" }
 "#;

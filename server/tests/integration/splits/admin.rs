@@ -10,7 +10,7 @@ use std::fs;
 const ROWS: usize = 100;
 
 /// One node for each of `zones`, with ids from 1.
-pub(super) async fn start_in_zones(zones: &[&str], settings: &str) -> Cluster {
+pub(crate) async fn start_in_zones(zones: &[&str], settings: &str) -> Cluster {
     let mut cluster = Cluster::prepare(tempfile::tempdir().unwrap(), zones.len() as u64);
     let mut text = cluster.configuration(settings);
     for (id, zone) in (1..).zip(zones) {

@@ -1,6 +1,6 @@
 //! Shard splits and placement rules against real nodes, and the fixture that these tests share.
 
-mod admin;
+pub(crate) mod admin;
 mod admin_regions;
 mod auto;
 mod backups;

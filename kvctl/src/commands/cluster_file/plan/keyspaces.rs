@@ -125,7 +125,8 @@ impl FileKeyspace<'_> {
                 continue;
             }
             let difference = Difference { setting: name, from: after[name].clone(), to };
-            if is_alterable(name) {
+            let is_by_zone = name == "replicas" && (difference.from.is_string() || difference.to.is_string());
+            if is_alterable(name) && !is_by_zone {
                 after.insert(name, difference.to.clone());
                 changed.push(setting.clone());
                 differences.push(difference);
@@ -217,7 +218,10 @@ impl FileKeyspace<'_> {
     }
 
     fn refuse_unalterable(&self, line: usize, Difference { setting, from, to }: &Difference, plan: &mut Plan) {
-        let fix = "create another keyspace, export this one and import it there";
+        let fix = match *setting {
+            "merge" | "durability" => "create another keyspace, export this one and import it there".to_owned(),
+            _ => format!("apply copies no data, so run `kvctl keyspace convert {}` first", self.name),
+        };
         self.refuse(line, &format!("{setting} is {} and cannot become {}: {fix}", flow(from), flow(to)), plan);
     }
 

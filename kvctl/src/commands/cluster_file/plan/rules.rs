@@ -11,7 +11,7 @@ use kvorum_analytics::keyspace::parse_schema;
 use kvorum_api::{
     Feature,
     limits::{DELIMITER_BYTES_MAX, SCHEMA_BYTES_MAX, SPLIT_BYTES_MAX, VALUE_BYTES_CEILING},
-    placement::{SHARDS_MAX, kept_prefix},
+    placement::{SHARDS_MAX, kept_prefix, zone_counts},
     prefix_end,
 };
 use serde_json::Value;
@@ -35,6 +35,10 @@ pub struct Keyspace<'a> {
 impl Keyspace<'_> {
     fn is(&self, setting: &str, values: &[&str]) -> bool {
         values.iter().any(|value| self.after[setting] == *value)
+    }
+
+    fn is_pinned_whole(&self) -> bool {
+        self.wanted.placement.regions.iter().flatten().any(|region| region.prefix.is_empty())
     }
 
     /// Why the cluster would refuse this setting.
@@ -96,14 +100,32 @@ impl Keyspace<'_> {
             "max-bytes" | "default-ttl" if bound::flag_in_use(self.wanted.bound).is_some() => Some(Feature::Bounds),
             "split" | "keep-together" | "leader-zone" if !self.is(setting, &[placement::OFF]) => Some(Feature::Layout),
             "leaders" if !self.is(setting, &["spread"]) => Some(Feature::Layout),
+            "region" if self.is_pinned_whole() => Some(Feature::ZoneReplicas),
             "region" if self.wanted.placement.regions.is_some() => Some(Feature::Layout),
             "eviction" if bound::has_policy(self.wanted.bound) => Some(Feature::EvictionByUse),
+            "read-only" if self.after[setting] == true => Some(Feature::Conversions),
+            "strict-regions" if self.after[setting] == true => Some(Feature::ZoneReplicas),
+            "replicas" if self.wanted.options.zone_replicas.is_some() => Some(Feature::ZoneReplicas),
+            "read-level" if self.is(setting, &["local_quorum"]) => Some(Feature::ZoneReplicas),
             "write-order" => Some(Feature::WriteOrder),
             _ => None,
         }
     }
 
+    fn zone_counts_problem(&self, counts: &str) -> Option<String> {
+        for (zone, count) in zone_counts(counts).ok()? {
+            let nodes = self.zones.iter().filter(|other| **other == zone).count();
+            if nodes < count as usize {
+                return Some(format!("{count} need as many nodes, and {zone} has {nodes}: add nodes, or write fewer"));
+            }
+        }
+        None
+    }
+
     fn replicas_problem(&self) -> Option<String> {
+        if let Some(counts) = &self.wanted.options.zone_replicas {
+            return self.zone_counts_problem(counts);
+        }
         let replicas = self.wanted.spec.replicas as usize;
         let nodes = self.active_nodes;
         if replicas.is_multiple_of(2) {
@@ -141,6 +163,8 @@ impl Keyspace<'_> {
             "split-size" if wanted.split_bytes.is_some_and(|bytes| bytes < SPLIT_SIZE_MIN) => {
                 return Some(format!("the minimum is {}", size_text(SPLIT_SIZE_MIN)));
             }
+            "region" if self.after["replicas"].is_string() => "the replicas are counted by zone: leave it out",
+            "region" if self.is_pinned_whole() => return self.region_problem(),
             "keep-together" | "region" if !self.is("shard-by", &["range"]) => {
                 "a hash scatters the keys of a prefix: write shard-by: range"
             }

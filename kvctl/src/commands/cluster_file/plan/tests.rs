@@ -144,6 +144,8 @@ fn placement_is_checked_before_any_change() {
         ("keep-together: a-delimiter-that-is-too-long", "at most 16 bytes"),
         ("region: ['eu/=a,b', 'eu/de/=a,b']", "overlap"),
         ("region: [eu/=a]", "a has 2"),
+        ("mode: ap, replicas: 'a=2,b=2'", "b has 1"),
+        ("read-only: true", "finalize"),
         ("leader-zone: c", "no active node"),
         ("mode: ap, leaders: together", "no leaders"),
     ] {

@@ -2,15 +2,15 @@
 //!
 //! **Invariant.** No call needs a majority, and no reply holds a key, value, secret or user name.
 
-use super::{AdminCall, consumers, hot, monitor, upgrade};
+use super::{AdminCall, consumers, conversions, hot, monitor, shard_probe, upgrade};
 use crate::{
     error::Error,
     frontend::router::RoutingTable,
     services::{describe, events},
 };
-use kvorum_api::{AdminError, proto};
+use kvorum_api::{AdminError, live, proto};
 use kvorum_consensus::metadata::SplitMode;
-use kvorum_doctor::{self as doctor, Facts, Thresholds};
+use kvorum_doctor::{self as doctor, ConversionFacts, Facts, RunningConversion, Thresholds};
 use std::{collections::BTreeMap, time::Duration};
 
 const EVENTS_DEFAULT: usize = 100;
@@ -19,9 +19,10 @@ pub async fn check(call: &AdminCall, _: proto::CheckRequest) -> Result<proto::Ch
     let frontend = call.frontend();
     let sampling = Box::pin(monitor::cluster_sample(&call.context, true));
     let measuring = Box::pin(hot::list(call, proto::ListHotRequest::default()));
+    let probing = Box::pin(conversion_facts(call));
     let all = proto::ListConsumersRequest::default();
-    let (sample, load, consumers) =
-        tokio::join!(sampling, measuring, Box::pin(consumers::manage::statuses(call, &all)));
+    let (sample, load, consumers, probed) =
+        tokio::join!(sampling, measuring, Box::pin(consumers::manage::statuses(call, &all)), probing);
     let table = frontend.router.table();
     let mut backup_ages = BTreeMap::new();
     for backup in backups(&table, frontend.access.now_ms()).keyspaces {
@@ -46,8 +47,26 @@ pub async fn check(call: &AdminCall, _: proto::CheckRequest) -> Result<proto::Ch
         }
     }
     findings.extend(doctor::check_splits(&Ok(split_sizes), &input.sample));
+    findings.extend(doctor::check_conversions(&probed.map_err(|error| error.to_string()), &input.sample));
     findings.sort_by_key(|finding| finding.severity != doctor::ERROR);
     Ok(proto::CheckReply { findings })
+}
+
+/// Probes only this node's replicas.
+async fn conversion_facts(call: &AdminCall) -> Result<ConversionFacts, Error> {
+    let deadline = call.deadline();
+    let probe = shard_probe::probe(call, live::ProbeShardsRequest {}).await?;
+    let mut facts = ConversionFacts::default();
+    facts.empty.extend(probe.empty);
+    facts.filled.extend(probe.filled);
+    let map = call.frontend().node.map();
+    for name in probe.converting {
+        let Some(row) = map.keyspace(&name) else { continue };
+        if let Some(status) = conversions::progress(call.frontend(), row, deadline).await {
+            facts.running.insert(name, RunningConversion { age_ms: status.age_ms, waits_for: status.detail });
+        }
+    }
+    Ok(facts)
 }
 
 pub async fn inspect_node(call: &AdminCall, request: proto::InspectNodeRequest) -> Result<proto::NodeSample, Error> {

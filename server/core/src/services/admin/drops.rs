@@ -4,7 +4,7 @@
 
 use super::AdminCall;
 use crate::error::Error;
-use kvorum_api::{AdminError, Feature, live as proto};
+use kvorum_api::{AdminError, Feature, live as proto, text};
 use kvorum_consensus::{
     metadata::{ClusterMap, DropCommand, KeyspaceRow, MetadataCommand},
     txn::DropRequest,
@@ -12,8 +12,8 @@ use kvorum_consensus::{
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// How long a drop waits for the other nodes to stop serving the name.
-const PROPAGATION_WAIT: Duration = Duration::from_millis(300);
+/// How long a change waits for the other nodes to serve by the new map.
+pub(super) const PROPAGATION_WAIT: Duration = Duration::from_millis(300);
 
 /// The newest map to be had in a part of the request's time. The metadata leader checks every change again.
 async fn fresh_map(call: &AdminCall) -> Arc<ClusterMap> {
@@ -81,6 +81,15 @@ pub async fn undrop(call: &AdminCall, request: proto::UndropRequest) -> Result<p
         );
         return Err(AdminError::Invalid { field: "accept_data_loss", problem }.into());
     }
+    if row.options.convert.fence.is_closed() {
+        // A node that has missed the conversion would serve the reopened shards under their old name.
+        let behind = call.frontend().node.metadata().nodes_behind(map.revision, call.deadline().time_left() / 2).await;
+        if !behind.is_empty() {
+            let nodes = text::named("node", &behind);
+            let problem = format!("{nodes} may not know that {} was converted: undrop it once all are up", row.name);
+            return Err(AdminError::Invalid { field: "name", problem }.into());
+        }
+    }
     let name = if request.new_name.is_empty() { request.name } else { request.new_name };
     let undrop = DropCommand::Undrop { id: row.drop_id(), name };
     Ok(call.change_keyspace(MetadataCommand::Drop(undrop)).await?)
@@ -135,7 +144,7 @@ pub async fn list_drops(call: &AdminCall, _: proto::ListDropsRequest) -> Result<
     let authorizer = call.caller.authorizer()?;
     let map = node.map();
     let mut reply = proto::ListDropsReply { enabled: map.has(Feature::Undrop), ..Default::default() };
-    for row in map.keyspaces.values().filter(|row| authorizer.lists(&row.name)) {
+    for row in map.keyspaces.values().filter(|row| !row.is_conversion_target() && authorizer.lists(&row.name)) {
         if row.options.drop.is_protected {
             reply.protected.push(row.name.clone());
         }

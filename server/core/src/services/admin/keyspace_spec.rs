@@ -37,13 +37,17 @@ pub fn parsed(spec: proto::KeyspaceSpec) -> Result<KeyspaceSpec, AdminError> {
     let drop_changelog = spec.changes == "off";
     let changes = if drop_changelog { "" } else { &spec.changes };
     let (shard_by, shards) = split_shard_by(&spec)?;
+    let (level, reads_locally) = match spec.read_level.as_str() {
+        "local_quorum" => ("quorum", Some(true)),
+        level => (level, None),
+    };
     Ok(KeyspaceSpec {
-        options: OptionsSpec { drop_changelog, ..OptionsSpec::default() },
+        options: OptionsSpec { drop_changelog, reads_locally, ..OptionsSpec::default() },
         mode: parse_name("mode", &spec.mode, Mode::parse, "cp or ap")?,
         sharding: parse_name("shard_by", shard_by, Sharding::parse, "range or hash")?,
         shards: number(shards),
         replicas: number(spec.replicas),
-        read_level: read_level(&spec.read_level, spec.staleness_ms_max)?,
+        read_level: read_level(level, spec.staleness_ms_max)?,
         value_bytes_max: (spec.value_bytes_max > 0).then_some(spec.value_bytes_max),
         images: parse_name("changes", changes, images, "keys, new or new_and_old; in ap also off")?,
         has_leases: spec.leases,
@@ -76,7 +80,7 @@ fn read_level(text: &str, staleness_ms_max: u32) -> Result<Option<ReadLevel>, Ad
         "read_level",
         text,
         named,
-        "linearizable, session, bounded or local; in ap session, bounded, one, quorum or all",
+        "linearizable, session, bounded or local; in ap session, bounded, one, local_quorum, quorum or all",
     )?;
     match level {
         Some(ReadLevel::Bounded(_)) if staleness_ms_max == 0 => {

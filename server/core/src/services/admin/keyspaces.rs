@@ -1,13 +1,16 @@
 //! The admin API for keyspaces: listing, creating and altering them, and their row cache statistics.
 
-use super::{AdminCall, bounds, indexes, keyspace_spec, splits};
+use super::{AdminCall, bounds, drops::PROPAGATION_WAIT, indexes, keyspace_spec, splits};
 use crate::{
     error::Error,
     services::{describe, query::shard::check_merge_rule, row_cache, snapshot::moment::refresh_map},
 };
 use kvorum_analytics::keyspace::parse_schema;
-use kvorum_api::{AdminError, Effect, Feature, MergeRule, Mode, Refused, RowCachePolicy, WriteOrder, live as proto};
-use kvorum_consensus::metadata::{ClusterMap, DropCommand, KeyspaceRow, KeyspaceSpec, MetadataCommand};
+use kvorum_api::{
+    AdminError, Effect, Feature, MergeRule, Mode, Refused, RowCachePolicy, WriteOrder, live as proto,
+    placement::zone_counts,
+};
+use kvorum_consensus::metadata::{ClusterMap, ConvertCommand, DropCommand, KeyspaceRow, KeyspaceSpec, MetadataCommand};
 
 pub async fn list(call: &AdminCall, request: proto::ListKeyspacesRequest) -> Result<proto::ListKeyspacesReply, Error> {
     let frontend = call.frontend();
@@ -83,7 +86,7 @@ async fn authorized_spec(
     Ok(spec)
 }
 
-/// The settings that have metadata commands of their own, each with the deprecated call that changes it alone.
+/// The settings that have metadata commands of their own, each with the call that changes it alone.
 fn further_commands(
     request: &proto::ChangeKeyspaceRequest,
 ) -> Result<Vec<(&'static str, MetadataCommand)>, AdminError> {
@@ -98,6 +101,10 @@ fn further_commands(
             commands.push(("Bounds/ConfigureBound", command));
         }
     }
+    if let Some(is_read_only) = read_only(request) {
+        let command = MetadataCommand::Convert(ConvertCommand::SetReadOnly { name: name(), is_read_only });
+        commands.push(("Keyspaces/Alter", command));
+    }
     if let Some(is_protected) = request.protect {
         // If they are applied one by one, a failure in between leaves the keyspace protected.
         let position = if is_protected { 0 } else { commands.len() };
@@ -105,6 +112,10 @@ fn further_commands(
         commands.insert(position, ("Drops/Protect", command));
     }
     Ok(commands)
+}
+
+fn read_only(request: &proto::ChangeKeyspaceRequest) -> Option<bool> {
+    request.options.as_ref()?.read_only
 }
 
 /// Applies `first` and the request's further settings, and waits until the shards have those.
@@ -140,11 +151,17 @@ async fn change(
     if request.bound.is_some() {
         Box::pin(bounds::wait_for_shards(frontend, &table.map, &keyspace.row, deadline)).await?;
     }
+    if read_only(request).is_some() {
+        let fenced = Box::pin(frontend.node.conversions().wait_for_fence(keyspace.row.id, deadline.time_left())).await;
+        fenced.map_err(|error| Error::from(error).with_unknown_effect())?;
+        // An AP replica also refuses writes by its map.
+        frontend.node.metadata().nodes_behind(table.map.revision, PROPAGATION_WAIT.min(deadline.time_left())).await;
+    }
     Ok(describe::description(&table, keyspace))
 }
 
 /// As [`parsed`], checked against the keyspace `name` if it exists.
-fn parsed_for(
+pub(super) fn parsed_for(
     call: &AdminCall,
     name: &str,
     spec: Option<proto::KeyspaceSpec>,
@@ -160,7 +177,8 @@ fn parsed_for(
     Ok(spec)
 }
 
-/// Parses a spec with its options. `existing` is the merge rule of a keyspace that is altered.
+/// Parses a spec with its options. `existing` is the merge rule of a keyspace that is altered. `read_only` is no
+/// part of a spec.
 ///
 /// # Errors
 /// An unknown name, an invalid schema, or a mirror for a merge rule that has none.
@@ -170,7 +188,20 @@ pub fn parsed(
     existing: Option<MergeRule>,
 ) -> Result<KeyspaceSpec, AdminError> {
     let mut spec = keyspace_spec::parsed(spec.unwrap_or_default())?;
-    let proto::KeyspaceOptions { columnar, schema, row_cache, write_order } = options.unwrap_or_default();
+    let proto::KeyspaceOptions {
+        columnar,
+        schema,
+        row_cache,
+        write_order,
+        read_only: _,
+        zone_replicas,
+        strict_regions,
+    } = options.unwrap_or_default();
+    if let Some(text) = zone_replicas.filter(|text| !text.is_empty()) {
+        let invalid = |problem: &str| AdminError::Invalid { field: "zone_replicas", problem: problem.to_owned() };
+        spec.options.zone_replicas = Some(zone_counts(&text).map_err(invalid)?);
+    }
+    spec.options.is_resident = strict_regions;
     if let Some(schema) = &schema {
         parse_schema(schema).map_err(|error| AdminError::Invalid { field: "schema", problem: error.to_string() })?;
     }
@@ -201,7 +232,7 @@ pub fn check_schema_version(map: &ClusterMap, spec: &KeyspaceSpec) -> Result<(),
     Ok(())
 }
 
-/// The options of a keyspace. All that apply to it are set, and can be passed back.
+/// The options of a keyspace. They can be passed back.
 #[must_use]
 pub fn options(map: &ClusterMap, KeyspaceRow { options, mode, merge, .. }: &KeyspaceRow) -> proto::KeyspaceOptions {
     let has_write_order = *mode == Mode::Ap && *merge == MergeRule::Lww && map.has(Feature::WriteOrder);
@@ -210,6 +241,9 @@ pub fn options(map: &ClusterMap, KeyspaceRow { options, mode, merge, .. }: &Keys
         schema: Some(options.schema.clone()),
         row_cache: Some(options.row_cache.to_string()),
         write_order: if has_write_order { Some(options.write_order.to_string()) } else { None },
+        read_only: options.convert.is_read_only.then_some(true),
+        zone_replicas: Some(options.zones.replicas_text()).filter(|text| !text.is_empty()),
+        strict_regions: options.zones.is_resident.then_some(true),
     }
 }
 
@@ -229,6 +263,11 @@ pub async fn list_options(call: &AdminCall, _: proto::ListOptionsRequest) -> Res
     let rows = table.keyspaces().map(|keyspace| &keyspace.row).filter(|row| authorizer.lists(&row.name));
     let keyspaces = rows.map(|row| (row.name.clone(), options(&table.map, row)));
     Ok(proto::ListOptionsReply { keyspaces: keyspaces.collect() })
+}
+
+pub async fn zone_lag(call: &AdminCall, _: proto::ZoneLagRequest) -> Result<proto::ZoneLagReply, Error> {
+    let lags = describe::zone_lag(&call.frontend().node).into_iter();
+    Ok(proto::ZoneLagReply { lag_ms: lags.map(|(zone, lag)| (zone, lag.as_millis() as u64)).collect() })
 }
 
 pub async fn row_cache_stats(

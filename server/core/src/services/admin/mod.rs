@@ -15,6 +15,7 @@
 pub mod bounds;
 pub mod cluster;
 pub mod consumers;
+pub mod conversions;
 pub mod diagnostics;
 pub mod drops;
 pub mod gossip;
@@ -29,6 +30,7 @@ mod operator;
 pub mod recovery;
 pub mod repair;
 pub mod scrub;
+pub mod shard_probe;
 pub mod snapshots;
 pub mod splits;
 pub mod upgrade;

@@ -11,7 +11,7 @@ use kvorum_api::{
     text::{self, named},
 };
 use kvorum_consensus::metadata::{
-    ClusterMap, KeyspaceRow, NodeState, OperatorRow, OperatorState, Origin, SplitMode, Task,
+    ClusterMap, ConversionEnd, KeyspaceRow, NodeState, OperatorRow, OperatorState, Origin, SplitMode, Task,
 };
 use kvorum_doctor::is_restore_checkpoint;
 
@@ -31,10 +31,19 @@ pub fn between(before: &ClusterMap, after: &ClusterMap, now_ms: u64) -> Vec<Even
     records
 }
 
+fn has_events(row: &KeyspaceRow) -> bool {
+    !is_restore_checkpoint(&row.name) && !row.is_conversion_target()
+}
+
+/// Whether it holds the old shards of a converted keyspace.
+fn is_replaced(row: &KeyspaceRow) -> bool {
+    row.is_dropped() && row.options.convert.fence.is_closed()
+}
+
 /// The events whose time the map holds.
 fn dated(before: &ClusterMap, after: &ClusterMap) -> Vec<EventRecord> {
     let mut records = Vec::new();
-    for (id, row) in after.keyspaces.iter().filter(|(_, row)| !is_restore_checkpoint(&row.name)) {
+    for (id, row) in after.keyspaces.iter().filter(|(_, row)| has_events(row)) {
         let name = &row.name;
         let old = before.keyspaces.get(id).map(|old| &old.options);
         let mut add = |time_ms: u64, record: EventRecord| {
@@ -44,21 +53,30 @@ fn dated(before: &ClusterMap, after: &ClusterMap) -> Vec<EventRecord> {
             // A node that starts after the restore finds a creation. Under one key, this text sorts first and stays.
             let text = format!("a restore into keyspace {name} began");
             add(row.created_ms, record(format!("created/{id}"), "restore_started", text));
-        } else if old.is_none() {
+        } else if old.is_none() && row.origin() == *id {
             let text = format!("keyspace {name} was created");
             add(row.created_ms, record(format!("created/{id}"), "keyspace_created", text));
         }
+        let known = old.and_then(|old| old.convert.conversion.as_ref()).map(|it| it.first_target);
+        if let Some(conversion) = &row.options.convert.conversion
+            && known != Some(conversion.first_target)
+        {
+            let key = format!("converting/{}", conversion.first_target);
+            let text = format!("a conversion of keyspace {name} began");
+            add(conversion.started_ms, record(key, "keyspace_converting", text));
+        }
         let backup_ms = row.options.backup_ms;
         if backup_ms > old.map_or(0, |old| old.backup_ms) {
-            let backup = record(format!("backup/{id}/{backup_ms}"), "backup_done", "backed up".to_owned());
+            let backup = record(format!("backup/{}/{backup_ms}", row.origin()), "backup_done", "backed up".to_owned());
             add(backup_ms, EventRecord { subject: name.clone(), ..backup });
         }
         let epoch = row.options.drop.epoch;
         if let Some(dropped) = row.options.drop.dropped
             && old.is_none_or(|old| old.drop.dropped.is_none() || old.drop.epoch != epoch)
         {
-            let text = format!("keyspace {name} was dropped");
-            add(dropped.at_ms, record(format!("dropped/{id}/{epoch}"), "keyspace_dropped", text));
+            let what = if is_replaced(row) { "converted" } else { "dropped" };
+            let text = format!("keyspace {name} was {what}");
+            add(dropped.at_ms, record(format!("dropped/{id}/{epoch}"), &format!("keyspace_{what}"), text));
         }
     }
     for (id, row) in &after.operators {
@@ -148,7 +166,7 @@ fn node_changes(before: &ClusterMap, after: &ClusterMap) -> Vec<EventRecord> {
 
 fn keyspace_changes(before: &ClusterMap, after: &ClusterMap) -> Vec<EventRecord> {
     let mut records = Vec::new();
-    for (id, old) in before.keyspaces.iter().filter(|(_, row)| !is_restore_checkpoint(&row.name)) {
+    for (id, old) in before.keyspaces.iter().filter(|(_, row)| has_events(row)) {
         let new = after.keyspaces.get(id);
         let name = &new.unwrap_or(old).name;
         let mut add = |key: &str, kind: &str, what: &str| {
@@ -156,12 +174,21 @@ fn keyspace_changes(before: &ClusterMap, after: &ClusterMap) -> Vec<EventRecord>
             records.push(EventRecord { keyspace: name.clone(), ..change });
         };
         match new {
+            None if is_replaced(old) => {
+                add("removed", "keyspace_purged", "had its shards from before a conversion purged")
+            }
             None if old.is_dropped() => add("removed", "keyspace_purged", "was purged"),
             None => add("removed", "keyspace_dropped", "was dropped permanently"),
-            Some(new) if new == old => {}
+            Some(new) if new == old || is_replaced(new) => {}
             Some(new) => {
                 if old.is_dropped() && !new.is_dropped() {
                     add("undropped", "keyspace_undropped", "was undropped");
+                }
+                if new.options.convert.last != old.options.convert.last
+                    && let Some(ConversionEnd { first_target, cancelled: Some(why), .. }) = &new.options.convert.last
+                {
+                    let what = format!("was not converted: {why}");
+                    add(&format!("cancelled {first_target}"), "keyspace_conversion_cancelled", &what);
                 }
                 if old.options.is_restoring && !new.options.is_restoring {
                     add("restored", "restore_done", "was restored");
@@ -186,7 +213,7 @@ fn keyspace_changes(before: &ClusterMap, after: &ClusterMap) -> Vec<EventRecord>
 }
 
 /// What can be altered, by the flags of `kvctl keyspace alter`.
-fn settings(row: &KeyspaceRow) -> [String; 16] {
+fn settings(row: &KeyspaceRow) -> [String; 18] {
     let state = |is_on: bool| if is_on { "on" } else { "off" };
     let options = &row.options;
     let layout = &options.layout;
@@ -200,7 +227,9 @@ fn settings(row: &KeyspaceRow) -> [String; 16] {
     let has_changelog = row.mode == Mode::Cp || options.ap_changelog;
     [
         format!("replicas {}", row.replicas),
-        format!("read-level {}", row.read_level),
+        format!("read-level {}{}", if options.zones.reads_locally { "local_" } else { "" }, row.read_level),
+        format!("read-only {}", state(options.convert.is_read_only)),
+        format!("strict-regions {}", state(options.zones.is_resident)),
         format!("write-ack {}", row.write_ack),
         format!("write-order {}", options.write_order),
         format!("value-bytes-max {}", text::size(row.limits.value_bytes_max as u64)),
