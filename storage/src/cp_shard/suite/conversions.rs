@@ -12,10 +12,11 @@ use crate::{
     backup::{BackupCommand, CopiedRow, CopyBatch},
     command::{Command, Outcome, RequestExpiry, Settings},
     cp_shard::{CpShard, ShardSpec},
-    engine::mem::MemEngine,
+    engine::{Batch, ColumnFamily, mem::MemEngine},
     entry::Entry,
     fence::{Fence, FenceLevel},
     history::{HistoryCommand, HoldName},
+    keys::{self, MetaKind},
     pages::{CollectionPut, PageCounts, StoredPage},
     txn::{Key, Step, Table, TxnCommand, TxnOutcome, lease::LeaseId},
 };
@@ -28,6 +29,7 @@ pub(super) const CASES: &[Case] = &[
     ("read_only_shard_reads_and_expires", read_only_shard_reads_and_expires),
     ("floor_is_below_every_later_version", floor_is_below_every_later_version),
     ("stale_batch_changes_nothing", stale_batch_changes_nothing),
+    ("checkpoint_stays_with_its_replica", checkpoint_stays_with_its_replica),
     ("copied_pages_follow_their_root", copied_pages_follow_their_root),
     ("recall_answers_as_a_retry_would", recall_answers_as_a_retry_would),
     ("leases_and_named_holds_block_a_conversion", leases_and_named_holds_block_a_conversion),
@@ -155,6 +157,21 @@ fn stale_batch_changes_nothing(fixture: &mut dyn Fixture) {
     pass(&mut replica, HOUR_MS);
     assert_eq!(copy(&mut replica, CopyBatch { epoch: REOPENED.epoch(), ..put(6) }), TxnOutcome::Aborted);
     assert_eq!(replica.value("k"), None);
+}
+
+fn checkpoint_stays_with_its_replica(fixture: &mut dyn Fixture) {
+    let replica = TestReplica::new(fixture);
+    let key = keys::meta_key(MetaKind::CopyCheckpoint, SPEC.shard);
+    let checkpoint = |shard: &CpShard| shard.engine.get(ColumnFamily::Meta, &key).unwrap();
+    let mut batch = Batch::new();
+    batch.put(ColumnFamily::Meta, key.clone(), bytes("checkpoint"));
+    replica.engine.write(&batch).unwrap();
+    let other = CpShard::open(MemEngine::fresh(), SPEC).unwrap();
+    transfer(&replica.shard, &other);
+    transfer(&other, &replica.shard);
+    assert_eq!((checkpoint(&replica.shard), checkpoint(&other)), (Some(bytes("checkpoint")), None));
+    replica.shard.remove(None, &[]).unwrap();
+    assert_eq!(checkpoint(&replica.shard), None);
 }
 
 /// The batch that takes the collection `k` from the pages `before` to the pages `after`.
