@@ -9,7 +9,7 @@ pub(crate) mod sample;
 pub(crate) mod table;
 
 use crate::{
-    args::{Cli, OutputFormat},
+    args::{Cli, OutputFormat, parse::LOCAL_QUORUM},
     exit::print_stderr,
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
@@ -200,13 +200,21 @@ pub fn entry_json(entry: &Entry) -> Value {
     document
 }
 
+/// The level of a read. [`ReadLevel`] lacks `local_quorum`, so such a receipt has neither a level nor an ack.
+pub fn receipt_level(receipt: &Receipt) -> Option<String> {
+    match receipt.level {
+        None if receipt.mode == Mode::Ap && receipt.ack.is_none() => Some(LOCAL_QUORUM.to_owned()),
+        level => level.map(|level| level.to_string()),
+    }
+}
+
 /// A receipt as JSON, without the fields that do not apply. Stamps are strings, because they exceed JSON's integer
 /// precision.
 pub fn receipt_json(receipt: &Receipt) -> Value {
     let mut fields = Map::new();
     fields.insert("mode".to_owned(), json!(receipt.mode.as_str()));
-    if let Some(level) = receipt.level {
-        fields.insert("level".to_owned(), json!(level.to_string()));
+    if let Some(level) = receipt_level(receipt) {
+        fields.insert("level".to_owned(), json!(level));
     }
     if receipt.durable_replicas > 0 || receipt.at_risk.is_some() {
         fields.insert("ack".to_owned(), json!(receipt.ack.map_or("majority", WriteAck::as_str)));
@@ -234,8 +242,8 @@ pub fn receipt_json(receipt: &Receipt) -> Value {
 
 fn receipt_text(receipt: &Receipt) -> String {
     let mut parts = vec![receipt.mode.to_string()];
+    parts.extend(receipt_level(receipt));
     if let Some(level) = receipt.level {
-        parts.push(level.to_string());
         match (receipt.staleness, receipt.mode) {
             (Some(staleness), _) => parts.push(format!("no older than {} ms", staleness.as_millis())),
             // A read at a snapshot names its time instead.

@@ -9,7 +9,7 @@ use crate::{
     },
     exit::print_stderr,
     output::{
-        Output, collection, escaped, receipt_json, scope_json,
+        Output, collection, escaped, receipt_json, receipt_level, scope_json,
         table::{table, text_or_dash},
     },
     session::KeyspaceAccess,
@@ -280,7 +280,8 @@ fn receipt(
         Mode::Ap => format!("shard {} on node {}", receipt.shard, receipt.node),
     };
     let first = shards.first().map(|shard| &shard.receipt);
-    let level = first.and_then(|receipt| Some(format!("{} · {}", receipt.mode, receipt.level?))).unwrap_or_default();
+    let level =
+        first.and_then(|receipt| Some(format!("{} · {}", receipt.mode, receipt_level(receipt)?))).unwrap_or_default();
     format!("{level} · {rows} rows · {}", shards.iter().map(position).collect::<Vec<_>>().join(", "))
 }
 
