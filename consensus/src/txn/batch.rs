@@ -84,6 +84,9 @@ pub(super) async fn recall(
         let durable_replicas = map.replicas_of(home).len() as u32;
         result.receipt =
             Receipt { mode: Mode::Ap, level: None, ack: Some(WriteAck::All), durable_replicas, ..result.receipt };
+    } else if command.operations.len() == 1 {
+        // A level marks a write across shards.
+        result.receipt.level = None;
     }
     Ok(Some(result))
 }

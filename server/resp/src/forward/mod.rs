@@ -8,7 +8,8 @@
 //! ```
 //!
 //! The leader's commit stores the replies as a [`Note`] under the request id, and a shard takes one note for an id. So
-//! of that commit and the empty note, only the first in the log is applied.
+//! of that commit and the empty note, only the first in the log is applied. After a conversion, both also look for a
+//! note in the closed shard.
 //!
 //! **Invariant.** A batch runs again only after the leader has answered that it had no effect, or the shard has stored
 //! its empty note.
@@ -31,7 +32,7 @@ use super::{
 };
 use bytes::Bytes;
 use futures::future::join_all;
-use kvorum_api::{Feature, NodeId, SessionToken, Version};
+use kvorum_api::{Feature, KeyspaceId, Mode, NodeId, SessionToken, Version};
 use kvorum_consensus::{node::Topic, txn::Note};
 use kvorum_server_core::{
     access::{Credential, ForwardedCredential},
@@ -295,6 +296,11 @@ async fn first_note(store: &mut Store, db: usize, empty: Arc<Note>) -> Option<By
     node.credential = Credential::Node(None);
     let mut retries = Retries::new(store);
     loop {
+        // After a conversion to AP no note can be committed, but the closed shard may have one.
+        if let Some(keyspace) = leaderless_keyspace(&store.server, db) {
+            let timeout = store.timeout();
+            return store.server.frontend.node.transactions().recall_note(keyspace, &empty, timeout).await;
+        }
         let operations = vec![store.operation(db, Step::Note(empty.clone()))];
         if let Ok(reply) = store.session.transact(&node, TxnRequest { operations, ..TxnRequest::default() }).await {
             let Some(failure) = reply.failure else { return Some(Bytes::new()) };
@@ -307,6 +313,12 @@ async fn first_note(store: &mut Store, db: usize, empty: Arc<Note>) -> Option<By
             return None;
         }
     }
+}
+
+fn leaderless_keyspace(server: &Server, db: usize) -> Option<KeyspaceId> {
+    let table = server.frontend.router.table();
+    let row = &table.keyspace(&server.databases[db]).ok()?.row;
+    if row.mode == Mode::Ap { Some(row.id) } else { None }
 }
 
 /// Messages leave from this node, so that those of one connection keep their order, and survive the leader.
