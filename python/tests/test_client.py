@@ -315,3 +315,16 @@ except KeyboardInterrupt:
 def test_fork_interrupt_and_exit_with_a_blocked_thread(endpoints: list[str], store: Keyspace) -> None:
     command = [sys.executable, "-c", FORK_AND_INTERRUPT, endpoints[0]]
     assert subprocess.run(command, stdout=subprocess.PIPE, timeout=120, check=True).stdout == b"still works\n"
+
+
+def test_local_quorum_reads_its_writes_and_a_zone_without_replicas_is_named(
+    client: Client, endpoints: list[str], create: Create
+) -> None:
+    name = create(mode="ap", write_ack="local_quorum").name
+    carts = client.keyspace(name, level="local_quorum")
+    carts.put("ann", "3 apples")
+    assert carts.get("ann") == b"3 apples"
+    with kvorum.connect(endpoints, zone="nowhere") as other, pytest.raises(kvorum.InvalidRequest, match="nowhere"):
+        other.keyspace(name, level="local_quorum").get("ann")
+    with pytest.raises(kvorum.InvalidRequest, match="nowhere"):
+        create(mode="ap", replicas={"nowhere": 3})
