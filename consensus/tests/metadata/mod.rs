@@ -11,6 +11,7 @@ mod dropping;
 mod eviction;
 mod moves;
 mod nodes;
+mod recall;
 mod recovery;
 mod scale;
 mod shares;

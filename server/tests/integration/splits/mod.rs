@@ -9,6 +9,7 @@ mod growth;
 mod hot;
 mod leaders;
 mod requests;
+mod residency;
 mod watches;
 
 use crate::cluster::{

@@ -1,0 +1,174 @@
+//! Requests that are repeated after their keyspace was converted.
+
+use crate::{
+    metadata::commands::run_command,
+    support::{Setup, TestCluster, context, wait_until},
+};
+use bytes::Bytes;
+use kvorum_api::{KeyspaceId, Mode, PlacementRange, Sharding, WriteError};
+use kvorum_consensus::{
+    Replicator as _,
+    metadata::{ConvertCommand, KeyspaceSpec, MetadataCommand, ShardStage},
+    txn::{Action, Cause, Note, Reply, Request, Transactions, TxnError},
+};
+use kvorum_storage::{Operation, Outcome, RequestId, WriteCommand, command::Previous};
+use std::{sync::Arc, time::Duration};
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Two keyspaces, each of which begins with two shards that meet at `m`.
+struct Fixture(TestCluster);
+
+impl Fixture {
+    async fn new() -> Self {
+        let fixture = Fixture(TestCluster::bootstrapped(Setup::Metadata(3)).await);
+        for name in ["first", "second"] {
+            let spec = KeyspaceSpec { split_at: vec!["m".into()], ..KeyspaceSpec::default() };
+            let create = MetadataCommand::CreateKeyspace { name: name.to_owned(), spec };
+            run_command(&fixture.0.nodes[&1], create).await.expect("a new name");
+            fixture.wait_for(name, None).await;
+        }
+        fixture
+    }
+
+    /// Waits until every node knows the name as a ready keyspace other than `old`.
+    async fn wait_for(&self, name: &str, old: Option<KeyspaceId>) {
+        wait_until("the keyspace is ready", || {
+            self.0.nodes.values().map(|node| node.metadata().routing_map()).all(|map| {
+                let is_ready = |id| map.shards_of(id).iter().all(|row| row.stage == ShardStage::Ready);
+                map.keyspace(name).is_some_and(|row| Some(row.id) != old && is_ready(row.id))
+            })
+        })
+        .await;
+    }
+
+    fn id(&self, name: &str) -> KeyspaceId {
+        self.0.nodes[&1].metadata().routing_map().keyspace(name).expect("it exists").id
+    }
+
+    async fn convert(&self, name: &str, mode: Mode, shards: u32) {
+        let source = self.id(name);
+        let sharding = Some(Sharding::Hash);
+        let spec =
+            Box::new(KeyspaceSpec { mode: Some(mode), sharding, shards: Some(shards), ..KeyspaceSpec::default() });
+        let begin = ConvertCommand::Begin { source, spec, rate: 0, pause_ms_max: 0 };
+        run_command(&self.0.nodes[&1], MetadataCommand::Convert(begin)).await.expect("it can be converted");
+        self.wait_for(name, Some(source)).await;
+    }
+
+    fn service(&self) -> &Transactions {
+        self.0.nodes[&1].transactions()
+    }
+
+    fn request_id(&self, client: u128, sequence: u64) -> RequestId {
+        RequestId { client, sequence, first_sent: self.0.nodes[&1].stamp(), lowest_unanswered: sequence }
+    }
+
+    async fn transact(&self, id: Option<RequestId>, actions: Vec<(&str, Action)>) -> Reply {
+        let actions = actions.into_iter().map(|(name, action)| (self.id(name), action)).collect();
+        self.service().transact(Request { id, actions, ..Request::default() }, TIMEOUT).await.expect("an outcome")
+    }
+
+    /// Commits a note with an increment of its key. If it is refused, returns the body that is stored instead.
+    async fn note(&self, request: RequestId, body: &'static str) -> Result<Option<i64>, Option<Bytes>> {
+        let note = Action::Note(Arc::new(Note { key: "z".into(), request, body: body.into() }));
+        match self.transact(None, vec![("first", count("z")), ("first", note)]).await.results {
+            Ok(results) => Ok(results[0].number),
+            Err(failure) => {
+                assert_eq!((failure.at, failure.cause), (1, Cause::Condition));
+                Err(if let Previous::Found(entry) = failure.found { entry.value } else { None })
+            }
+        }
+    }
+}
+
+fn increment(key: Bytes) -> Operation {
+    Operation::Increment { key, delta: 1, return_previous: false }
+}
+
+fn count(key: &'static str) -> Action {
+    Action::Write(increment(key.into()), None)
+}
+
+#[tokio::test(start_paused = true)]
+async fn transaction_commits_once_whichever_of_its_keyspaces_is_resharded() {
+    let fixture = Fixture::new().await;
+    let actions = || vec![("second", count("z")), ("first", count("a")), ("second", count("a"))];
+    let id = Some(fixture.request_id(1, 5));
+    let unsent = Some(fixture.request_id(2, 5));
+    let first = fixture.transact(id, actions()).await;
+    for (name, shards) in [("first", 2), ("second", 3), ("second", 1)] {
+        fixture.convert(name, Mode::Cp, shards).await;
+        let again = fixture.transact(id, actions()).await;
+        assert!(again.repeated, "after a conversion of {name}");
+        assert_eq!((again.version, &again.results), (first.version, &first.results));
+        assert!(again.sessions.iter().all(|token| !token.shards.is_empty()));
+    }
+    let results = fixture.transact(unsent, actions()).await.results.unwrap();
+    assert!(results.iter().all(|result| result.number == Some(2)), "{results:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn note_is_stored_once_across_conversions() {
+    let fixture = Fixture::new().await;
+    let answered = fixture.request_id(1, 5);
+    let superseded = fixture.request_id(1, 4);
+    let cancelled = fixture.request_id(2, 5);
+    let late = fixture.request_id(3, 5);
+    assert_eq!(fixture.note(answered, "replies").await, Ok(Some(1)));
+    assert_eq!(fixture.note(cancelled, "").await, Ok(Some(2)));
+
+    fixture.convert("first", Mode::Cp, 3).await;
+    assert_eq!(fixture.note(answered, "").await, Err(Some("replies".into())));
+    assert_eq!(fixture.note(cancelled, "replies").await, Err(Some(Bytes::new())));
+    assert_eq!(fixture.note(superseded, "replies").await, Err(None));
+    assert_eq!(fixture.note(late, "later").await, Ok(Some(3)));
+
+    fixture.convert("first", Mode::Ap, 1).await;
+    for (request, body) in [(answered, Some("replies")), (late, Some("later")), (superseded, None)] {
+        let note = Note { key: "z".into(), request, body: Bytes::new() };
+        assert_eq!(fixture.service().recall_note(fixture.id("first"), &note, TIMEOUT).await, body.map(Bytes::from));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_is_recalled_in_both_modes() {
+    let fixture = Fixture::new().await;
+    let key = Bytes::from("z");
+    let command = |id, sharding: Sharding| WriteCommand {
+        request: Some(id),
+        principal: None,
+        operations: vec![increment(sharding.placement_key(&key))],
+    };
+    let [expired, sent, unsent] = [4, 5, 6].map(|sequence| fixture.request_id(1, sequence));
+    let shard = fixture.0.nodes[&1].map().shard_of(fixture.id("first"), &key).unwrap().shard;
+    let leader = fixture.0.replica(fixture.0.wait_for_leader(shard).await, shard);
+    let written = leader.write(command(sent, Sharding::Range), context(5_000)).await.unwrap();
+    for mode in [Mode::Cp, Mode::Ap] {
+        fixture.convert("first", mode, 2).await;
+        let keyspace = fixture.id("first");
+        let service = fixture.service();
+        let again = service.recall_write(keyspace, &command(sent, Sharding::Hash), TIMEOUT).await.unwrap().unwrap();
+        assert!(matches!(again.outcome, Outcome::Written { applied: true, repeated: true, .. }));
+        assert_eq!((again.receipt.mode, again.receipt.version), (mode, written.receipt.version));
+        assert!(service.recall_write(keyspace, &command(unsent, Sharding::Hash), TIMEOUT).await.unwrap().is_none());
+        let refused = service.recall_write(keyspace, &command(expired, Sharding::Hash), TIMEOUT).await;
+        assert!(matches!(refused, Err(WriteError::RequestIdExpired { .. })));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn old_keyspace_id_is_a_pause_and_an_old_range_check_a_conflict() {
+    let fixture = Fixture::new().await;
+    let old = fixture.id("first");
+    fixture.transact(None, vec![("first", count("a"))]).await;
+    let scanned = fixture.transact(None, vec![("first", Action::Scan(PlacementRange::all(), 0))]).await;
+    let check = scanned.results.unwrap().remove(0).range_check.unwrap();
+    fixture.convert("first", Mode::Cp, 2).await;
+
+    let request = Request { actions: vec![(old, count("a"))], ..Request::default() };
+    let error = fixture.service().transact(request, TIMEOUT).await.unwrap_err();
+    assert!(matches!(&error, TxnError::Write(error) if error.is_paused()), "{error}");
+    let checked = fixture.transact(None, vec![("first", Action::CheckRange(check)), ("first", count("a"))]).await;
+    assert_eq!(checked.results.unwrap_err().cause, Cause::Condition);
+}
