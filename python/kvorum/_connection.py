@@ -62,7 +62,7 @@ def _is_loopback(address: str) -> bool:
         return False
 
 
-def _credentials(settings: Settings) -> list[tuple[bytes, bytes]]:
+def _headers(settings: Settings) -> list[tuple[bytes, bytes]]:
     if settings.token is not None:
         return [(b"authorization", b"Bearer " + settings.token.encode())]
     if settings.login is not None:
@@ -70,14 +70,9 @@ def _credentials(settings: Settings) -> list[tuple[bytes, bytes]]:
     return []
 
 
-def _headers(settings: Settings) -> list[tuple[bytes, bytes]]:
-    zone = [(b"kvorum-zone-bin", settings.zone.encode())] if settings.zone else []
-    return _credentials(settings) + zone
-
-
 def _permitted(settings: Settings, addresses: Sequence[str]) -> list[str]:
     """The addresses that the credentials may be sent to."""
-    if settings.ca is not None or not _credentials(settings):
+    if settings.ca is not None or not _headers(settings):
         return list(addresses)
     permitted = [address for address in addresses if _is_loopback(address)]
     if not permitted:

@@ -234,10 +234,15 @@ class Dataset:
         return indices.map_batches(read, batch_size=None, batch_format="pyarrow")
 
 
+def _with_zone(settings: Settings, command: Mapping[str, object]) -> Mapping[str, object]:
+    return {**command, "zone": settings.zone} if settings.zone else command
+
+
 def plan(settings: Settings, command: Mapping[str, object]) -> Dataset:
     """Requests the schema and the shards of a read."""
     # Older nodes refuse these names, even with a null.
     command = {name: value for name, value in command.items() if name not in ("at", "parameters") or value is not None}
+    command = _with_zone(settings, command)
 
     def request(connection: Connection) -> flight.FlightInfo:
         with connection:
@@ -262,6 +267,7 @@ def load(settings: Settings, command: Mapping[str, object], data: object, ttl: S
     """Uploads a table, and returns the number of its rows."""
     default_key = "key" if command.get("raw") else "_key"
     upload = Upload(data.to_reader() if isinstance(data, Dataset) else data, str(command.get("key") or default_key))
+    command = _with_zone(settings, command)
     descriptor = _descriptor({**command, "ttl_ms": None if ttl is None else round(seconds(ttl) * 1_000)})
     try:
         rows = on_any(settings, settings.endpoints, partial(_put, descriptor, upload))

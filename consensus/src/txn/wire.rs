@@ -4,7 +4,7 @@
 //!   call     │ 1 │ shard │ timeout ms │ 1 propose: command, wait   2 read: part   3 renew: id, flag   4 list │
 //!            │   │ 5 snapshot call   6 recall: request id, fence │
 //!   answer   │ 1 │ 0 │ 1 outcome, position   2 pending   3 snapshot answer   4 stored batch, position │
-//!            │   │   │ 5 pending of a sealed shard, its children   6 no or one recalled outcome │     │ 1 │ 1 │ error │
+//!            │   │   │ 5 pending of a sealed shard, its children   6 recalled outcomes │     │ 1 │ 1 │ error │
 //! ```
 
 use super::{
