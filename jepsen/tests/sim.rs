@@ -197,6 +197,30 @@ fn seeds_with_splits_pass() {
     assert!(splits >= 3, "{splits} splits in three seeds");
 }
 
+/// A keyspace changes its shards and its mode both ways under aimed faults, and such a run repeats too.
+#[test]
+fn seeds_with_conversions_pass() {
+    let options = options(10, Some(Feature::ConversionsOnly));
+    let states = [
+        RareState::Resharding,
+        RareState::ConversionToAp,
+        RareState::ConversionToCp,
+        RareState::ResumedConversion,
+        RareState::RecalledWrite,
+    ];
+    let mut reached = StateCounts::default();
+    for seed in 1..=40 {
+        let run = if seed == 1 { replay::run_twice } else { replay::run };
+        let report = run(seed, options);
+        assert!(report.violations.is_empty() || has_bug(), "{report}\nreplay: {}", replay::command(seed, options));
+        reached.merge(&report.reached);
+        if has_bug() || states.iter().all(|state| reached.of(*state) > 0) {
+            return;
+        }
+    }
+    panic!("not all of {states:?} are among {reached}");
+}
+
 /// Consumers get every change across splits and faults, with each policy for a full backlog.
 #[test]
 fn seeds_with_consumers_pass() {

@@ -3,8 +3,8 @@
 //! - Driver: `command` starts runs through `replay`; `world` holds the state of one run.
 //! - Scenario: the cluster, the workloads and the fault schedule, derived from the seed.
 //! - Environment: machines, network, disks, clocks and random streams.
-//! - Actors: CP, LWW and CRDT clients, changelog readers, watch, cache, consumer, transaction and snapshot
-//!   workloads, administrators.
+//! - Actors: CP, LWW and CRDT clients, changelog readers, watch, cache, consumer, transaction, snapshot and
+//!   conversion workloads, administrators.
 //! - Invariants: checked at every step and after all faults are healed. A panic is also a violation.
 //! - Trace: a hash of every event.
 //!
@@ -17,6 +17,7 @@ compile_error!("the simulation seeds tokio's RNG: build with --cfg tokio_unstabl
 
 pub mod actors;
 pub mod command;
+mod conversion;
 pub mod env;
 mod expiry;
 pub mod feed;

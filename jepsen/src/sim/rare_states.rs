@@ -46,6 +46,18 @@ pub enum RareState {
     InterruptedRecovery,
     /// Rows of a replica became unreadable.
     DamagedRows,
+    /// A conversion changed only the shards of a keyspace.
+    Resharding,
+    /// A CP keyspace became AP.
+    ConversionToAp,
+    /// An AP keyspace became CP.
+    ConversionToCp,
+    /// The pause of a conversion ended without a swap.
+    ResumedConversion,
+    /// A conversion ended without a swap.
+    CancelledConversion,
+    /// A retry after a swap got its outcome from an old shard.
+    RecalledWrite,
 }
 
 impl fmt::Display for RareState {

@@ -3,7 +3,7 @@
 //! A run that exercised too little is marked as vacuous.
 
 use super::{
-    expiry, feed,
+    conversion, expiry, feed,
     rare_states::{LINE_PREFIX, StateCounts},
     snapshot,
     trace::TraceHash,
@@ -75,8 +75,10 @@ impl fmt::Display for Report {
                 answered => write!(f, ", {answered} of {what}")?,
             }
         }
-        if let Some((_, history)) = self.histories.iter().find(|(file, _)| *file == expiry::FILE) {
-            write!(f, ", {} of expiry", history.iter().filter(|record| record.kind == RecordKind::Ok).count())?;
+        for (name, what) in [(expiry::FILE, "expiry"), (conversion::REGISTER_FILE, "converted registers")] {
+            if let Some((_, history)) = self.histories.iter().find(|(file, _)| *file == name) {
+                write!(f, ", {} of {what}", history.iter().filter(|record| record.kind == RecordKind::Ok).count())?;
+            }
         }
         write!(f, ", {} resyncs, {crashes} crashes, {hibernations} groups closed and {wakeups} opened", self.resyncs)?;
         if self.idle_waits > 0 {

@@ -19,6 +19,7 @@ use super::{
         membership::Membership,
         repeater,
     },
+    conversion::ConversionWorkload,
     env::{
         disk::OpenedDisk,
         machine::{Machine, Running, node_config, node_row},
@@ -65,6 +66,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
+    sync::mpsc,
     task::JoinSet,
     time::{Instant, sleep, sleep_until},
 };
@@ -108,6 +110,7 @@ pub struct World {
     pub(super) feed: Vec<feed::Running>,
     pub(super) feed_histories: Vec<(&'static str, Vec<crate::history::Record>)>,
     pub(super) expiry: Option<ExpiryWorkload>,
+    pub(super) conversions: Option<ConversionWorkload>,
 }
 
 impl World {
@@ -118,7 +121,7 @@ impl World {
         let scenario = Arc::new(Scenario::with_feature(seed, options.scenario));
         let ids: Vec<NodeId> = (1..=scenario.nodes).map(NodeId).collect();
         let rows = ids.iter().map(|id| NodeRow { zone: scenario.zone(*id).to_owned(), ..node_row(*id) }).collect();
-        let bootstrap = BootstrapConfig { nodes: rows, keyspaces: scenario.keyspaces.clone() };
+        let bootstrap = BootstrapConfig { nodes: rows, keyspaces: scenario.initial_keyspaces() };
         let machine = |id: &NodeId| (*id, Machine::new(began, scenario.journal.clone(), bootstrap.clone()));
         World {
             seed,
@@ -138,6 +141,7 @@ impl World {
             feed: Vec::new(),
             feed_histories: Vec::new(),
             expiry: None,
+            conversions: None,
         }
     }
 
@@ -164,7 +168,7 @@ impl World {
             self.run_workload(&ctx, schedule).await;
             self.check_damage_is_repaired().await;
             self.run_final_checks(&ctx).await;
-            if self.violations.lock().is_empty() {
+            if self.violations.lock().is_empty() && !self.scenario.has(Feature::ConversionsOnly) {
                 self.run_lasting_faults(&ctx).await;
             }
             if self.violations.lock().is_empty() && self.scenario.has(Feature::Recovery) {
@@ -257,10 +261,13 @@ impl World {
             clients.spawn(ChangelogReader::new(id, self.seed, ctx.clone()).run());
         }
         clients.spawn(ChangelogTrimmer::new(self.seed, ctx.clone()).run());
-        clients.spawn(KeyspaceAdmin::new(self.seed, ctx.clone()).run());
+        let has_other_workloads = !self.scenario.has(Feature::ConversionsOnly);
+        if has_other_workloads {
+            clients.spawn(KeyspaceAdmin::new(self.seed, ctx.clone()).run());
+        }
         clients.spawn(AdminActor::new(self.seed, ctx.clone()).run());
         ap_client::spawn_clients(&mut clients, self.seed, ctx);
-        if indexer::has_indexes(self.seed) {
+        if has_other_workloads && indexer::has_indexes(self.seed) {
             clients.spawn(indexer::change_indexes(self.seed, ctx.clone()));
             clients.spawn(indexer::check_lookups(self.seed, ctx.clone(), Arc::clone(&self.observer.index_lookups)));
         }
@@ -269,18 +276,21 @@ impl World {
         }
         self.feed = feed::start(&mut clients, self.seed, ctx);
         self.expiry = ExpiryWorkload::start(&mut clients, self.seed, ctx);
+        let (aim, mut aimed) = mpsc::channel(1);
+        self.conversions = ConversionWorkload::start(&mut clients, self.seed, ctx, aim);
         let began = Instant::now();
-        self.network.stall_transactions(self.scenario.txn.as_ref().map_or(0, |txn| txn.stalled_per_mille));
+        self.network.stall_transactions(self.scenario.stalled_per_mille());
         let mut readers = JoinSet::new();
-        if SimRng::new(self.seed, "pending reads").hits(PENDING_READS_PER_MILLE) {
+        if has_other_workloads && SimRng::new(self.seed, "pending reads").hits(PENDING_READS_PER_MILLE) {
             readers.spawn(read_proof::keep_reads_pending(ctx.clone()));
         }
         let mut steps = schedule.steps.into_iter().peekable();
         while let Some((at, fault)) = steps.next_if(|(at, _)| began + *at < ctx.until) {
-            self.check_until(began + at).await;
+            self.inject_until(began + at, &mut aimed, ctx).await;
             self.inject(fault, ctx);
         }
-        self.check_until(ctx.until).await;
+        self.inject_until(ctx.until, &mut aimed, ctx).await;
+        drop(aimed);
         self.network.stall_transactions(0);
         self.disarm_fault();
         self.check_progress(ctx).await;
@@ -294,6 +304,18 @@ impl World {
                     self.report_violation(format!("a client failed: {error}"));
                 }
             }
+        }
+    }
+
+    /// Checks the invariants until `moment`, and injects at once the faults that actors aim at a state.
+    async fn inject_until(&mut self, moment: Instant, aimed: &mut mpsc::Receiver<Fault>, ctx: &WorkloadContext) {
+        loop {
+            let fault = tokio::select! {
+                biased;
+                Some(fault) = aimed.recv() => fault,
+                () = self.check_until(moment) => return,
+            };
+            self.inject(fault, ctx);
         }
     }
 

@@ -48,7 +48,7 @@ impl World {
 
     /// Whether every node knows the initial keyspaces.
     fn is_bootstrapped(&self) -> bool {
-        self.running().all(|(_, node)| node.map().keyspaces.len() >= self.scenario.keyspaces.len())
+        self.running().all(|(_, node)| node.map().keyspaces.len() >= self.scenario.initial_keyspaces().len())
     }
 
     /// Whether every node has opened the AP replicas assigned to it.

@@ -11,7 +11,7 @@ use crate::sim::{
     env::{network::Network, rng::SimRng},
     history::{Completion, Invocation, Key, Record},
     invariants::{ap_history::ApOpRecord, changelog::ChangelogRead, crdt_history::CrdtOpRecord},
-    scenario::{LETTERS, Scenario, high_load},
+    scenario::{LETTERS, Scenario, conversions::is_converted, high_load},
     trace::EventTrace,
     world::report_violation,
 };
@@ -184,7 +184,7 @@ impl Client {
     /// Writes a key in every CP shard. A write that does not finish is a violation.
     pub async fn touch_every_shard(&mut self, map: &ClusterMap) {
         for row in map.serving_shards() {
-            let keyspace = map.keyspaces.get(&row.keyspace).filter(|keyspace| keyspace.mode == Mode::Cp);
+            let keyspace = map.keyspaces.get(&row.keyspace).filter(|it| it.mode == Mode::Cp && !it.is_dropped());
             let Some(keyspace) = keyspace else { continue };
             let names = (0..1_000).flat_map(|number| LETTERS.map(|letter| format!("{letter}-z{number}")));
             // A split can leave a range without any of those.
@@ -241,7 +241,7 @@ impl Client {
         let map = node.map();
         let may_be_full = self.ctx.scenario.consumers.is_some_and(|consumers| consumers.refuses_writes());
         let usable = map.keyspaces.values().filter(|row| !(may_be_full && row.name == CONSUMED));
-        let led = usable.filter(|row| row.mode == Mode::Cp).map(|row| row.id);
+        let led = usable.filter(|row| row.mode == Mode::Cp && !is_converted(row)).map(|row| row.id);
         let available: Vec<KeyspaceId> = led.filter(|keyspace| !self.ctx.is_dropping(*keyspace)).collect();
         if available.is_empty() {
             return None;

@@ -1,7 +1,10 @@
 //! Requests that the checks send straight to one replica, on keys that no workload uses.
 
 use super::cp_client::WorkloadContext;
-use crate::{sim::scenario::Scenario, workload::feed::CONSUMED};
+use crate::{
+    sim::scenario::{Scenario, conversions::is_converted},
+    workload::feed::CONSUMED,
+};
 use bytes::Bytes;
 use kvorum_api::{Mode, NodeId, ShardId, Sharding, WriteAck};
 use kvorum_consensus::{
@@ -42,12 +45,12 @@ pub fn delete(map: &ClusterMap, shard: ShardId) -> Option<WriteCommand> {
     Some(WriteCommand { request: None, principal: None, operations: vec![delete] })
 }
 
-/// The CP shards that serve, except those that a consumer's backlog may close to writes.
+/// The CP shards that serve, except those that a consumer's backlog or a conversion may close to writes.
 pub fn writable_shards(map: &ClusterMap, scenario: &Scenario) -> Vec<ShardId> {
     let may_be_full = scenario.consumers.is_some_and(|consumers| consumers.refuses_writes());
     let mut shards = Vec::new();
     for row in map.shards.values().filter(|row| row.stage == ShardStage::Ready) {
-        let Some(keyspace) = map.keyspaces.get(&row.keyspace) else { continue };
+        let Some(keyspace) = map.keyspaces.get(&row.keyspace).filter(|it| !is_converted(it)) else { continue };
         if keyspace.mode == Mode::Cp && !(may_be_full && keyspace.name == CONSUMED) {
             shards.push(row.shard);
         }

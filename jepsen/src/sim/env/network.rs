@@ -108,7 +108,7 @@ struct State {
     refusal_listeners: BTreeMap<NodeId, RefusalListener>,
     link_faults: LinkFaults,
     filter: Filter,
-    /// Share of transaction messages that arrive seconds late or lose their reply.
+    /// Share of transaction and conversion messages that arrive seconds late or lose their reply.
     stalled_per_mille: u32,
     nodes: BTreeMap<NodeId, (Arc<Node>, Boot)>,
     /// A link works unless one of these cuts contains it.
@@ -397,12 +397,14 @@ impl Network {
         let delivery = self.draw_delivery(route.from, route.to);
         let mut state = self.state.lock();
         let State { rng, stalled_per_mille, .. } = &mut *state;
-        let is_transaction =
-            || Envelope::decode(&route.envelope).is_ok_and(|it| it.kind == MessageKind::Transaction as u8);
-        if !delivery.is_duplicated && *stalled_per_mille == 0 || !is_transaction() {
+        if !delivery.is_duplicated && *stalled_per_mille == 0 {
             return (delivery, false);
         }
-        let delivery = Delivery { is_duplicated: false, ..delivery };
+        let delivery = match Envelope::decode(&route.envelope) {
+            Ok(it) if it.kind == MessageKind::Transaction as u8 => Delivery { is_duplicated: false, ..delivery },
+            Ok(it) if it.kind == MessageKind::Conversion as u8 => delivery,
+            _ => return (delivery, false),
+        };
         match (rng.hits(*stalled_per_mille), rng.hits(300)) {
             (true, false) => (Delivery { is_late: true, delay: rng.millis(500..5_000), ..delivery }, false),
             (is_stalled, _) => (delivery, is_stalled),

@@ -40,6 +40,7 @@ impl World {
     /// Runs all final checks.
     pub(crate) async fn run_final_checks(&mut self, ctx: &WorkloadContext) {
         self.wait_for_quiescence().await;
+        Box::pin(self.finish_conversions()).await;
         if !self.wait_until(CONVERGE_TIMEOUT, World::has_one_map).await {
             let maps = self.running().map(|(id, node)| {
                 let held: Vec<ShardId> = positions(node).into_keys().collect();
@@ -209,12 +210,15 @@ impl World {
     }
 
     /// Whether the replicas of every CP shard have the same position and hash, and have applied all committed entries.
-    /// No request wakes a retired shard, so its replicas need only be sealed.
+    /// No request wakes a retired shard, so its replicas need only be sealed. Nor does one wake a converted shard.
     fn cp_has_converged(&self) -> bool {
         let mut states: BTreeMap<ShardId, BTreeSet<_>> = BTreeMap::new();
         for (_, node) in self.running() {
             let led = positions(node).into_iter().filter(|(shard, _)| !self.observer.leaderless.contains(shard));
             for (shard, state) in led {
+                if node.map().drop_of(shard).is_some() {
+                    continue;
+                }
                 if !node.map().was_split(shard) {
                     states.entry(shard).or_default().insert(state);
                 } else if node.replica(shard).is_some_and(|replica| replica.shard().sealed().is_none()) {

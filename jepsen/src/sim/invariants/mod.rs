@@ -24,7 +24,7 @@ pub mod staleness;
 mod transactions;
 mod transfers;
 
-use super::{env::network::Network, rare_states::RareState, trace::EventTrace};
+use super::{env::network::Network, rare_states::RareState, scenario::conversions::is_converted, trace::EventTrace};
 use ap_dots::DotChecker;
 use ap_handoff::Handoff;
 use kvorum_api::{KeyspaceId, LogPosition, MergeRule, Mode, NodeId, ReplicaId, ShardId};
@@ -68,7 +68,8 @@ pub struct Observer {
     pub(super) splits: SplitChecker,
     /// Every AP shard that was ever on a map.
     pub leaderless: BTreeSet<ShardId>,
-    /// The LWW shards among them, where a version identifies one write.
+    /// The LWW shards among them, where a version identifies one write. The checks of dots know only one shard, so
+    /// those of the converted keyspace are left out.
     lww: BTreeSet<ShardId>,
     /// The rolling hash at each position.
     hashes: BTreeMap<(ShardId, LogPosition), (u128, NodeId)>,
@@ -289,11 +290,13 @@ impl Observer {
         self.shards.extend(map.shards.values().map(|row| (row.shard, row.keyspace)));
         let ap = |row: &ShardRow| {
             let keyspace = map.keyspaces.get(&row.keyspace).filter(|keyspace| keyspace.mode == Mode::Ap)?;
-            Some((row.shard, keyspace.merge))
+            Some((row.shard, keyspace.merge == MergeRule::Lww && !is_converted(keyspace)))
         };
-        for (shard, merge) in map.shards.values().filter_map(ap) {
+        for (shard, has_checked_dots) in map.shards.values().filter_map(ap) {
             self.leaderless.insert(shard);
-            self.lww.extend((merge == MergeRule::Lww).then_some(shard));
+            if has_checked_dots {
+                self.lww.insert(shard);
+            }
             self.logs.ignore(shard.into());
         }
         self.names.extend(map.keyspaces.values().map(|row| row.name.clone()));

@@ -1,8 +1,8 @@
 //! Quiescence checks: the state of replicas, operators and nodes once all changes have ended.
 //!
-//! All admin tasks and operators must finish, every shard must have its replication factor, and drained nodes must be
-//! empty. After the convergence checks have woken every shard, its Raft membership must match the cluster map. A
-//! timeout is reported with what is still outstanding.
+//! All admin tasks, operators and conversions must finish, every shard must have its replication factor, and drained
+//! nodes must be empty. After the convergence checks have woken every shard, its Raft membership must match the cluster
+//! map. A timeout is reported with what is still outstanding.
 
 use crate::sim::world::World;
 use kvorum_api::{NodeId, ReplicaId, ShardId};
@@ -79,6 +79,9 @@ impl World {
         for row in map.shards.values().filter(|row| matches!(row.stage, ShardStage::Pending | ShardStage::Starting)) {
             found.push(format!("shard {} is {:?}", row.shard, row.stage));
         }
+        for row in map.keyspaces.values().filter(|row| row.is_converting()) {
+            found.push(format!("keyspace {} is in a conversion: {:?}", row.id, row.options.convert));
+        }
         found.extend(self.placement_violations(map));
         found
     }
@@ -99,7 +102,7 @@ impl World {
     /// Differences between Raft memberships and the map. Wake all shards first: a hibernated replica may have missed a
     /// change.
     pub(crate) fn membership_mismatches(&self, map: &ClusterMap) -> Vec<String> {
-        let woken = shards(map).filter(|shard| !map.was_split(*shard));
+        let woken = shards(map).filter(|shard| !map.was_split(*shard) && map.drop_of(*shard).is_none());
         woken.filter_map(|shard| self.membership_mismatch(map, shard)).collect()
     }
 

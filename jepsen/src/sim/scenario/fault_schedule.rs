@@ -124,7 +124,11 @@ pub fn schedule_faults(seed: u64, scenario: &Scenario, nodes: &[NodeId], length:
     if kinds.is_empty() {
         kinds.push(Kind::CrashOne);
     }
-    let interval_ms_max = *rng.pick(&[1_500, 3_000, 3_000, 8_000]);
+    let mut interval_ms_max = *rng.pick(&[1_500, 3_000, 3_000, 8_000]);
+    if scenario.has(Feature::ConversionsOnly) {
+        // A conversion pauses only while every node is up, and then meets faults of its own.
+        interval_ms_max *= 8;
+    }
     let mut builder = ScheduleBuilder { steps: Vec::new(), nodes, rng, cuts: 0 };
     let mut at = builder.rng.millis(1_000..3_000);
     while at < length {
@@ -201,7 +205,7 @@ fn failing_transfers(seed: u64, nodes: &[NodeId], length: Duration) -> Vec<(Dura
 }
 
 /// Draws one direction of one lane.
-pub(super) fn one_lane(rng: &mut SimRng) -> Traffic {
+pub(in crate::sim) fn one_lane(rng: &mut SimRng) -> Traffic {
     Traffic {
         lane: Some(*rng.pick(&[Lane::Control, Lane::Control, Lane::Data, Lane::Data, Lane::Bulk])),
         direction: Some(*rng.pick(&[Direction::Requests, Direction::Replies])),

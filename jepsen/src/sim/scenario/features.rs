@@ -28,13 +28,18 @@ pub enum Feature {
     Recovery,
     /// Unreadable rows on one node.
     Damage,
+    /// Conversions of a keyspace, and faults that are aimed at them.
+    Conversions,
+    /// The same without other workloads or membership changes, which is quicker. No seed draws it.
+    ConversionsOnly,
 }
 
 impl Feature {
     fn per_mille(self) -> u32 {
         match self {
             Feature::Consumers | Feature::Snapshots | Feature::Transactions | Feature::Elections => 120,
-            Feature::Splits | Feature::Damage => 180,
+            Feature::ConversionsOnly => 0,
+            Feature::Splits | Feature::Damage | Feature::Conversions => 180,
             Feature::LargeValues | Feature::MixedSettings | Feature::Recovery => 250,
         }
     }
@@ -68,6 +73,10 @@ pub fn draw(seed: u64, selected: Option<Feature>) -> BTreeSet<Feature> {
             features.extend(feature.companion());
         }
     }
+    if selected == Some(Feature::ConversionsOnly) {
+        features.retain(|feature| matches!(feature, Feature::ConversionsOnly | Feature::MixedSettings));
+        features.insert(Feature::Conversions);
+    }
     features
 }
 
@@ -79,7 +88,8 @@ mod tests {
     fn first_hundred_seeds_draw_every_feature_and_any_seed_can_select_it() {
         for feature in Feature::value_variants() {
             let seeds = (1..=100).filter(|seed| draw(*seed, None).contains(feature)).count();
-            assert!((5..60).contains(&seeds), "{seeds} seeds have {feature}");
+            let expected = if *feature == Feature::ConversionsOnly { 0..1 } else { 5..60 };
+            assert!(expected.contains(&seeds), "{seeds} seeds have {feature}");
             assert!((1..=100).all(|seed| draw(seed, Some(*feature)).contains(feature)));
         }
     }

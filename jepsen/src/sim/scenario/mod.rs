@@ -5,6 +5,7 @@
 pub mod ap;
 pub(crate) mod ap_faults;
 pub mod consumers;
+pub mod conversions;
 pub mod crdt;
 mod damage;
 pub mod fault_schedule;
@@ -25,6 +26,7 @@ use super::{
 use ap::ApScenario;
 use bytes::Bytes;
 use consumers::ConsumerScenario;
+use conversions::ConversionScenario;
 use features::Feature;
 use high_load::HighLoad;
 use kvorum_api::{Mode, NodeId, Sharding};
@@ -33,7 +35,7 @@ use kvorum_consensus::{
     node::{SizeLimits, Timing},
 };
 use kvorum_storage::{command::ChangeImages, journal::JournalOptions};
-use membership::MembershipScenario;
+use membership::{Loss, MembershipScenario};
 use settings::NodeSettings;
 use splits::SplitScenario;
 use std::{collections::BTreeSet, fmt, time::Duration};
@@ -76,6 +78,8 @@ pub struct Scenario {
     pub splits: Option<SplitScenario>,
     /// Consumers of the changelog, if any.
     pub consumers: Option<ConsumerScenario>,
+    /// Conversions of a keyspace, if any.
+    pub conversions: Option<ConversionScenario>,
     /// The node that boots with a wrong clock, if any.
     pub wrong_clock: Option<WrongClock>,
     /// High-load parameters, if any.
@@ -91,7 +95,7 @@ pub struct Scenario {
     pub log_bytes: u64,
     /// Idle time after which a group hibernates; 0 disables hibernation.
     pub hibernate_after: Duration,
-    /// The initial keyspaces.
+    /// The initial keyspaces that the CP workloads share.
     pub keyspaces: Vec<(String, KeyspaceSpec)>,
     /// Maximum think time between two requests of a client.
     pub think_ms_max: u64,
@@ -116,7 +120,14 @@ impl Scenario {
     pub fn with_feature(seed: u64, selected: Option<Feature>) -> Self {
         let features = features::draw(seed, selected);
         let has = |feature| features.contains(&feature);
-        let mut membership = MembershipScenario::new(seed);
+        let mut membership = MembershipScenario::new(seed).filter(|_| !has(Feature::ConversionsOnly));
+        if let Some(membership) = &mut membership
+            && membership.loss == Some(Loss::Restored)
+            && has(Feature::Conversions)
+        {
+            // A disk image from before a swap has no fence, which no protocol can make up for.
+            membership.loss = Some(Loss::Wiped);
+        }
         if let Some(membership) = &mut membership
             && has(Feature::LargeValues)
         {
@@ -148,7 +159,7 @@ impl Scenario {
         // Only trimming shows whether a consumer's changes are kept.
         let changelog_sizes = [consumers.map(|_| 0), Some(0), Some(1 << 10)];
         let log_bytes = *rng.pick(&[16 << 10, 64 << 10, 1 << 20]);
-        Scenario {
+        let scenario = Scenario {
             nodes,
             high_load,
             clients: high_load.map_or(CLIENTS, |_| high_load::CLIENTS),
@@ -158,6 +169,7 @@ impl Scenario {
             snapshot: has(Feature::Snapshots).then_some(&snapshot::SPECS[0]),
             splits,
             consumers,
+            conversions: has(Feature::Conversions).then(|| ConversionScenario::new(seed, replicas[0])),
             wrong_clock: WrongClock::new(seed, membership.as_ref(), leaderless.as_ref(), nodes),
             leaderless,
             membership,
@@ -177,6 +189,23 @@ impl Scenario {
             },
             settings: if has(Feature::MixedSettings) { NodeSettings::draw(seed, nodes) } else { Vec::new() },
             features,
+        };
+        if scenario.has(Feature::ConversionsOnly) { scenario.without_other_workloads() } else { scenario }
+    }
+
+    fn without_other_workloads(self) -> Self {
+        Scenario {
+            leaderless: None,
+            feed: Vec::new(),
+            wrong_clock: None,
+            high_load: None,
+            clients: 0,
+            changelog_readers: 0,
+            // The probes need one keyspace that stays.
+            keyspaces: vec![("flights".to_owned(), KeyspaceSpec::default())],
+            // Or the old shards of every conversion would send heartbeats to the end.
+            hibernate_after: self.hibernate_after.max(Duration::from_millis(600)),
+            ..self
         }
     }
 }
@@ -200,6 +229,26 @@ impl Scenario {
     #[must_use]
     pub fn has(&self, feature: Feature) -> bool {
         self.features.contains(&feature)
+    }
+
+    /// The keyspaces that the cluster starts with.
+    #[must_use]
+    pub fn initial_keyspaces(&self) -> Vec<(String, KeyspaceSpec)> {
+        let mut keyspaces = self.keyspaces.clone();
+        if let Some(scenario) = &self.conversions {
+            keyspaces.push((conversions::NAME.to_owned(), scenario.initial.clone()));
+        }
+        keyspaces
+    }
+
+    /// Share of the messages of transactions and conversions that arrive seconds late or lose their reply.
+    #[must_use]
+    pub fn stalled_per_mille(&self) -> u32 {
+        match (&self.txn, &self.conversions) {
+            (Some(txn), _) => txn.stalled_per_mille,
+            (None, Some(conversions)) => conversions.stalled_per_mille,
+            (None, None) => 0,
+        }
     }
 
     /// The workloads that also run on real nodes.
@@ -295,6 +344,9 @@ impl fmt::Display for Scenario {
         }
         if let Some(consumers) = &self.consumers {
             write!(f, ", {consumers}")?;
+        }
+        if let Some(conversions) = &self.conversions {
+            write!(f, ", {conversions}")?;
         }
         for workload in self.workloads() {
             write!(f, ", workload {}", workload.name)?;
