@@ -20,6 +20,7 @@ workloads:
   - {workload: index, clients: 3, rate: 15, always: true}
   - {workload: consumer, clients: 4, rate: 24, always: true}
   - {workload: webhook, clients: 2, rate: 16, always: true}
+  - {workload: converted-register, clients: 2, rate: 5, always: true}
   - {workload: large-register, clients: 2, rate: 2}
   - {workload: retry, clients: 3, rate: 15}
   - {workload: scan, clients: 2, rate: 10}
@@ -66,6 +67,8 @@ faults:
   - {fault: move, target: replica, every: 1s, hold: 2s}
   - {fault: move, target: lead, every: 1s, hold: 1s}
   - {fault: split, target: several, every: 1s, hold: 1s}
+  - {fault: convert, target: mode, every: 1s, hold: 1s}
+  - {fault: convert, target: reshard, every: 1s, hold: 1s}
   - {fault: leaders, every: 1s, hold: 2s}
   - {fault: drain, every: 1s, hold: 4s..8s}
   - {fault: clock-boot, target: one, every: 2s, hold: 12s..15s}

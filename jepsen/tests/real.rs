@@ -155,6 +155,20 @@ fn events_of_the_whole_product_take_effect_and_every_client_gets_on() {
 }
 
 #[test]
+fn conversions_complete_beside_a_killed_node_and_a_cut_off_replica() {
+    let Some(_kvd) = kvd() else { return };
+    let home = tempfile::tempdir().unwrap();
+    let experiment = "name: short\nabout: x\nseconds: 3\nwarm_up: 1s\nquiet: 1s\ndraw: 1\n\
+                      workloads: [{workload: converted-register, rate: 40}]\nfaults:\n\
+                      - {fault: convert, target: kill-node, every: 500ms, hold: 1s}\n\
+                      - {fault: convert, target: cut-replica, every: 500ms, hold: 1s}\n";
+    fs::write(home.path().join("short.yaml"), experiment).unwrap();
+    let output = jepsen(home.path(), &["run", "short.yaml", "--seed", "1", "--out", "run"]);
+    assert_eq!(output.status.code(), Some(0), "{}\n{}", text(&output.stdout), text(&output.stderr));
+    assert_eq!(result_of(&home.path().join("run"))["faults"].as_array().unwrap().len(), 2);
+}
+
+#[test]
 fn node_that_boots_with_a_wrong_clock_costs_no_key_and_no_removal() {
     let Some(_kvd) = kvd() else { return };
     let home = tempfile::tempdir().unwrap();
@@ -409,7 +423,7 @@ async fn three_regions_keep_their_rows_and_leaders() {
     let network = network::create(NetworkKind::Proxies, 9, 1).await.unwrap().network;
     let directory = RunDirectory::claim(&home.path().join("run")).unwrap();
     let size = ClusterSize { initial_members: 9, joiners: 0 };
-    let features = Features { zones: &REGIONS, ..Features::default() };
+    let features = Features { zones: REGIONS.map(str::to_owned).to_vec(), ..Features::default() };
     let cluster = Cluster::start(directory, network.clone(), &kvd, &Preload::NotWanted, size, features).await.unwrap();
     for (node, zone) in (1..).zip(REGIONS) {
         for (other, other_zone) in (1..).zip(REGIONS) {

@@ -20,6 +20,9 @@ pub struct File {
     pub nodes: u64,
     #[serde(default)]
     pub joiners: u64,
+    #[serde(default)]
+    pub zones: Vec<String>,
+    pub zone_delay: Option<String>,
     pub seconds: u64,
     #[serde(default = "five_seconds")]
     pub warm_up: String,

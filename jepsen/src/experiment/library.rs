@@ -11,6 +11,7 @@ pub const LIBRARY: &[(&str, &str)] = &[
     ("busy-scans", include_str!("../../experiments/busy-scans.yaml")),
     ("clock-scramble", include_str!("../../experiments/clock-scramble.yaml")),
     ("consumers", include_str!("../../experiments/consumers.yaml")),
+    ("conversion", include_str!("../../experiments/conversion.yaml")),
     ("corrupt-engine", include_str!("../../experiments/corrupt-engine.yaml")),
     ("corrupt-journal", include_str!("../../experiments/corrupt-journal.yaml")),
     ("damaged-table", include_str!("../../experiments/damaged-table.yaml")),
@@ -54,6 +55,7 @@ pub const LIBRARY: &[(&str, &str)] = &[
     ("transactions-moves", include_str!("../../experiments/transactions-moves.yaml")),
     ("transactions-power", include_str!("../../experiments/transactions-power.yaml")),
     ("transactions", include_str!("../../experiments/transactions.yaml")),
+    ("two-regions", include_str!("../../experiments/two-regions.yaml")),
     ("unreachable", include_str!("../../experiments/unreachable.yaml")),
     ("whole-product", include_str!("../../experiments/whole-product.yaml")),
 ];

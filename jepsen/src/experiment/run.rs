@@ -260,7 +260,8 @@ fn features(Request { experiment, is_secure, .. }: &Request) -> Features {
         has_webhook: experiment.loads.iter().any(|load| load.kind.name == "webhook"),
         has_fake_free_space: experiment.faults.iter().any(|fault| fault.plan.kind.name == "low-disk"),
         hibernate_after: experiment.hibernate_after,
-        zones: &[],
+        zones: experiment.zones.clone(),
+        zone_delay: experiment.zone_delay,
         settings: experiment.settings.clone(),
     }
 }

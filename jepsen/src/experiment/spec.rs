@@ -23,10 +23,10 @@ use rand::{SeedableRng as _, rngs::SmallRng, seq::SliceRandom as _};
 use std::time::Duration;
 
 /// Allowed cluster sizes: fewer nodes have no minority, and more do not fit on one machine.
-const NODES: std::ops::RangeInclusive<u64> = 3..=5;
+const NODES: std::ops::RangeInclusive<u64> = 3..=6;
 
 /// Faults that do not stop a leader.
-const LEADER_SAFE_FAULTS: [&str; 15] = [
+const LEADER_SAFE_FAULTS: [&str; 16] = [
     "degrade-links",
     "slow-sync",
     "clock-offset",
@@ -34,6 +34,7 @@ const LEADER_SAFE_FAULTS: [&str; 15] = [
     "join",
     "move",
     "split",
+    "convert",
     "leaders",
     "drain",
     "idle",
@@ -81,6 +82,10 @@ pub struct Experiment {
     pub nodes: u64,
     /// Number of machines that can join later.
     pub joiners: u64,
+    /// The zone of each machine; empty if they have none.
+    pub zones: Vec<String>,
+    /// Added to every message between zones.
+    pub zone_delay: Duration,
     /// Duration of the fault phase.
     pub length: Duration,
     /// Duration of the fault-free phase before it.
@@ -119,10 +124,9 @@ impl Experiment {
     }
 
     fn validate(file: File) -> Result<Self> {
-        if file.name.is_empty()
-            || !file.name.bytes().all(|byte| byte.is_ascii_lowercase() || b"-0123456789".contains(&byte))
-        {
-            return Err(Place::Key("name").error(format!("{:?} is invalid: use only a-z, 0-9 and -", file.name)));
+        check_name("name", &file.name)?;
+        for zone in &file.zones {
+            check_name("zones", zone)?;
         }
         if file.workloads.is_empty() {
             return Err(Place::Key("workloads").error("at least one is required".to_owned()));
@@ -133,6 +137,8 @@ impl Experiment {
             about: file.about.split_whitespace().collect::<Vec<_>>().join(" "),
             nodes: 0,
             joiners: file.joiners,
+            zones: file.zones,
+            zone_delay: duration("zone_delay", file.zone_delay.as_deref().unwrap_or("0s"))?,
             length: Duration::ZERO,
             warm_up: duration("warm_up", &file.warm_up)?,
             quiet: duration("quiet", &file.quiet)?,
@@ -175,6 +181,9 @@ impl Experiment {
         if let Some(index) = self.settings.iter().position(|setting| !(1..=machines).contains(&setting.node)) {
             let problem = format!("node: {}: write 1 to {machines}", self.settings[index].node);
             return Err(Place::Entry("settings", index).error(problem));
+        }
+        if !self.zones.is_empty() && self.zones.len() as u64 != machines {
+            return Err(Place::Key("zones").error(format!("write one for each of the {machines} machines")));
         }
         self.nodes = nodes;
         Ok(())
@@ -238,8 +247,26 @@ impl Experiment {
         Ok(())
     }
 
+    fn check_zones(&self) -> Result<()> {
+        if self.zones.iter().any(|zone| *zone != self.zones[0]) {
+            return Ok(());
+        }
+        let problem = "this needs several zones: write one for each node, as in zones: [eu, eu, us]".to_owned();
+        if let Some(index) = self.loads.iter().position(|load| load.kind.name == "ap-zones") {
+            return Err(Place::Entry("workloads", index).error(problem));
+        }
+        if let Some(index) = self.faults.iter().position(|fault| fault.plan.target == "zone") {
+            return Err(Place::Entry("faults", index).error(problem));
+        }
+        if !self.zone_delay.is_zero() {
+            return Err(Place::Key("zone_delay").error(problem));
+        }
+        Ok(())
+    }
+
     fn check(&self) -> Result<()> {
         self.check_draw()?;
+        self.check_zones()?;
         for (index, load) in self.loads.iter().enumerate() {
             if self.loads[..index].iter().any(|earlier| earlier.kind.name == load.kind.name) {
                 let problem = format!("{} is named twice: give it more clients instead", load.kind.name);
@@ -274,11 +301,26 @@ impl Experiment {
         if ["join", "replace", "grow-and-drain"].contains(&plan.kind.name) && self.joiners == 0 {
             bail!("{} needs spare machines: write joiners: 1 or 2", plan.name());
         }
+        if plan.kind.name == "convert" && self.may_overlap {
+            bail!(
+                "convert waits until every node is up: remove overlap, and use its targets kill-node and cut-replica"
+            );
+        }
+        if plan.kind.name == "degrade-links" && !self.zone_delay.is_zero() {
+            bail!("degrade-links would replace zone_delay: remove one of the two");
+        }
         if plan.kind.name == "idle" && self.hibernate_after.is_zero() {
             bail!("idle needs shards that hibernate: write hibernate_after: 2s");
         }
         Ok(())
     }
+}
+
+fn check_name(key: &'static str, name: &str) -> Result<()> {
+    if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_lowercase() || b"-0123456789".contains(&byte)) {
+        return Err(Place::Key(key).error(format!("{name:?} is invalid: use only a-z, 0-9 and -")));
+    }
+    Ok(())
 }
 
 /// Validates each entry of the list `key`.
@@ -344,9 +386,13 @@ mod tests {
     #[test]
     fn invalid_experiment_is_rejected_with_a_reason() {
         assert!(refused("nods: 3\n").contains("nods"));
-        assert!(refused("nodes: 2\n").contains("3 to 5"));
+        assert!(refused("nodes: 2\n").contains("3 to 6"));
         assert!(refused("deadline: 60s\n").contains("100ms to 10s"));
-        assert!(refused("nodes: 4\njoiners: 2\n").contains("at most 5 fit"));
+        assert!(refused("nodes: 4\njoiners: 3\n").contains("at most 6 fit"));
+        assert!(refused("zones: [eu, us]\n").contains("each of the 3 machines"));
+        assert!(refused("zone_delay: 40ms\n").contains("needs several zones"));
+        assert!(refused("faults: [{fault: partition, target: zone, every: 5s, hold: 1s}]\n").contains("several zones"));
+        assert!(refused("overlap: true\nfaults: [{fault: convert, every: 5s, hold: 1s}]\n").contains("remove overlap"));
         assert!(refused("faults: [{fault: join, every: 5s, hold: 1s}]\n").contains("write joiners"));
         assert!(refused("faults: [{fault: kil, every: 5s, hold: 1s}]\n").contains("did you mean kill"));
         assert!(refused("faults: [{fault: kill, every: 5, hold: 1s}]\n").contains("every"));

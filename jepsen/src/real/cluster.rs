@@ -11,7 +11,7 @@ use super::{
     directory::RunDirectory,
     fault_error::FaultError,
     fault_locks::FaultLock,
-    network::Network,
+    network::{Link, LinkFaults, Network},
     node::{MemberState, Node, NodeSetting, Readiness},
     observer::Observer,
     pending_ops::{PendingOps, count_outcomes},
@@ -74,7 +74,9 @@ pub struct Features {
     /// Zero keeps every shard awake, so that each has a leader to target.
     pub hibernate_after: Duration,
     /// The zone of each node, by its number from 1; empty = none.
-    pub zones: &'static [&'static str],
+    pub zones: Vec<String>,
+    /// Added to every message between nodes of different zones, also after healing.
+    pub zone_delay: Duration,
     pub settings: Vec<NodeSetting>,
 }
 
@@ -91,6 +93,7 @@ pub struct Cluster {
     /// While true, the workloads' clients start no operation.
     pub is_idle: watch::Sender<bool>,
     webhook: Option<Arc<Webhook>>,
+    features: Features,
     kvd: PathBuf,
     directory: RunDirectory,
 }
@@ -165,7 +168,9 @@ impl Cluster {
         let observer = Observer::start(nodes.iter().map(Node::admin_client).collect());
         let is_idle = watch::Sender::new(false);
         let pending_ops = PendingOps::default();
-        let mut cluster = Cluster { nodes, network, observer, pending_ops, secure, is_idle, webhook, kvd, directory };
+        let mut cluster =
+            Cluster { nodes, network, observer, pending_ops, secure, is_idle, webhook, features, kvd, directory };
+        cluster.delay_links_between_zones();
         for number in 1..=initial_members {
             cluster.launch(number)?;
         }
@@ -186,6 +191,22 @@ impl Cluster {
 
     pub fn node(&mut self, number: u64) -> &mut Node {
         &mut self.nodes[number as usize - 1]
+    }
+
+    #[must_use]
+    pub fn zone_of(&self, number: u64) -> Option<&str> {
+        self.features.zones.get(number as usize - 1).map(String::as_str)
+    }
+
+    fn delay_links_between_zones(&self) {
+        let faults = LinkFaults { delay: self.features.zone_delay, ..LinkFaults::default() };
+        for from in self.numbers() {
+            for to in self.numbers() {
+                if self.zone_of(from) != self.zone_of(to) {
+                    self.network.degrade(Link::between(from, to), faults);
+                }
+            }
+        }
     }
 
     /// The numbers of all nodes.
@@ -217,6 +238,7 @@ impl Cluster {
             channels: there.map(Node::channel).collect(),
             kvctl: Some(Arc::new(Administrator::of(self)?.with_own_kvctl())),
             webhook: self.webhook.clone(),
+            zones: self.features.zones.clone(),
         })
     }
 
@@ -338,6 +360,7 @@ impl Cluster {
     /// does not recover.
     pub async fn heal(&mut self) -> Result<Vec<String>> {
         self.network.heal();
+        self.delay_links_between_zones();
         let mut failures = Vec::new();
         for number in self.numbers() {
             let node = self.node(number);

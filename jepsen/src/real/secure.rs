@@ -12,7 +12,8 @@ use super::{
     node::Node,
 };
 use crate::workload::{
-    BOUNDED_CACHE, REDIS_SESSIONS,
+    BOUNDED_CACHE, REDIS_SESSIONS, ZONED,
+    converted::CONVERTED,
     expiry::{AP_EXPIRY, EXPIRY},
     feed::{AP_FEED, CONSUMED, FEED, HOOKED, INDEXED},
     progress::{AP_PROGRESS, PROGRESS},
@@ -196,6 +197,8 @@ impl Secure {
             AP_EXPIRY,
             BOUNDED_CACHE,
             REDIS_SESSIONS,
+            CONVERTED,
+            ZONED,
         ];
         let grants = keyspaces.map(|name| [grant(Action::Read, name, ""), grant(Action::Write, name, "")]).concat();
         auth.enable().await?;

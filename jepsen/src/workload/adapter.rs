@@ -38,6 +38,8 @@ pub struct Adapters {
     pub kvctl: Option<Arc<Administrator>>,
     /// The receiver of the nodes' sink, if they have one.
     pub webhook: Option<Arc<Webhook>>,
+    /// The zone of each node; empty if they have none.
+    pub zones: Vec<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

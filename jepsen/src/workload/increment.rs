@@ -21,7 +21,7 @@ impl Default for Increments {
     }
 }
 
-async fn run_increment(increment: Write<Increment>) -> CallResult {
+pub(super) async fn run_increment(increment: Write<Increment>) -> CallResult {
     let result = increment.await?;
     Ok((Value::Int(result.number), Some(result.written.receipt)))
 }

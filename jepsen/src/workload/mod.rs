@@ -12,6 +12,7 @@ mod bounded;
 mod caller;
 mod cas_register;
 mod conditional_put;
+pub mod converted;
 pub mod expiry;
 pub mod feed;
 mod increment;
@@ -29,6 +30,7 @@ pub mod snapshot;
 pub mod txn;
 
 pub use adapter::Adapters;
+pub use ap::ZONED;
 pub use caller::{Call, CallError, Caller, CallerConfig, receipt_of, value_of};
 pub use recorder::{Recorder, Sample};
 pub use redis::BOUNDED_CACHE;
@@ -182,6 +184,27 @@ pub const KINDS: &[WorkloadKind] = &[
         checks: &["sessions", "session-values"],
         clients: 5,
         make: || Box::new(ap::ApSessions::default()),
+    },
+    WorkloadKind {
+        name: "ap-zones",
+        about: "ap: registers that each zone writes and reads at local_quorum; in the end all zones agree",
+        checks: &["register"],
+        clients: 6,
+        make: || Box::new(ap::ApZones::default()),
+    },
+    WorkloadKind {
+        name: "converted-register",
+        about: "reads, writes and deletes in the keyspace of the fault convert, whatever its mode",
+        checks: &["register"],
+        clients: 6,
+        make: || Box::new(converted::Converted::registers()),
+    },
+    WorkloadKind {
+        name: "converted-counter",
+        about: "reads of counters in that keyspace, and increments while it is cp",
+        checks: &["counter", "linearizable-counter"],
+        clients: 3,
+        make: || Box::new(converted::Converted::counters()),
     },
     WorkloadKind {
         name: "watch",

@@ -9,6 +9,7 @@
 mod bulk_readers;
 mod clock;
 mod clock_boot;
+mod convert;
 mod corrupt_engine;
 mod corrupt_journal;
 mod damage_table;
@@ -162,9 +163,20 @@ pub struct FaultKind {
 pub const KINDS: &[FaultKind] = &[
     FaultKind {
         name: "partition",
-        about: "cuts links: isolates one node or the leader, splits the cluster in halves or into a ring of majorities, \
-             cuts one link or one direction only, or cuts the leader off from clients too",
-        targets: &["one", "leader", "leader-link", "halves", "ring", "one-way", "deaf", "deaf-leader", "unreachable"],
+        about: "cuts links: isolates one node, the leader or a zone, splits the cluster in halves or into a ring of \
+             majorities, cuts one link or one direction only, or cuts the leader off from clients too",
+        targets: &[
+            "one",
+            "leader",
+            "leader-link",
+            "halves",
+            "ring",
+            "one-way",
+            "deaf",
+            "deaf-leader",
+            "unreachable",
+            "zone",
+        ],
         fields: &[],
         needs: Requirement::Nothing,
         build: |_, target, rng| Ok(Box::new(partition::Partition::new(target, rng))),
@@ -253,6 +265,15 @@ pub const KINDS: &[FaultKind] = &[
         fields: &[],
         needs: Requirement::Nothing,
         build: |_, target, rng| Ok(Box::new(split::Splits::new(target, rng))),
+    },
+    FaultKind {
+        name: "convert",
+        about: "converts a keyspace to the other mode or to other shards, also while kvctl or a node is killed or an \
+             AP replica is cut off: the conversion must complete",
+        targets: &["mode", "reshard", "kill-kvctl", "kill-node", "cut-replica"],
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, target, rng| Ok(Box::new(convert::Convert::new(target, rng))),
     },
     FaultKind {
         name: "leaders",

@@ -3,6 +3,7 @@
 //! - `one`, `leader`: isolates one node from its peers.
 //! - `leader-link`: cuts the link between the leader and one other node.
 //! - `halves`: splits a minority from the majority.
+//! - `zone`: isolates the nodes of one zone.
 //! - `one-way`: cuts one node's outbound links.
 //! - `deaf`, `deaf-leader`: cuts one node's inbound links.
 //! - `unreachable`: isolates the leader from peers and clients.
@@ -66,6 +67,12 @@ impl Partition {
                 let (few, many) = numbers.split_at((numbers.len() - 1) / 2);
                 self.isolated = few.to_vec();
                 Ok(both_ways(few, many))
+            }
+            "zone" => {
+                let zone = cluster.zone_of(numbers[0]);
+                let (inside, outside): (Vec<u64>, Vec<u64>) =
+                    numbers.into_iter().partition(|number| cluster.zone_of(*number) == zone);
+                Ok(both_ways(&inside, &outside))
             }
             "ring" if numbers.len() < RING_NODES_MIN => Err(FaultError::RingTooSmall(RING_NODES_MIN)),
             "ring" => Ok(ring(&numbers)),

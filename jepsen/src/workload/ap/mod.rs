@@ -8,9 +8,11 @@ mod register;
 mod session;
 mod set;
 mod shared_register;
+mod zones;
 
 pub use counter::ApCounters;
 pub use register::ApRegisters;
 pub use session::ApSessions;
 pub use set::ApSets;
 pub use shared_register::ApSharedRegisters;
+pub use zones::{ApZones, ZONED};
