@@ -3,7 +3,8 @@
 //! The nodes drive each conversion themselves. A pause lasts milliseconds, so the clients and the faults wait for one.
 //!
 //! **Invariant.** Across all conversions, registers are linearizable and increments count once. No old replica serves a
-//! read that began after the swap. After healing, no conversion stays open, and at least one has completed.
+//! read that began after the swap, and every new shard is sealed before it. After healing, no conversion stays open,
+//! and at least one has completed.
 
 mod client;
 mod converter;
@@ -11,11 +12,12 @@ mod faults;
 
 use super::{
     actors::{cp_client::WorkloadContext, probe},
-    env::rng::SimRng,
+    env::{network::Boot, rng::SimRng},
     rare_states::RareState,
     scenario::{
         conversions::{ConversionScenario, NAME},
         faults::Fault,
+        features::Feature,
     },
     verdict::run_checks_on_events,
     world::{CONVERGE_TIMEOUT, World},
@@ -43,6 +45,9 @@ const COUNTER_FILE: &str = "converted-counters.jsonl";
 /// Above the ids of all other clients.
 const FIRST_CLIENT: u64 = 7_000;
 const CLIENTS: u64 = 6;
+
+/// Share of a conversion's requests that arrive twice, in runs without other workloads.
+const REPLAYED_PER_MILLE: u32 = 250;
 
 /// How soon the map of a restarted node is watched, and how long an old replica gets to answer.
 const WATCH_INTERVAL: Duration = Duration::from_millis(50);
@@ -97,6 +102,9 @@ impl ConversionWorkload {
             paused: Notify::new(),
             operations: Mutex::default(),
         });
+        if ctx.scenario.has(Feature::ConversionsOnly) {
+            ctx.network.replay_conversions(REPLAYED_PER_MILLE);
+        }
         for id in FIRST_CLIENT..FIRST_CLIENT + CLIENTS {
             clients.spawn(ConversionClient::new(id, seed, Arc::clone(&shared)).run());
         }
@@ -116,6 +124,7 @@ fn newest_map(ctx: &WorkloadContext) -> Option<Arc<ClusterMap>> {
 /// Follows the newest map until dropped, and acts on each step of a conversion in the millisecond of its commit.
 async fn watch_maps(shared: Arc<Shared>) {
     let ctx = &shared.ctx;
+    let mut boots_at_pause: Vec<Boot> = Vec::new();
     loop {
         let Some(map) = newest_map(ctx).filter(|map| map.revision > shared.map().revision) else {
             wait_for_map(ctx).await;
@@ -131,9 +140,14 @@ async fn watch_maps(shared: Arc<Shared>) {
             ctx.trace.reach(state);
         }
         if after.is_paused() && !before.is_paused() {
+            boots_at_pause = ctx.nodes().into_iter().filter_map(|id| Some(ctx.network.node(id)?.1)).collect();
             shared.paused.notify_waiters();
         }
         if after.id != before.id {
+            // A restarted replica may have yet to apply its seal again.
+            if boots_at_pause.len() == ctx.nodes().len() && boots_at_pause.iter().all(Boot::is_running) {
+                check_seals(ctx, &map, before.id, after);
+            }
             let mut reads = Vec::new();
             for shard in map.shards_of(before.id) {
                 for replica in &shard.replicas {
@@ -171,6 +185,24 @@ fn step_between(before: &KeyspaceRow, after: &KeyspaceRow) -> Option<RareState> 
         return Some(RareState::CancelledConversion);
     }
     if before.is_paused() && !after.is_paused() { Some(RareState::ResumedConversion) } else { None }
+}
+
+/// A history shows a missing seal only if a late batch or a slow clock follows the swap at once.
+fn check_seals(ctx: &WorkloadContext, map: &ClusterMap, old_id: KeyspaceId, new: &KeyspaceRow) {
+    let Some(old) = map.keyspaces.get(&old_id) else { return };
+    for row in map.shards_of(new.id) {
+        let fence_on = |id| {
+            let (node, _) = ctx.network.node(id)?;
+            match new.mode {
+                Mode::Cp => Some(node.replica(row.shard)?.shard().fence()),
+                Mode::Ap => Some(node.replicas().ap_replica(row.shard)?.fence()),
+            }
+        };
+        let is_unsealed = |id| fence_on(id).is_some_and(|fence| fence <= old.options.convert.fence);
+        if row.replicas.iter().all(|replica| is_unsealed(replica.node)) {
+            ctx.report_violation(format!("conversion: shard {} took over before it was sealed", row.shard));
+        }
+    }
 }
 
 /// The level at which a replica answers alone.

@@ -10,8 +10,8 @@
 //! Half of the crashes and a quarter of the cuts are reported to the other side as a refused connection, as after a
 //! killed process or behind a firewall that rejects.
 //!
-//! **Invariant.** The outcome of every message is drawn from the seed, in send order. A transaction message is never
-//! duplicated: the real transport delivers a request at most once, and coordinators rely on that.
+//! **Invariant.** The outcome of every message is drawn from the seed, in send order. Where transactions run, their
+//! messages are never duplicated: the real transport delivers a request at most once, and coordinators rely on that.
 
 use super::{
     answers::{Answer, Answers, SendTime},
@@ -110,6 +110,8 @@ struct State {
     filter: Filter,
     /// Share of transaction and conversion messages that arrive seconds late or lose their reply.
     stalled_per_mille: u32,
+    /// Share of the same messages that arrive a second time, after later ones.
+    replayed_per_mille: u32,
     nodes: BTreeMap<NodeId, (Arc<Node>, Boot)>,
     /// A link works unless one of these cuts contains it.
     cuts: BTreeMap<CutId, Links>,
@@ -197,6 +199,7 @@ impl Network {
                 link_faults: LinkFaults::NONE,
                 filter: Filter::default(),
                 stalled_per_mille: 0,
+                replayed_per_mille: 0,
                 nodes: BTreeMap::new(),
                 cuts: BTreeMap::new(),
                 holds: Holds::default(),
@@ -221,6 +224,12 @@ impl Network {
     /// Sets the share of transaction messages that stall, which leaves transactions in doubt until they are resolved.
     pub fn stall_transactions(&self, per_mille: u32) {
         self.state.lock().stalled_per_mille = per_mille;
+    }
+
+    /// Delivers a share of a conversion's requests again later, like an attempt that its retry has overtaken. Only for
+    /// runs without transactions, whose kind of message the copied batches share.
+    pub fn replay_conversions(&self, per_mille: u32) {
+        self.state.lock().replayed_per_mille = per_mille;
     }
 
     /// Replaces the filter.
@@ -411,6 +420,18 @@ impl Network {
         }
     }
 
+    /// Draws when a request arrives again, if it does.
+    fn draw_replay(&self, route: &Route) -> Option<Duration> {
+        let mut state = self.state.lock();
+        let per_mille = state.replayed_per_mille;
+        if per_mille == 0 || !state.rng.hits(per_mille) {
+            return None;
+        }
+        let kind = Envelope::decode(&route.envelope).ok()?.kind;
+        let is_replayed = kind == MessageKind::Transaction as u8 || kind == MessageKind::Conversion as u8;
+        if is_replayed { Some(state.rng.millis(20..500)) } else { None }
+    }
+
     /// Extends `delay` so that the message keeps its lane's order.
     fn in_order(&self, route: &Route, delay: Duration) -> Duration {
         let mut state = self.state.lock();
@@ -481,6 +502,10 @@ impl Network {
             // The response to the duplicate is discarded.
             let (discard, _) = oneshot::channel();
             self.spawn(Arc::clone(&self).deliver(route.clone(), delivery.delay * 3, discard));
+        }
+        if let Some(later) = self.draw_replay(&route) {
+            let (discard, _) = oneshot::channel();
+            self.spawn(Arc::clone(&self).deliver(route.clone(), delay + later, discard));
         }
         match response.await {
             Ok(response) if !loses_reply => Ok(response),
