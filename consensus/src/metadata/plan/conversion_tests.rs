@@ -1,6 +1,7 @@
 //! Tests of the plans that convert keyspaces, and of the other plans when they meet a conversion.
 
 use super::{
+    keyspace_spec::CLUSTER_SHARDS_MAX,
     plan,
     split_tests::{
         self, FIRST, KEYSPACE, alter, assert_refused, cluster_with, create, operate, report_ready, run, with_layout,
@@ -10,8 +11,8 @@ use super::{
 };
 use crate::metadata::{
     ClusterMap, ClusterVersion, ConsumerChange, ConsumerRequest, ConversionEnd, ConversionStep, ConvertCommand,
-    DropCommand, KeyspaceRow, KeyspaceSpec, LayoutSpec, MetadataCommand, NodeState, OperatorSpec, Predecessor,
-    Recovery, Region, SplitMode,
+    DropCommand, KeyspaceRow, KeyspaceSpec, LayoutSpec, LostSplit, MetadataCommand, NodeState, OperatorSpec,
+    Predecessor, Recovery, Region, Row, ShardRow, SinkRef, SplitCommand, SplitMode,
     model::settings_of,
     preview_conversion,
     scheduler::{
@@ -20,8 +21,8 @@ use crate::metadata::{
     },
 };
 use kvorum_api::{
-    KeyspaceId, MergeRule, Mode, NodeId, ReadLevel, ReplicaId, Sharding, Stamp, WriteAck,
-    consumer::{BacklogPolicy, ConsumerSpec},
+    KeyspaceId, MergeRule, Mode, NodeId, ReadLevel, ReplicaId, ShardId, Sharding, Stamp, WriteAck,
+    consumer::{ConsumerSpec, SinkKind},
 };
 use kvorum_storage::{
     command::ChangeImages,
@@ -82,17 +83,28 @@ fn history() -> MetadataCommand {
 }
 
 fn consumer() -> MetadataCommand {
-    let spec = ConsumerSpec::new("c", "k");
-    MetadataCommand::Consumer(ConsumerChange::Create(ConsumerRequest {
-        name: spec.name,
-        keyspace: spec.keyspace,
-        prefix: spec.prefix,
-        start: spec.start,
-        sink: None,
-        dead_letter: None,
-        when_full: BacklogPolicy::Lose,
-        is_paused: false,
-    }))
+    MetadataCommand::Consumer(ConsumerChange::Create(ConsumerRequest::new(&ConsumerSpec::new("c", "k"), None)))
+}
+
+fn recover(metadata: Vec<(ReplicaId, NodeId)>) -> MetadataCommand {
+    MetadataCommand::Recover(Box::new(Recovery { metadata, ..Recovery::default() }))
+}
+
+/// Has the keyspaces `k` and `other`, with one shard each.
+fn with_other() -> ClusterMap {
+    let mut map = plain();
+    let spec = KeyspaceSpec { images: Some(ChangeImages::New), ..KeyspaceSpec::default() };
+    run(&mut map, &MetadataCommand::CreateKeyspace { name: "other".to_owned(), spec });
+    report_ready(&mut map);
+    map
+}
+
+#[track_caller]
+fn assert_not_convertible(map: &ClusterMap, spec: KeyspaceSpec, words: &str) {
+    let source = named(map).id;
+    let error = preview_conversion(map, source, &spec).unwrap_err().to_string();
+    assert!(error.contains(words), "{error:?} lacks {words:?}");
+    assert_refused(map, &begin(source, spec), words);
 }
 
 fn begin_drop() -> MetadataCommand {
@@ -226,8 +238,7 @@ fn keyspace_that_cannot_be_converted_is_refused() {
         let mut map = plain();
         add_node(&mut map, 4, 0);
         run(&mut map, &before);
-        assert!(preview_conversion(&map, KEYSPACE, &spec).is_err(), "{words}");
-        assert_refused(&map, &begin(KEYSPACE, spec), words);
+        assert_not_convertible(&map, spec, words);
     }
     for rule in [MergeRule::Siblings, MergeRule::Set] {
         let map = cluster_with(&[0], KeyspaceSpec { merge: Some(rule), ..to(Mode::Ap) });
@@ -240,6 +251,108 @@ fn keyspace_that_cannot_be_converted_is_refused() {
     let mut map = cluster(&[0], &[]);
     run(&mut map, &create(KeyspaceSpec::default()));
     assert_refused(&map, &command, "still being created");
+}
+
+#[test]
+fn dead_letters_and_a_conversion_exclude_each_other() {
+    let mut request = ConsumerRequest::new(&ConsumerSpec::new("c", "other"), None);
+    request.sink = Some(SinkRef { name: "s".to_owned(), kind: SinkKind::Webhook });
+    request.dead_letter = Some("k".to_owned());
+    let add_consumer = MetadataCommand::Consumer(ConsumerChange::Create(request));
+    let mut map = with_other();
+    run(&mut map, &add_consumer);
+    assert_not_convertible(&map, hashed(2), "consumer \"c\" keeps its dead letters in keyspace \"k\"");
+
+    let id = map.consumer("c").unwrap().id;
+    run(&mut map, &MetadataCommand::Consumer(ConsumerChange::Drop { id }));
+    run(&mut map, &begin(KEYSPACE, hashed(2)));
+    assert_refused(&map, &add_consumer, "keyspace \"k\" is being converted");
+}
+
+#[test]
+fn conversion_is_refused_until_a_restore_has_finished() {
+    let mut spec = KeyspaceSpec::default();
+    spec.options.is_restoring = true;
+    let mut map = cluster_with(&[0], spec);
+    assert_not_convertible(&map, hashed(2), "is being restored");
+    run(&mut map, &MetadataCommand::FinishRestore(KEYSPACE, "restored".to_owned()));
+    run(&mut map, &begin(KEYSPACE, hashed(2)));
+}
+
+#[test]
+fn source_and_predecessor_count_towards_the_shard_limit() {
+    let mut map = with_other();
+    let filler = map.shards[&ShardId(2)].clone();
+    while map.shards.len() < CLUSTER_SHARDS_MAX - 2 {
+        let shard = map.counters.next_shard;
+        map.counters.next_shard = ShardId(shard.0 + 1);
+        map.shards.insert(shard, ShardRow { shard, ..filler.clone() });
+    }
+    assert_not_convertible(&map, hashed(3), "ask for at most 2");
+    let successor = convert(&mut map, hashed(2)).id;
+    assert_not_convertible(&map, hashed(1), "ask for at most 0");
+
+    run(&mut map, &MetadataCommand::Convert(ConvertCommand::Forget { predecessor: KEYSPACE }));
+    run(&mut map, &begin(successor, hashed(1)));
+    assert_eq!(map.shards.len(), CLUSTER_SHARDS_MAX);
+    assert!(!map.keyspaces.contains_key(&KEYSPACE));
+}
+
+#[test]
+fn long_pause_is_refused_for_a_new_and_a_running_conversion() {
+    let with_pause = |pause_ms_max| {
+        let spec = Box::new(hashed(2));
+        MetadataCommand::Convert(ConvertCommand::Begin { source: KEYSPACE, spec, rate: 0, pause_ms_max })
+    };
+    let mut map = plain();
+    for (given, recorded) in [(0, 1_500), (600_000, 600_000), (0, 600_000)] {
+        assert_refused(&map, &with_pause(600_001), "a shorter --pause-max");
+        run(&mut map, &with_pause(given));
+        assert_eq!(named(&map).options.convert.conversion.as_ref().unwrap().pause_ms_max, recorded);
+        assert_eq!(fence(&map, KEYSPACE), Fence::new(1, FenceLevel::Open));
+    }
+}
+
+/// Only the leader plans, so older nodes agree with it as long as they can decode its rows and settings.
+#[test]
+fn released_commands_write_released_rows_until_the_upgrade_is_finalized() {
+    let mut map = ClusterMap { feature_version: ClusterVersion(5), ..cluster(&[0, 0, 0, 0], &[]) };
+    run(&mut map, &create(KeyspaceSpec { images: Some(ChangeImages::New), ..hashed(2) }));
+    run(&mut map, &begin_drop());
+    let id = named(&map).drop_id();
+    for command in [
+        MetadataCommand::Drop(DropCommand::Finish { id, keep_ms: 9, is_forced: false }),
+        MetadataCommand::Drop(DropCommand::Undrop { id, name: "k".to_owned() }),
+        MetadataCommand::CreateKeyspace { name: "other".to_owned(), spec: to(Mode::Ap) },
+        alter(with_mode(SplitMode::Manual)),
+        index(),
+        bound(),
+        history(),
+        consumer(),
+        MetadataCommand::SetNodeState { node: NodeId(3), state: NodeState::Forgetting },
+        recover(vec![(ReplicaId(999), NodeId(1))]),
+    ] {
+        apply_command(&mut map, &command, &BTreeSet::from([NodeId(3)]));
+        for row in map.keyspaces.values() {
+            assert!(Row::Keyspace(row.clone()).encode()[0] <= 9, "{command:?}");
+            assert_eq!(fence(&map, row.id), Fence::default(), "{command:?}");
+        }
+    }
+    assert_refused(&map, &read_only(true), "finalize");
+}
+
+#[test]
+fn restoring_a_lost_split_cancels_it() {
+    let mut map = plain();
+    run(&mut map, &recover(vec![(ReplicaId(999), NodeId(1))]));
+    pause(&mut map, hashed(2));
+    let late = next(&map, swap);
+    let children = [2, 3].map(|id| (ShardId(id), vec![(ReplicaId(100 + id), NodeId(1))])).to_vec();
+    let split = LostSplit { shard: FIRST, at: "m".into(), children };
+    run_twice(&mut map, &MetadataCommand::Split(SplitCommand::Restore(split)));
+    assert_eq!((map.keyspaces.len(), map.shard_count(KEYSPACE)), (1, 2));
+    assert!(fence(&map, KEYSPACE).is_open());
+    assert_refused(&map, &late, "another step");
 }
 
 #[test]
@@ -279,7 +392,6 @@ fn shards_and_settings_stay_until_the_conversion_ends() {
 
 #[test]
 fn forgetting_a_node_and_unsafe_recovery_cancel_it() {
-    let recover = |metadata| MetadataCommand::Recover(Box::new(Recovery { metadata, ..Recovery::default() }));
     for (command, epoch) in [
         (MetadataCommand::SetNodeState { node: NodeId(3), state: NodeState::Forgetting }, 3),
         (recover(Vec::new()), 3),

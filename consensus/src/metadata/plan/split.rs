@@ -5,7 +5,7 @@
 
 use super::{
     PlanBuilder,
-    conversion::{check_not_converting, check_shard_not_converting},
+    conversion::check_not_converting,
     keyspace_spec::{CLUSTER_SHARDS_MAX, invalid},
     layout::check_kept_together,
     operator::{check_idle, check_live_majority, names, settled_shard},
@@ -138,12 +138,14 @@ impl PlanBuilder<'_> {
             return Ok(());
         }
         check_idle(self.map, parent.shard)?;
-        check_shard_not_converting(self.map, parent.shard)?;
+        // The parent is sealed, so this cannot wait for the end of a conversion.
+        let why = "a split that an unsafe recovery had lost was restored";
+        self.cancel_conversions(why, now_ms, |source, _| source == parent.keyspace);
         let ranges = [
             PlacementRange { start: parent.range.start.clone(), end: Some(split.at.clone()) },
             PlacementRange { start: split.at.clone(), end: parent.range.end.clone() },
         ];
-        let mut planned = self.map.clone();
+        let mut planned = self.planned_map();
         planned.shards.insert(parent.shard, ShardRow { children: Some([low.0, high.0]), ..parent.clone() });
         for ((shard, members), range) in split.children.iter().zip(ranges) {
             let mut replicas = ReplicaRow::members(members);
