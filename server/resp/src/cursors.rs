@@ -1,9 +1,12 @@
 //! The cursors of `SCAN`. A cursor must be a number, so it is a hash of the last key that was scanned. The node that
 //! made it remembers the key, and other nodes request the key from it.
+//!
+//! A conversion may change the order of the keys, so the hash covers `Keyspace::converted_id` too.
 
 use super::reply::ELEMENT_BYTES;
 use bytes::Bytes;
 use futures::{StreamExt as _, stream::FuturesUnordered};
+use kvorum_api::KeyspaceId;
 use kvorum_consensus::node::Topic;
 use kvorum_server_core::frontend::Frontend;
 use parking_lot::Mutex;
@@ -26,8 +29,12 @@ struct Generations {
 #[derive(Clone, Debug, Default)]
 pub struct Cursors(Arc<Mutex<Generations>>);
 
-pub fn cursor_of(key: &[u8]) -> u64 {
-    let hash = u64::from_be_bytes(*Sha256::digest(key).first_chunk().expect("a SHA-256 has 32 bytes"));
+pub fn cursor_of(key: &[u8], converted: Option<KeyspaceId>) -> u64 {
+    let mut hasher = Sha256::new();
+    if let Some(id) = converted {
+        hasher.update(id.0.to_be_bytes());
+    }
+    let hash = u64::from_be_bytes(*hasher.chain_update(key).finalize().first_chunk().expect("a SHA-256 has 32 bytes"));
     (hash >> (u64::BITS - CURSOR_BITS)).max(1)
 }
 
@@ -44,8 +51,8 @@ impl Cursors {
     }
 
     /// Returns the cursor that continues after `key`.
-    pub fn insert(&self, key: &[u8]) -> u64 {
-        let cursor = cursor_of(key);
+    pub fn insert(&self, key: &[u8], converted: Option<KeyspaceId>) -> u64 {
+        let cursor = cursor_of(key, converted);
         let mut generations = self.0.lock();
         generations.recent_bytes += ELEMENT_BYTES + key.len();
         if generations.recent_bytes > GENERATION_BYTES_MAX {

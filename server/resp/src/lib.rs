@@ -48,7 +48,10 @@ use kvorum_api::{EvictionPolicy, Mode, NodeId, limits::TXN_OPERATIONS_MAX};
 use kvorum_server_core::{
     access::Caller,
     connection::Connection,
-    frontend::{Frontend, router::ShardRoute},
+    frontend::{
+        Frontend,
+        router::{RoutingTable, ShardRoute},
+    },
     services::{ServerContext, pages::PageCache, readiness::Readiness, session::RequestIds},
     tls::ClientConnection,
 };
@@ -138,10 +141,18 @@ impl Server {
         }
     }
 
-    /// The shard of a key, if its database is CP.
+    /// Whether commands that began with `table` should run again, because they were planned for the mode and the shards
+    /// from before a conversion.
+    fn must_repeat(&self, db: usize, table: &RoutingTable, error: &reply::Error) -> bool {
+        matches!(error.code, Code::Err | Code::TryAgain)
+            && table.keyspace(&self.databases[db]).is_ok_and(|keyspace| self.frontend.successor_of(keyspace).is_some())
+    }
+
+    /// The shard of a key, if its database is CP and not paused, after which its leader may be another.
     fn route_of(&self, db: usize, key: &Bytes) -> Option<Arc<ShardRoute>> {
         let table = self.frontend.router.table();
-        let keyspace = table.keyspace(&self.databases[db]).ok().filter(|keyspace| keyspace.row.mode == Mode::Cp)?;
+        let keyspace =
+            table.keyspace(&self.databases[db]).ok().filter(|it| it.row.mode == Mode::Cp && !it.row.is_paused())?;
         Some(keyspace.shard_of(&keyspace.row.sharding.placement_key(key)).clone())
     }
 

@@ -112,6 +112,7 @@ impl Run {
                 later.push(middle..part.end);
                 part.end = middle;
             }
+            let table = store.server.frontend.router.table();
             let replies = if self.writes.is_empty() {
                 get(store, db, &self.gets[part.clone()]).await
             } else {
@@ -123,6 +124,7 @@ impl Run {
                         output.reply(reply);
                     }
                 }
+                Err(error) if store.server.must_repeat(db, &table, &error) => continue,
                 Err(error) if error.is_refusal() && part.len() > 1 => {
                     // The first get alone shows how large the values are.
                     let is_first_get = self.writes.is_empty() && part.start == 0;

@@ -18,7 +18,7 @@ use kvorum_consensus::txn::{Note, yield_if_large};
 use kvorum_server_core::{
     access::Caller,
     error::Reason,
-    frontend::{convert::from_proto, router::Keyspace},
+    frontend::{convert::from_proto, router::Keyspace, zone::is_zonal},
     services::{
         session::Session,
         txn::{CollectionWrite, Step, TxnOperation, TxnRequest},
@@ -66,6 +66,8 @@ pub struct Commit {
     /// The replies to forwarded batches.
     pub notes: Vec<(usize, Arc<Note>)>,
     pub reservation: Option<Bytes>,
+    /// Whether it serves blocking pops. Their clients may leave during a pause, so one makes it a conflict.
+    pub has_pops: bool,
 }
 
 pub enum Outcome {
@@ -111,7 +113,9 @@ pub fn level_of_deletes(keyspace: &Keyspace) -> Option<ReadLevel> {
     match (row.mode, row.write_ack, row.read_level) {
         (Mode::Cp, _, _) => Some(ReadLevel::Linearizable),
         (Mode::Ap, WriteAck::One, _) | (Mode::Ap, _, ReadLevel::All | ReadLevel::Bounded(_)) => None,
-        // No level reads one zone, and the read must not make the deletes depend on the other zones.
+        // The session makes this `local_quorum`.
+        (Mode::Ap, WriteAck::LocalQuorum, _) if is_zonal(row) => Some(ReadLevel::Quorum),
+        // This node's zone may have no replica, and the read must not make the deletes depend on all zones.
         (Mode::Ap, WriteAck::LocalQuorum, _) => None,
         (Mode::Ap, WriteAck::Quorum, _) => Some(ReadLevel::Quorum),
         (Mode::Ap, WriteAck::All, _) => Some(ReadLevel::All),
@@ -302,7 +306,8 @@ impl Store {
         {
             let keyspace = self.keyspace(db).await?;
             let shard = only_shard(&keyspace, commit.writes.iter().map(|(_, write)| write.key()));
-            if let Some(shard) = shard {
+            let may_be_held = commit.has_pops && keyspace.row.is_converting();
+            if !may_be_held && let Some(shard) = shard {
                 return self.commit_batch(&keyspace, shard, commit.writes).await;
             }
         }
@@ -370,7 +375,13 @@ impl Store {
             operations.push(self.operation(db, Step::Note(note)));
         }
         let reservation = commit.reservation;
-        let request = TxnRequest { operations, reservation, omits_deleted_values: true, ..TxnRequest::default() };
+        let request = TxnRequest {
+            operations,
+            reservation,
+            omits_deleted_values: true,
+            conflicts_with_pause: commit.has_pops,
+            ..TxnRequest::default()
+        };
         let reply = match self.session.transact(&self.caller, request).await {
             Err(error) if error.is(&Reason::TxnConflict) => return Ok(Outcome::Conflict),
             reply => reply.inspect_err(|error| self.announce_if_unknown(&targets, error))?,

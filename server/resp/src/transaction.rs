@@ -118,8 +118,18 @@ impl Transaction<'_> {
     /// `None` if a watched key has changed.
     pub async fn run(mut self) -> Result<Option<Execution>> {
         let timeout = self.store.timeout();
-        let Some(mut output) = optimistic::run(&mut self, timeout).await else {
-            return Err(Error::coded(Code::TryAgain, "other clients kept changing its keys: send the command again"));
+        let mut output = loop {
+            let table = self.store.server.frontend.router.table();
+            let Some(output) = optimistic::run(&mut self, timeout).await else {
+                return Err(Error::coded(
+                    Code::TryAgain,
+                    "other clients kept changing its keys: send the command again",
+                ));
+            };
+            match &output {
+                Err(error) if *error != WITHDRAWN && self.store.server.must_repeat(self.db, &table, error) => {}
+                _ => break output,
+            }
         };
         if let Ok(Some(Execution { evaluation, .. })) = &mut output {
             self.store.server.add_lookups(evaluation.db, evaluation.lookups);
@@ -154,7 +164,8 @@ impl Transaction<'_> {
             return Ok(Attempt::Done(Some(Execution { evaluation, notes, written })));
         }
         let writes = evaluation.commit(&fetched, &self.store.server);
-        let mut commit = Commit { watches, reservation: reservation.clone(), ..writes };
+        let has_pops = self.batches.iter().any(|batch| !batch.pops.is_empty());
+        let mut commit = Commit { watches, has_pops, reservation: reservation.clone(), ..writes };
         if !self.store.can_watch_absent() {
             commit.discarded.clear();
         }

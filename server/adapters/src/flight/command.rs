@@ -11,7 +11,7 @@ use kvorum_api::{
     units,
 };
 use kvorum_server_core::{
-    frontend::ReadOptions,
+    frontend::{Locality, ReadOptions, zone::LOCAL_QUORUM},
     services::query::{NO_AGGREGATES, isolation::Scope},
 };
 use serde::{
@@ -72,6 +72,8 @@ pub struct Read {
     start: Option<Octets>,
     end: Option<Octets>,
     level: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    zone: Option<String>,
     session: Option<Octets>,
 }
 
@@ -105,25 +107,33 @@ pub struct TicketBindings {
     indexes: Vec<(u64, String, String)>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_version_6: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    quorum_zone: Option<String>,
 }
 
 impl TicketBindings {
     pub fn of(bindings: &live::QueryBindings) -> TicketBindings {
         let indexes = bindings.indexes.iter().map(|it| (it.index, it.field.clone(), it.r#type.clone())).collect();
-        TicketBindings { now_micros: bindings.now_micros, indexes, is_version_6: bindings.is_version_6 }
+        TicketBindings {
+            now_micros: bindings.now_micros,
+            indexes,
+            is_version_6: bindings.is_version_6,
+            quorum_zone: bindings.quorum_zone.clone(),
+        }
     }
 }
 
 impl Ticket {
     /// `None` selects the released rules.
     pub fn query_bindings(&self) -> Option<live::QueryBindings> {
-        let TicketBindings { now_micros, indexes, is_version_6 } = self.bindings.clone()?;
+        let TicketBindings { now_micros, indexes, is_version_6, quorum_zone } = self.bindings.clone()?;
         let indexes = indexes.into_iter().map(|(index, field, r#type)| proto::IndexedField { index, field, r#type });
         Some(live::QueryBindings {
             parameters: self.read.parameters(),
             now_micros,
             indexes: indexes.collect(),
             is_version_6,
+            quorum_zone,
         })
     }
 }
@@ -146,6 +156,7 @@ pub struct Load {
     pub raw: bool,
     pub ttl_ms: Option<u64>,
     pub ack: String,
+    pub zone: Option<String>,
 }
 
 pub fn malformed(field: &'static str, problem: impl Into<String>) -> Refused {
@@ -253,6 +264,11 @@ impl Read {
         Ok(proto::ScanRequest { header, start, end, level, full_scan: true, ..Default::default() })
     }
 
+    pub fn locality(&self) -> Locality {
+        let is_local_quorum = self.level.as_deref() == Some(LOCAL_QUORUM);
+        Locality { zone: self.zone.as_deref().map(Into::into), is_local_quorum }
+    }
+
     /// The filtered scan of whole values.
     pub fn query(&self) -> Result<proto::ShardQueryRequest, Refused> {
         let scan = Some(self.scan()?);
@@ -266,13 +282,14 @@ impl Read {
 }
 
 fn level(text: &str) -> Result<proto::ReadLevel, Refused> {
-    let fix = "is unknown: write linearizable, session, bounded:<time>, local, one, quorum or all";
+    let fix = "is unknown: write linearizable, session, bounded:<time>, local, one, local_quorum, quorum or all";
     let unknown = || malformed("level", fix);
     if let Some(bound) = text.strip_prefix("bounded:") {
         let staleness = units::duration(bound).map_err(|_| unknown())?;
         let staleness_ms_max = staleness.as_millis().try_into().map_err(|_| unknown())?;
         return Ok(proto::ReadLevel { kind: Kind::Bounded.into(), staleness_ms_max });
     }
+    let text = if text == LOCAL_QUORUM { "quorum" } else { text };
     match Kind::from_str_name(&text.to_ascii_uppercase()) {
         None | Some(Kind::Bounded) => Err(unknown()),
         Some(kind) => Ok(proto::ReadLevel { kind: kind.into(), staleness_ms_max: 0 }),

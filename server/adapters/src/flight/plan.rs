@@ -198,7 +198,8 @@ impl ReadPlan {
 /// Plans a read at the moment that it names. Without one, a linearizable read takes a snapshot if it can,
 /// unless an index finds its rows.
 pub async fn plan(queries: &Arc<Queries>, mut read: Read, purpose: Purpose) -> Result<ReadPlan, QueryFailure> {
-    let mut prepared = PreparedQuery::with_parameters(queries.clone(), read.query()?, read.parameters()).await?;
+    let mut prepared =
+        PreparedQuery::with_parameters(queries.clone(), read.query()?, read.parameters(), read.locality()).await?;
     if let Some(at) = read.moment()? {
         let moment = prepared.read_at(&at).await?;
         let _keep_alive = moment.keep_alive(&queries.frontend);

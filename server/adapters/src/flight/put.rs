@@ -81,7 +81,7 @@ impl Loader {
         let load: Load = command::parse(&first.descriptor.take().unwrap_or_default())?;
         // Each write is authorized again by its keys.
         let _pass = queries.admit(&self.caller, "flight_put", Some(Intent::WriteSome(&load.keyspace)))?;
-        let keyspace = queries.frontend.keyspace(&load.keyspace).await?;
+        let mut keyspace = queries.frontend.keyspace(&load.keyspace).await?;
         let ack = from_proto::write_ack(&load.ack)?;
         // Some clients send the descriptor in a message of its own.
         if first.header.is_empty() {
@@ -89,7 +89,8 @@ impl Loader {
         }
         let upload = Upload::new(&first.header, &load, keyspace.row.limits.value_bytes_max).map_err(undecodable)?;
         let upload = Arc::new(upload);
-        let needs_stamp = is_ordered_by_stamp(&keyspace, ack);
+        let mut header = RequestHeader::of(load.keyspace.as_str());
+        header.locality.zone = load.zone.as_deref().map(Arc::from);
         while let Some(message) = self.next(messages).await? {
             if message.header.is_empty() {
                 continue;
@@ -98,19 +99,21 @@ impl Loader {
             let columns = Arc::new(columns);
             let mut done = 0;
             while done < rows {
+                if let Some(successor) = queries.frontend.successor_of(&keyspace) {
+                    keyspace = successor;
+                }
                 let upload = upload.clone();
                 let columns = columns.clone();
-                let keyspace = keyspace.clone();
+                let layout = keyspace.clone();
                 let ttl_ms = load.ttl_ms;
-                let decode = move || window(&upload, &columns, done..rows, &keyspace, ttl_ms);
+                let decode = move || window(&upload, &columns, done..rows, &layout, ttl_ms);
                 let window = queries.runner.pool().run(decode).await.map_err(undecodable)?;
                 let mut requests = Vec::new();
+                header.stamp = if is_ordered_by_stamp(&keyspace, ack) { self.stamp } else { Stamp::default() };
                 for operations in window.writes {
-                    let stamp = if needs_stamp { self.stamp } else { Stamp::default() };
-                    let header = RequestHeader { stamp, ..RequestHeader::of(load.keyspace.as_str()) };
-                    requests.push(WriteRequest { ack, ..WriteRequest::new(header, operations) });
+                    requests.push(WriteRequest { ack, ..WriteRequest::new(header.clone(), operations) });
                 }
-                self.store(requests).await?;
+                self.store(&keyspace, requests).await?;
                 done += window.rows;
                 self.rows += window.rows as u64;
                 metrics::counter!("kv_flight_rows_total", "op" => "put").increment(window.rows as u64);
@@ -138,19 +141,31 @@ impl Loader {
 
     /// Stops after the first round of writes in which one fails. A write in doubt is reported before any other, so
     /// `DRAINING` proves that none is still on its way, and the client can go on at another node.
-    async fn store(&mut self, mut requests: Vec<WriteRequest>) -> Result<(), Error> {
+    async fn store(&mut self, keyspace: &Keyspace, mut requests: Vec<WriteRequest>) -> Result<(), Error> {
         let frontend = &self.queries.frontend;
         while !requests.is_empty() {
             let mut round = Vec::new();
-            for request in requests.drain(..requests.len().min(WRITES_MAX)) {
-                round.push(Box::pin(frontend.write_with_retries(&self.caller, request, Throttling::Wait)));
+            let sent: Vec<WriteRequest> = requests.drain(..requests.len().min(WRITES_MAX)).collect();
+            for request in &sent {
+                round.push(Box::pin(frontend.write_with_retries(&self.caller, request.clone(), Throttling::Wait)));
             }
             let mut errors = Vec::new();
-            for result in join_all(round).await {
+            for (result, request) in join_all(round).await.into_iter().zip(sent) {
                 match result {
                     Ok(reply) => {
                         self.has_effect = true;
                         self.stamp = self.stamp.max(Stamp(reply.receipt.map_or(0, |receipt| receipt.stamp)));
+                    }
+                    // After a conversion the batch may span shards, or meet an AP keyspace.
+                    Err(error)
+                        if error.effect() == Effect::None
+                            && request.operations.len() > 1
+                            && frontend.successor_of(keyspace).is_some() =>
+                    {
+                        for operation in request.operations {
+                            let single = WriteRequest::new(request.header.clone(), vec![operation]);
+                            requests.push(WriteRequest { ack: request.ack, ..single });
+                        }
                     }
                     Err(error) => errors.push(error),
                 }

@@ -4,7 +4,7 @@ use crate::rpc;
 use kvorum_server_core::{
     access::Caller,
     error::Error,
-    frontend::{Frontend, ReadOptions, RequestHeader},
+    frontend::{Frontend, Locality, ReadOptions, RequestHeader},
     observability::metrics::Op,
     services::{ServerContext, admin::AdminCall, txn::TxnCall},
 };
@@ -32,9 +32,14 @@ impl Call {
         rpc::read_options(&self.metadata)
     }
 
-    /// Adds what travels as metadata: the timeout, and the trace context unless the header has one.
+    pub fn locality(&self) -> Result<Locality, Error> {
+        rpc::locality(&self.metadata)
+    }
+
+    /// Adds what travels as metadata: the timeout, the zone, and the trace context unless the header has one.
     pub fn complete(&self, header: &mut RequestHeader) -> Result<(), Error> {
         header.timeout = self.timeout()?;
+        header.locality = self.locality()?;
         if header.trace.is_empty() {
             header.trace = rpc::traceparent(&self.metadata);
         }

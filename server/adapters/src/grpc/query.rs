@@ -24,7 +24,8 @@ pub async fn select(node: &NodeCall, request: proto::SelectRequest) -> Reply<Rep
 
 pub fn select_in(form: Form, node: &NodeCall, request: proto::SelectRequest) -> Reply<Replies<proto::SelectReply>> {
     let proto::SelectRequest { query, at, parameters } = request;
-    let options = QueryOptions { timeout: node.call.timeout()?, at: read_at(at.as_ref())?, parameters, form };
+    let locality = node.call.locality()?;
+    let options = QueryOptions { timeout: node.call.timeout()?, at: read_at(at.as_ref())?, parameters, form, locality };
     with_keepalives(node.context.queries.aggregate(&node.call.caller, query.unwrap_or_default(), options)?)
 }
 
@@ -40,7 +41,8 @@ pub fn filter_in(
     let live::FilterRowsRequest { filter, at, parameters } = request;
     let filter = filter.unwrap_or_default();
     refuse_nested_at(&filter)?;
-    let options = QueryOptions { timeout: node.call.timeout()?, at: read_at(at.as_ref())?, parameters, form };
+    let locality = node.call.locality()?;
+    let options = QueryOptions { timeout: node.call.timeout()?, at: read_at(at.as_ref())?, parameters, form, locality };
     let replies = node.context.queries.filter(&node.call.caller, live::convert(&filter), options)?;
     let read_options = node.call.read_options();
     with_keepalives(replies.map(move |reply| screen_rows(reply?, read_options)).boxed())

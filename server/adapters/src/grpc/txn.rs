@@ -44,7 +44,7 @@ fn transaction(request: live::TransactRequest) -> Result<(TxnRequest, Option<Rea
         id: request.request_id.as_ref().map(from_proto::request_id).transpose()?,
         reservation: request.reservation.map(|reservation| reservation.token),
         stamp: Stamp(request.stamp),
-        omits_deleted_values: false,
+        ..TxnRequest::default()
     };
     Ok((transaction, read_at(request.at.as_ref())?))
 }

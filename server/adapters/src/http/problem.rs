@@ -156,6 +156,8 @@ fn status_of(error: &Error) -> StatusCode {
     match error.reason() {
         Reason::OverLimit if error.detail("limit") == Some("value_bytes_max") => StatusCode::PAYLOAD_TOO_LARGE,
         Reason::DiskFull | Reason::OutOfMemory => StatusCode::INSUFFICIENT_STORAGE,
+        Reason::ReadOnly => StatusCode::CONFLICT,
+        Reason::RequestIdExpired => StatusCode::BAD_REQUEST,
         Reason::QueryLimit => StatusCode::UNPROCESSABLE_ENTITY,
         Reason::SnapshotNotFound | Reason::HistoryUnavailable | Reason::ConsumerLost => StatusCode::GONE,
         Reason::TxnConflict | Reason::WrongType | Reason::LockBusy | Reason::LockNotHeld => StatusCode::CONFLICT,

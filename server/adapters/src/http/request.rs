@@ -18,7 +18,7 @@ use hyper::{
 use kvorum_api::{Feature, ReadAt, ReadLevel, Stamp, WriteAck, limits};
 use kvorum_server_core::{
     access::{Caller, Denial},
-    frontend::{Frontend, ReadOptions, RequestHeader, RequestId},
+    frontend::{Frontend, Locality, ReadOptions, RequestHeader, RequestId, zone::LOCAL_QUORUM},
     services::{admin::AdminCall, txn::TxnCall},
     tls::ClientConnection,
 };
@@ -75,9 +75,12 @@ fn parse_level(text: &str) -> Result<ReadLevel, String> {
         "session" => Ok(ReadLevel::Session),
         "local" => Ok(ReadLevel::Local),
         "one" => Ok(ReadLevel::One),
-        "quorum" => Ok(ReadLevel::Quorum),
+        "quorum" | LOCAL_QUORUM => Ok(ReadLevel::Quorum),
         "all" => Ok(ReadLevel::All),
-        _ => Err("use linearizable or local (cp); one, quorum or all (ap); session or bounded:TIME".to_owned()),
+        _ => {
+            Err("use linearizable or local (cp); one, local_quorum, quorum or all (ap); session or bounded:TIME"
+                .to_owned())
+        }
     }
 }
 
@@ -289,6 +292,10 @@ impl<'a> Request<'a> {
             trace: self.trace().to_owned(),
             session: token.map(Arc::new),
             timeout: self.timeout()?,
+            locality: Locality {
+                zone: self.parse("zone", |text| Ok(Arc::<str>::from(text)))?,
+                is_local_quorum: self.parameter("level")? == Some(LOCAL_QUORUM.as_bytes()),
+            },
             ..RequestHeader::of(self.keyspace()?)
         })
     }

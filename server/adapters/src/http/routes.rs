@@ -126,7 +126,7 @@ const CONVERSION: &str = "/v1/keyspaces/{keyspace}/conversion";
 const INDEXES: &str = "/v1/keyspaces/{keyspace}/indexes";
 const LEASES: &str = "/v1/keyspaces/{keyspace}/leases";
 const KEEP_ALIVE: &str = "/v1/keyspaces/{keyspace}/leases/{lease}/keep-alive";
-const READ: &str = "level at collections streams timeout If-Match If-None-Match Kvorum-Session";
+const READ: &str = "level zone at collections streams timeout If-Match If-None-Match Kvorum-Session";
 const WRITTEN: &[(u16, &str)] = &[(204, "Written")];
 
 /// Base64 and member names make a body larger than the bytes that it stands for.
@@ -135,9 +135,10 @@ const LARGE_JSON_BYTES_MAX: usize = 2 * limits::TXN_BYTES_MAX;
 const GET: Route = Route::new("GET", KEY, "Kv/Get", Handler::Get)
     .about("Read a key", &[(200, "Value"), (304, "Unchanged")])
     .takes(Input::None, READ);
-const PUT: Route = Route::new("PUT", KEY, "Kv/Put", Handler::Put)
-    .about("Write a key", WRITTEN)
-    .takes(Input::Value, "ttl lease ack timeout If-Match If-None-Match Idempotency-Key Kvorum-Session Kvorum-Context");
+const PUT: Route = Route::new("PUT", KEY, "Kv/Put", Handler::Put).about("Write a key", WRITTEN).takes(
+    Input::Value,
+    "ttl lease ack zone timeout If-Match If-None-Match Idempotency-Key Kvorum-Session Kvorum-Context",
+);
 const DELETE: Route = Route::new("DELETE", KEY, "Kv/Delete", Handler::Delete)
     .about("Delete a key", WRITTEN)
     .takes(Input::None, "ack timeout If-Match If-None-Match Idempotency-Key Kvorum-Session Kvorum-Context");
@@ -146,7 +147,7 @@ const HEAD: Route = Route::new("HEAD", KEY, "Kv/Get", Handler::Get)
     .takes(Input::None, READ);
 const INCREMENT: Route = Route::new("POST", KEY, "Kv/Increment", Handler::Increment)
     .about("Add to a number", &[(200, "Number")])
-    .takes(Input::None, "increment ttl ack timeout Idempotency-Key Kvorum-Session");
+    .takes(Input::None, "increment ttl ack zone timeout Idempotency-Key Kvorum-Session");
 const CHANGE_SET: Route = Route::new("PATCH", KEY, "Kv/Batch", Handler::ChangeSet)
     .about("Add an element to a set, or remove one", WRITTEN)
     .takes(Input::Json("SetChange", LARGE_JSON_BYTES_MAX), "ack timeout Kvorum-Session");
@@ -159,7 +160,7 @@ pub static ROUTES: &[Route] = &[
     INCREMENT.at(KEY_IN_QUERY), CHANGE_SET.at(KEY_IN_QUERY),
     Route::new("GET", "/v1/keyspaces/{keyspace}/keys", "Kv/Scan", Handler::Scan)
         .about("Scan one page of keys", &[(200, "Page")])
-        .takes(Input::None, "prefix start end limit reverse keys_only full_scan continuation level at collections \
+        .takes(Input::None, "prefix start end limit reverse keys_only full_scan continuation level zone at collections \
                              streams timeout Kvorum-Session"),
     Route::new("POST", "/v1/transactions", "Txn/Transact", Handler::Transact)
         .about("Apply all operations or none", &[(200, "Committed")])
@@ -167,7 +168,7 @@ pub static ROUTES: &[Route] = &[
                "at collections streams timeout Idempotency-Key Kvorum-Session"),
     Route::new("POST", "/v1/keyspaces/{keyspace}/query", "Sql/Select", Handler::Query)
         .about("Run a SELECT over JSON values", &[(200, "Rows")])
-        .takes(Input::Json("Query", 1 << 20), "level at timeout Kvorum-Session"),
+        .takes(Input::Json("Query", 1 << 20), "level zone at timeout Kvorum-Session"),
     Route::new("GET", "/v1/keyspaces/{keyspace}/watch", "Watch/Watch", Handler::Watch)
         .about("Stream changes as server-sent events", &[(200, "Events")])
         .takes(Input::None, "key prefix from initial prev keys_only transactions resolved_every collections \

@@ -11,7 +11,7 @@ use super::{
     token,
 };
 use bytes::Bytes;
-use futures::TryStreamExt as _;
+use futures::{TryStreamExt as _, future::BoxFuture};
 use hyper::HeaderMap;
 use kvorum_api::ReadAt;
 use kvorum_server_core::{
@@ -43,6 +43,9 @@ pub fn range(prefix: Option<Bytes>, start: Option<Bytes>, end: Option<Bytes>) ->
     }
 }
 
+const FOREIGN_CONTINUATION: &str = "is damaged or of another scan: repeat the keyspace, bounds and direction of the \
+                                    first page, or start again if the keyspace was converted since";
+
 pub const RANGE_CONFLICT: &str = "is given together with start or end: keep one form";
 
 pub fn parse_limit(text: &str) -> Result<u64, String> {
@@ -50,7 +53,27 @@ pub fn parse_limit(text: &str) -> Result<u64, String> {
     limit.ok_or_else(|| format!("write 1 to {ENTRIES_MAX}, and follow the continuation for more"))
 }
 
+/// What a continuation is tied to.
+fn identity_of(request: &Request<'_>, scan: &ScanRequest) -> ScanRequest {
+    let mut identity = scan.clone();
+    let table = request.frontend().router.table();
+    if let Some(id) = table.keyspace(&scan.header.keyspace).ok().and_then(|keyspace| keyspace.converted_id()) {
+        identity.header.keyspace = format!("{} {}", scan.header.keyspace, id.0);
+    }
+    identity
+}
+
 pub async fn page(request: &Request<'_>) -> Result<Response, Problem> {
+    loop {
+        let attempt: BoxFuture<'_, _> = Box::pin(try_page(request));
+        if let Some(response) = attempt.await? {
+            return Ok(response);
+        }
+    }
+}
+
+/// `None` if the keyspace was converted while the scan opened.
+async fn try_page(request: &Request<'_>) -> Result<Option<Response>, Problem> {
     let limit = request.parse("limit", parse_limit)?.unwrap_or(ENTRIES_DEFAULT);
     let options = request.read_options()?;
     let prefix = request.bytes("prefix")?;
@@ -71,16 +94,19 @@ pub async fn page(request: &Request<'_>) -> Result<Response, Problem> {
     };
     let mut at = request.at()?;
     let mut held_until_ms = 0;
+    let identity = identity_of(request, &scan);
     if let Some(bytes) = request.parse("continuation", token::decode)? {
-        let Some(continuation) = Continuation::decode(&bytes, &scan) else {
-            let problem = "is damaged or of another scan: repeat the keyspace, bounds and direction of the first page";
-            return Err(Problem::malformed("continuation", problem));
+        let Some(continuation) = Continuation::decode(&bytes, &identity) else {
+            return Err(Problem::malformed("continuation", FOREIGN_CONTINUATION));
         };
         at = continued_at(&continuation, at)?;
         held_until_ms = continuation.held_until_ms;
         scan.after = continuation.after;
     }
     let (mut replies, moment) = scan::open_at(request.frontend(), &request.caller, scan.clone(), at.as_ref()).await?;
+    if identity_of(request, &scan).header.keyspace != identity.header.keyspace {
+        return Ok(None);
+    }
     let mut entries = ArrayText::default();
     let mut count: u64 = 0;
     let mut receipts = Vec::new();
@@ -113,11 +139,11 @@ pub async fn page(request: &Request<'_>) -> Result<Response, Problem> {
             held_until_ms = hold_for_next_page(request, moment, held_until_ms).await;
         }
         let snapshot = moment.map(|moment| moment.id);
-        continuation = Some(Continuation { after: last, snapshot, held_until_ms }.encode(&scan));
+        continuation = Some(Continuation { after: last, snapshot, held_until_ms }.encode(&identity));
     }
     let receipts = receipt::of_shards(request, &receipts);
     let rest = json!({ "continuation": continuation, "receipts": receipts, "scope": scope });
-    Ok(body::response(body::JSON, entries.into_member("entries", &rest), HeaderMap::new()))
+    Ok(Some(body::response(body::JSON, entries.into_member("entries", &rest), HeaderMap::new())))
 }
 
 /// The moment of a later page is that of the first. A caller may repeat `at` unchanged, also as `now` or an age.

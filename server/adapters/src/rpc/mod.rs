@@ -9,13 +9,13 @@ pub use decode_error_layer::{decode_error_layer, rewrite_status};
 pub use kvorum_server_core::limits::REQUEST_BYTES_MAX;
 pub use memory_layer::MemoryLayer;
 
-use kvorum_api::{Refused, collection};
+use kvorum_api::{Refused, collection, zone};
 use kvorum_client::forward::SKIP_LEASED;
 use kvorum_consensus::span::TraceContext;
 use kvorum_server_core::{
     access::{Access, Caller},
     error::Error,
-    frontend::ReadOptions,
+    frontend::{Locality, ReadOptions},
 };
 use std::{convert::Infallible, sync::Arc, time::Duration};
 use tonic::{Extensions, body::Body, codegen::http, metadata::MetadataMap};
@@ -54,6 +54,19 @@ pub fn read_options_in(headers: &http::HeaderMap) -> ReadOptions {
         accepts_collections: headers.get(collection::HEADER).is_some_and(|value| value.as_bytes() == b"1"),
         accepts_streams: headers.get(collection::STREAMS_HEADER).is_some_and(|value| value.as_bytes() == b"1"),
         skips_leased: headers.contains_key(SKIP_LEASED),
+    }
+}
+
+/// What a gRPC call's metadata says about zones.
+pub fn locality(metadata: &MetadataMap) -> Result<Locality, Error> {
+    let is_local_quorum = metadata.get(zone::LOCAL_QUORUM).is_some_and(|value| value.as_bytes() == b"1");
+    let Some(value) = metadata.get_bin(zone::ZONE) else { return Ok(Locality { zone: None, is_local_quorum }) };
+    match value.to_bytes().ok().and_then(|bytes| String::from_utf8(bytes.to_vec()).ok()) {
+        Some(name) => Ok(Locality { zone: Some(name.into()), is_local_quorum }),
+        None => {
+            let problem = "is malformed: send the name of a zone in UTF-8, as binary metadata".to_owned();
+            Err(Refused::Malformed { field: zone::ZONE, problem }.into())
+        }
     }
 }
 

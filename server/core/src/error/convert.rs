@@ -1,6 +1,6 @@
 //! Converts the errors of the libraries, and the answers of other nodes, to [`Error`].
 
-use super::{Error, RETRY_LATER, RETRY_SOON, Reason};
+use super::{Cause, Error, RETRY_LATER, RETRY_SOON, Reason};
 use kvorum_api::{
     AdminError, Effect, ReadError, Refused, Retry, WriteError,
     consumer::ConsumerError,
@@ -73,6 +73,9 @@ impl From<WriteError> for Error {
                 of_shard(Reason::StaleEpoch, shard).with_detail("epoch", epoch)
             }
             WriteError::LeadershipLost { shard, .. } => of_shard(Reason::LeadershipLost, shard),
+            WriteError::Stopped { shard, .. } if error.is_paused() => {
+                of_shard(Reason::Stopped, shard).with_cause(Cause::Paused)
+            }
             WriteError::Stopped { shard, .. } => of_shard(Reason::Stopped, shard),
         }
     }
@@ -100,6 +103,9 @@ impl From<ReadError> for Error {
                 with_leader(of_shard(Reason::TooStale, shard), leader.as_ref())
             }
             ReadError::Storage { shard, .. } => of_shard(Reason::Storage, shard),
+            ReadError::Stopped { shard, .. } if error.is_paused() => {
+                of_shard(Reason::Stopped, shard).with_cause(Cause::Paused)
+            }
             ReadError::Stopped { shard, .. } => of_shard(Reason::Stopped, shard),
         }
     }

@@ -49,6 +49,8 @@ pub enum Cause {
     NoCredentials,
     /// `Overloaded`: the user holds its share, and the node has room.
     UserShare,
+    /// `Stopped`: the keyspace is paused for a conversion.
+    Paused,
 }
 
 impl Error {
@@ -103,6 +105,10 @@ impl Error {
 
     pub fn lacks_credentials(&self) -> bool {
         self.0.cause == Some(Cause::NoCredentials)
+    }
+
+    pub fn is_paused(&self) -> bool {
+        self.0.cause == Some(Cause::Paused)
     }
 
     pub fn is_over_share(&self) -> bool {

@@ -65,6 +65,7 @@ reasons! {
     DiskFull = "DISK_FULL", ResourceExhausted;
     OutOfMemory = "OUT_OF_MEMORY", ResourceExhausted;
     BacklogFull = "BACKLOG_FULL", ResourceExhausted;
+    ReadOnly = "READ_ONLY", FailedPrecondition;
     WrongType = "WRONG_TYPE", InvalidArgument;
     CollectionNotAccepted = "COLLECTION_NOT_ACCEPTED", InvalidArgument;
     Poisoned = "POISONED", Unavailable;

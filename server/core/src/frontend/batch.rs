@@ -5,12 +5,13 @@
 //! released at that point.
 
 use super::{
-    Cost, Deadline, Frontend, Intent, Pass, ReadOptions, RequestHeader, ResolvedRequest,
+    Cost, Deadline, Frontend, Intent, Locality, Pass, ReadOptions, RequestHeader, ResolvedRequest,
     convert::{from_proto, response, routing},
     dispatch::{Mutations, Write, WriteCall},
-    request,
-    router::ShardRoute,
+    pause, recall, request,
+    router::{Keyspace, ShardRoute},
     telemetry::{RequestGroup, counts_lookups, within},
+    zone,
 };
 use crate::{
     access::{Authorizer, Caller},
@@ -21,10 +22,10 @@ use crate::{
 use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture};
 use kvorum_api::{
-    MergeRule, ReadLevel, Refused, ShardId, Stamp, WriteAck,
+    MergeRule, ReadLevel, Refused, ShardId, Stamp, WriteAck, WriteError,
     frame::{Body, Call, Operation, Outcome, Request, RequestIdSuffix, Response, WireReceipt},
 };
-use kvorum_consensus::{Replicator, RequestContext, replicator::MultiGetResult, span::Span};
+use kvorum_consensus::{Replicator, RequestContext, WriteResult, replicator::MultiGetResult, span::Span};
 use kvorum_storage::{Entry, RequestId, WriteCommand};
 use std::{collections::BTreeMap, slice, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
@@ -37,8 +38,11 @@ pub struct AdmittedCall {
     /// The id chosen by the client.
     pub id: u64,
     op: Op,
-    /// Its encoded size in the frame.
+    /// Its encoded size in the frame; 0 if it is held.
     pub bytes: usize,
+    /// Whether it only waits for the end of a pause. Then it does not count against the limits of its stream, which
+    /// other keyspaces share.
+    pub is_held: bool,
     /// When its frame was read.
     started: Instant,
     deadline: Deadline,
@@ -104,16 +108,19 @@ struct ShardBatch<T> {
     requests: Vec<T>,
 }
 
+/// The level of a get, and whether it stands for `local_quorum`.
+type GetLevel = (ReadLevel, bool);
+
 /// Batches keyed by shard, epoch, and acknowledgement or read level.
 #[derive(Default)]
 struct ShardBatches {
     writes: BTreeMap<(ShardId, u64, WriteAck), ShardBatch<WriteCommand>>,
-    gets: BTreeMap<(ShardId, u64, ReadLevel), ShardBatch<Bytes>>,
+    gets: BTreeMap<(ShardId, u64, GetLevel), ShardBatch<Bytes>>,
 }
 
 /// The state shared by all calls of a frame.
 struct Frame<'a> {
-    frontend: &'a Frontend,
+    frontend: &'a Arc<Frontend>,
     authorizer: Authorizer<'a>,
     resolved: Arc<ResolvedRequest>,
     client: u128,
@@ -126,8 +133,14 @@ struct Frame<'a> {
 }
 
 /// Admits, routes and submits the calls of a frame in order. Results are emitted as they arise, before later calls are
-/// examined.
-pub fn start_calls(frontend: &Frontend, caller: &Caller, request: Request, mut emit: impl FnMut(StartResult)) {
+/// examined. `zone` is the one that the caller names.
+pub fn start_calls(
+    frontend: &Arc<Frontend>,
+    caller: &Caller,
+    zone: Option<Arc<str>>,
+    request: Request,
+    mut emit: impl FnMut(StartResult),
+) {
     let started = Instant::now();
     let newest = request.calls.iter().map(first_sent).max().unwrap_or_default();
     let refuse = |id: u64, op: Op, error: Error| {
@@ -143,6 +156,7 @@ pub fn start_calls(frontend: &Frontend, caller: &Caller, request: Request, mut e
             stamp: request.stamp,
             trace: request.traceparent,
             session: from_proto::session(&request.session_token)?,
+            locality: Locality { zone, is_local_quorum: false },
             ..RequestHeader::default()
         };
         Ok((authorizer, frontend.resolve(&header)?))
@@ -221,25 +235,29 @@ impl Frame<'_> {
         if !self.stamps_valid {
             self.frontend.advance_clock(first_sent(&call))?;
         }
+        if pause::must_wait(&self.resolved.keyspace, call.epoch) {
+            return Ok(Some(self.hold(admitted, &call.body)));
+        }
         let table = &*self.resolved.table;
         let (parts, mutations) = match call.body {
             Body::Get { key, level } => {
                 let routed = self.frontend.prepare_get(&self.resolved, &key, level, call.epoch);
                 let routed = routed.map_err(|error| routing::read_error(error, table))?;
                 admitted.key = Some(key);
-                let batch_key = (routed.route.row.shard, call.epoch, routed.level);
+                let level = (routed.level, zone::is_local_read(&self.resolved, level));
+                let batch_key = (routed.route.row.shard, call.epoch, level);
                 let new_batch = |calls| ShardBatch::new(routed.replicator.clone(), routed.route.clone(), calls);
                 if routed.replicator.has_locks() {
                     let mut alone = new_batch(1);
                     alone.add(admitted, routed.key);
-                    return Ok(Some(self.submit_gets(alone, call.epoch, routed.level)));
+                    return Ok(Some(self.submit_gets(alone, call.epoch, level)));
                 }
                 let gets = batches.gets.entry(batch_key).or_insert_with(|| new_batch(self.calls.min(GETS_MAX)));
                 gets.add(admitted, routed.key);
                 let count = gets.calls.len();
                 let is_full = count == GETS_MAX || self.resolved.keyspace.stats.value_size.fills_batch(count);
                 let full = if is_full { batches.gets.remove(&batch_key) } else { None };
-                return Ok(full.map(|gets| self.submit_gets(gets, call.epoch, routed.level)));
+                return Ok(full.map(|gets| self.submit_gets(gets, call.epoch, level)));
             }
             Body::Single { request, operation } => (request, Mutations::Single(operation)),
             Body::Batch { request, operations } => (request, Mutations::Batch(operations)),
@@ -249,7 +267,7 @@ impl Frame<'_> {
         let write_call = WriteCall { id, mutations, author, epoch: call.epoch, ack: call.ack };
         let write = self.frontend.prepare_write(&self.resolved, write_call);
         let write = write.map_err(|error| routing::write_error(error, table))?;
-        if write.coordinator.is_some() {
+        if write.spans_shards {
             return Ok(Some(self.submit_transaction(admitted, write)));
         }
         let writes = batches.writes.entry((write.route.row.shard, write.epoch, write.ack));
@@ -277,6 +295,7 @@ impl Frame<'_> {
             bytes,
             started: self.started,
             deadline: Deadline::new(self.started, timeout, bytes, &self.frontend.limits),
+            is_held: false,
             key: None,
             _pass: self.frontend.admit(&self.authorizer, [intent], Cost::request(bytes))?,
         })
@@ -307,8 +326,19 @@ impl Frame<'_> {
         let context = RequestContext { ack, ..origin.resolved.context(&writes.route, epoch, writes.max_timeout()) };
         let ShardBatch { replicator, requests, calls, .. } = writes;
         let resolved = self.resolved.clone();
+        let convert = &resolved.keyspace.row.options.convert;
+        let mut conversion = None;
+        if convert.conversion.is_some() || !convert.predecessors.is_empty() {
+            let first = calls.iter().flatten().map(|call| call.deadline.expires_at).min();
+            let expires_at = first.expect("a batch has a call");
+            conversion = Some(ConversionWrites { frontend: self.frontend.clone(), shard: origin.shard, expires_at });
+        }
         let future = async move {
-            let results = replicator.write_many(requests, context).await.into_iter();
+            let writing: BoxFuture<'_, _> = match conversion {
+                None => replicator.write_many(requests, context),
+                Some(writes) => Box::pin(writes.run(&resolved.keyspace, &*replicator, requests, context)),
+            };
+            let results = writing.await.into_iter();
             let outcomes = results.map(move |written| {
                 let written = written.and_then(|written| response::written(written, resolved.keyspace_id()));
                 written.map_err(|error| routing::write_error(error, &resolved.table))
@@ -318,23 +348,48 @@ impl Frame<'_> {
         Work { origin, calls, future: Box::pin(future) }
     }
 
+    /// Refuses a call once its keyspace's pause is over.
+    #[cold]
+    fn hold(&self, call: AdmittedCall, body: &Body) -> Work {
+        let (key, has_id) = match body {
+            Body::Get { key, .. } => (Some(key), false),
+            Body::Single { request, operation } => (Some(operation.key()), request.is_some()),
+            Body::Batch { request, operations } => (operations.first().map(Operation::key), request.is_some()),
+        };
+        let keyspace = self.resolved.keyspace.clone();
+        let shard = keyspace.shard_of_key(&key.cloned().unwrap_or_default());
+        let frontend = self.frontend.clone();
+        let expires_at = call.deadline.expires_at;
+        let future = async move {
+            let error = frontend.wait_out_pause(&keyspace, expires_at).await.error(shard, has_id);
+            (Outcomes::Each(Box::new(std::iter::once(Err(Error::from(error))))), None)
+        };
+        Work {
+            origin: Origin { resolved: self.resolved.clone(), shard, span: Span::default() },
+            calls: vec![Some(AdmittedCall { bytes: 0, is_held: true, ..call })],
+            future: Box::pin(future),
+        }
+    }
+
     /// Submits a batch across shards.
     #[cold]
     fn submit_transaction(&self, call: AdmittedCall, write: Write) -> Work {
         let origin = self.origin(call.op, &write.route);
         let resolved = origin.resolved.clone();
         let deadline = call.deadline;
+        let node = self.frontend.node.clone();
         let future = async move {
-            let written = write.run(&resolved, deadline).await;
+            let written = write.run(&node, &resolved, deadline).await;
             let outcome = written.map_err(|error| routing::write_error(error, &resolved.table));
             (Outcomes::Each(Box::new(std::iter::once(outcome))), None)
         };
         Work { origin, calls: vec![Some(call)], future: Box::pin(future) }
     }
 
-    fn submit_gets(&self, gets: ShardBatch<Bytes>, epoch: u64, level: ReadLevel) -> Work {
+    fn submit_gets(&self, gets: ShardBatch<Bytes>, epoch: u64, (level, is_local_quorum): GetLevel) -> Work {
         let origin = self.origin(Op::Get, &gets.route);
-        let context = origin.resolved.context(&gets.route, epoch, gets.max_timeout());
+        let context =
+            RequestContext { is_local_quorum, ..origin.resolved.context(&gets.route, epoch, gets.max_timeout()) };
         let ShardBatch { replicator, requests, calls, .. } = gets;
         let resolved = self.resolved.clone();
         let account = self.frontend.account(self.authorizer.caller).clone();
@@ -383,6 +438,39 @@ impl Frame<'_> {
     }
 }
 
+/// The writes of a frame to one shard, during a conversion or soon after one.
+struct ConversionWrites {
+    frontend: Arc<Frontend>,
+    shard: ShardId,
+    expires_at: Instant,
+}
+
+impl ConversionWrites {
+    async fn run(
+        self,
+        keyspace: &Keyspace,
+        replicator: &dyn Replicator,
+        commands: Vec<WriteCommand>,
+        context: RequestContext,
+    ) -> Vec<Result<WriteResult, WriteError>> {
+        let have_ids: Vec<bool> = commands.iter().map(|command| command.request.is_some()).collect();
+        let mut results = recall::write_many(&self.frontend.node, &keyspace.row, replicator, commands, context).await;
+        if results.iter().any(is_paused) {
+            let end = self.frontend.wait_out_pause(keyspace, self.expires_at).await;
+            for (result, has_id) in results.iter_mut().zip(have_ids) {
+                if is_paused(result) {
+                    *result = Err(end.error(self.shard, has_id));
+                }
+            }
+        }
+        results
+    }
+}
+
+fn is_paused(result: &Result<WriteResult, WriteError>) -> bool {
+    result.as_ref().is_err_and(WriteError::is_paused)
+}
+
 fn hit_count(read: &MultiGetResult) -> usize {
     match read {
         MultiGetResult::SharedReceipt { entries, .. } => entries.iter().flatten().count(),
@@ -421,10 +509,10 @@ impl<T> ShardBatch<T> {
 }
 
 impl Work {
-    /// The number of unanswered calls.
+    /// The number of unanswered calls that are not held.
     #[must_use]
     pub fn calls(&self) -> usize {
-        self.calls.iter().flatten().count()
+        self.calls.iter().flatten().filter(|call| !call.is_held).count()
     }
 
     /// The size of the unanswered calls.

@@ -51,6 +51,12 @@ impl Deadline {
         self.shard_timeout.min(self.expires_at.saturating_duration_since(Instant::now()))
     }
 
+    /// Shortens the shard's timeout for an attempt that starts now, so that the shard still times out first.
+    pub(super) fn restart(&mut self) {
+        let left = self.expires_at.saturating_duration_since(Instant::now());
+        self.shard_timeout = left.saturating_sub(RESPONSE_MARGIN_MAX / 2);
+    }
+
     /// Waits for a shard's read. The shard enforces its own timeout; this one covers a shard that hangs.
     pub(super) async fn limit_read<T>(self, shard: ShardId, read: impl Future<Output = T>) -> Result<T, ReadError> {
         timeout_at(self.expires_at, read).await.map_err(|_| self.read_error(shard))

@@ -5,16 +5,18 @@
 use super::{
     Deadline, Frontend, ResolvedRequest,
     convert::{response, validate},
+    pause, recall,
     router::{NotLocal, ShardRoute},
+    zone,
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::{
-    NodeId, ReadError, ReadLevel, ShardId, WriteAck, WriteError,
+    Effect, NodeId, ReadError, ReadLevel, Refused, ShardId, WriteAck, WriteError,
     error::LeaderHint,
     frame::{Operation, Outcome},
 };
-use kvorum_consensus::{Node, Replicator, RequestContext};
+use kvorum_consensus::{Node, Replicator, RequestContext, txn::needs_recall};
 use kvorum_storage::{RequestId, WriteCommand};
 use std::sync::Arc;
 use tokio::time::timeout_at;
@@ -41,8 +43,8 @@ pub struct Write {
     pub epoch: u64,
     /// How many replicas must acknowledge it (AP).
     pub ack: WriteAck,
-    /// Set for a batch across shards, which runs as a transaction. `route` is then that of its first key.
-    pub coordinator: Option<Arc<Node>>,
+    /// Whether it is a batch across shards, which runs as a transaction. `route` is then that of its first key.
+    pub spans_shards: bool,
 }
 
 /// A write before validation and routing.
@@ -58,10 +60,12 @@ pub struct WriteCall {
 }
 
 /// Why a call cannot run on this node.
-enum RouteError {
+pub(super) enum RouteError {
     Elsewhere(Option<LeaderHint>),
     NotCreatedYet,
     StaleEpoch { why: String },
+    OtherZone,
+    Refused(Refused),
 }
 
 /// The operations of a write.
@@ -94,9 +98,17 @@ impl Frontend {
         epoch: u64,
     ) -> Result<RoutedGet<'a>, ReadError> {
         let row = &resolved.keyspace.row;
+        if pause::must_wait(&resolved.keyspace, epoch) {
+            return Err(ReadError::paused(resolved.keyspace.shard_of_key(key)));
+        }
         let key = validate::placement(key, &row.limits, row.sharding)?;
+        let is_local = zone::is_local_read(resolved, level);
         let level = validate::read_level(level, row)?;
         let route = resolved.keyspace.shard_of(&key);
+        if is_local {
+            zone::check_read(resolved, route, self.id)
+                .map_err(|error| error.for_read(route.row.shard, route.row.epoch))?;
+        }
         match self.local_replica(resolved, route, epoch) {
             Ok(replicator) => Ok(RoutedGet { route, replicator, key, level }),
             Err(error) => Err(error.for_read(route.row.shard, route.row.epoch)),
@@ -110,6 +122,15 @@ impl Frontend {
     pub fn prepare_write(&self, resolved: &ResolvedRequest, request: WriteCall) -> Result<Write, WriteError> {
         let row = &resolved.keyspace.row;
         let WriteCall { id, mutations, author, epoch, ack } = request;
+        if pause::must_wait(&resolved.keyspace, epoch)
+            && let Some(first) = mutations.as_slice().first()
+        {
+            return Err(WriteError::paused(resolved.keyspace.shard_of_key(first.key())));
+        }
+        // Before any redirect, after which a released client would keep its id.
+        if id.is_some() && recall::refuses_ids(row) {
+            return Err(recall::id_refused());
+        }
         let ack = validate::write_ack(ack, row)?;
         for operation in mutations.as_slice() {
             if let Operation::Put { value, .. } = operation {
@@ -126,19 +147,22 @@ impl Frontend {
             validate::check_expiry_supported(operation, &resolved.table.map)?;
         }
         let keys = command.operations.iter().map(kvorum_storage::Operation::key);
-        let (route, coordinator) = match resolved.keyspace.shard_of_all(keys) {
-            Ok(route) => (route, None),
+        let (route, spans_shards) = match resolved.keyspace.shard_of_all(keys) {
+            Ok(route) => (route, false),
             // The caller cannot know where the shards end, since that may change at any time.
             Err(_) if row.options.layout.allows_splits() => {
-                (resolved.keyspace.shard_of(command.operations[0].key()), Some(self.node.clone()))
+                (resolved.keyspace.shard_of(command.operations[0].key()), true)
             }
             Err(refused) => return Err(refused.into()),
         };
+        if zone::is_local_write(resolved, Some(ack)) {
+            zone::check(resolved, route, self.id).map_err(|error| error.for_write(route.row.shard, route.row.epoch))?;
+        }
         let replicator = match self.local_replica(resolved, route, epoch) {
             Ok(replicator) => replicator.clone(),
             Err(error) => return Err(error.for_write(route.row.shard, route.row.epoch)),
         };
-        Ok(Write { replicator, route: route.clone(), command, epoch, ack, coordinator })
+        Ok(Write { replicator, route: route.clone(), command, epoch, ack, spans_shards })
     }
 
     /// Returns the local replica of a shard. A client with an older epoch is refused so that it refreshes its map. A
@@ -173,6 +197,12 @@ impl Frontend {
         epoch: u64,
     ) -> Result<Arc<dyn Replicator>, ReadError> {
         let shard = route.row.shard;
+        if pause::must_wait(&resolved.keyspace, epoch) {
+            return Err(ReadError::paused(shard));
+        }
+        if resolved.locality.is_local_quorum {
+            zone::check_read(resolved, route, self.id).map_err(|error| error.for_read(shard, route.row.epoch))?;
+        }
         let replica = self.local_replica(resolved, route, epoch);
         let replicator = replica.map_err(|error| error.for_read(shard, route.row.epoch))?;
         // Fail now rather than when a long scan reaches this shard.
@@ -196,6 +226,8 @@ impl RouteError {
             RouteError::Elsewhere(leader) => ReadError::NotLeader { shard, leader },
             RouteError::NotCreatedYet => ReadError::NoQuorum { shard, why: REPLICA_NOT_READY.to_owned() },
             RouteError::StaleEpoch { why } => ReadError::StaleEpoch { shard, epoch, why },
+            RouteError::OtherZone => ReadError::Stopped { shard, why: zone::OTHER_ZONE.to_owned() },
+            RouteError::Refused(refused) => refused.into(),
         }
     }
 
@@ -204,6 +236,10 @@ impl RouteError {
             RouteError::Elsewhere(leader) => WriteError::NotLeader { shard, leader },
             RouteError::NotCreatedYet => WriteError::NoQuorum { shard, why: REPLICA_NOT_READY.to_owned() },
             RouteError::StaleEpoch { why } => WriteError::StaleEpoch { shard, epoch, why },
+            RouteError::OtherZone => {
+                WriteError::Stopped { shard, why: zone::OTHER_ZONE.to_owned(), effect: Effect::None }
+            }
+            RouteError::Refused(refused) => refused.into(),
         }
     }
 }
@@ -213,13 +249,19 @@ impl Write {
     ///
     /// # Errors
     /// The shard's error, or a timeout.
-    pub async fn run(self, resolved: &ResolvedRequest, deadline: Deadline) -> Result<Outcome, WriteError> {
+    pub async fn run(self, node: &Node, resolved: &ResolvedRequest, deadline: Deadline) -> Result<Outcome, WriteError> {
         let shard = self.route.row.shard;
         let context =
             RequestContext { ack: self.ack, ..resolved.context(&self.route, self.epoch, deadline.shard_timeout) };
-        let writing: BoxFuture<'_, _> = match &self.coordinator {
-            Some(node) => Box::pin(node.transactions().write_batch(resolved.keyspace_id(), self.command, context)),
-            None => self.replicator.write(self.command, context),
+        let Write { replicator, command, spans_shards, .. } = self;
+        let replicator = &*replicator;
+        let row = &resolved.keyspace.row;
+        let writing: BoxFuture<'_, _> = if spans_shards {
+            Box::pin(node.transactions().write_batch(row.id, command, context))
+        } else if needs_recall(row, command.request.as_ref()) {
+            Box::pin(async move { recall::write_many(node, row, replicator, vec![command], context).await.remove(0) })
+        } else {
+            replicator.write(command, context)
         };
         // The shard enforces its own timeout and knows the write's effect; this one covers a shard that hangs.
         let written =

@@ -11,6 +11,7 @@ use super::{
     convert::to_proto,
     dispatch,
     router::{RoutingTable, ShardRoute},
+    zone,
 };
 use crate::{access::Resource, config::Config, error::Error, observability::metrics::Op};
 use bytes::Bytes;
@@ -65,6 +66,7 @@ pub fn can_forward_write(error: &WriteError) -> bool {
     match error {
         // An attempt with no time left would only put the effect in doubt.
         WriteError::Refused(_) | WriteError::DeadlineExceeded { .. } => false,
+        WriteError::Stopped { why, .. } if error.is_paused() || why == zone::OTHER_ZONE => false,
         WriteError::NoQuorum { why, .. } => why == dispatch::REPLICA_NOT_READY,
         error => error.effect() == Effect::None && error.retry() == Retry::Elsewhere,
     }
@@ -75,6 +77,7 @@ pub fn can_forward_write(error: &WriteError) -> bool {
 pub fn can_forward_read(error: &ReadError) -> bool {
     match error {
         ReadError::Refused(_) => false,
+        ReadError::Stopped { why, .. } if error.is_paused() || why == zone::OTHER_ZONE => false,
         ReadError::NoQuorum { why, .. } => why == dispatch::REPLICA_NOT_READY,
         error => error.retry() == Retry::Elsewhere,
     }
@@ -135,6 +138,7 @@ impl Forwarder {
             client
         } else {
             let client = Client::new_secure(endpoints.clone(), self.options.clone(), self.security.clone())?;
+            let client = client.with_preferred_zone(zone::zone_of(&table.map, self.node));
             self.client.get_or_init(|| client.with_routing(Routing::Direct).with_streams())
         };
         if is_newer() {
@@ -162,7 +166,8 @@ impl Forwarder {
     ) -> Result<Reply<proto::WriteReply>, Error> {
         let (client, _permit) = self.admit(resolved, write.op, write.bytes)?;
         let (header, _span) = header(resolved, None);
-        let header = Header { principal: write.author, ..header };
+        let is_local_quorum = zone::is_local_write(resolved, write.ack);
+        let header = Header { principal: write.author, is_local_quorum, ..header };
         let id = write.id.map(to_proto::request_id);
         let operations = write.operations.into_iter().map(to_proto::operation).collect();
         let reply = client.forward_write(&header, id, write.ack, operations, deadline.time_left()).await;
@@ -269,6 +274,7 @@ fn header(resolved: &ResolvedRequest, read_from: Option<ShardId>) -> (Header, Sp
         traceparent: String::from_utf8_lossy(&trace).into_owned(),
         session_token: token.unwrap_or_default(),
         principal: None,
+        is_local_quorum: resolved.locality.is_local_quorum,
     };
     (header, span)
 }

@@ -112,34 +112,45 @@ impl Frontend {
         let GetRequest { header, key, level } = request;
         let authorizer = caller.authorizer()?;
         let intent = Intent::Read { keyspace: &header.keyspace, keys: slice::from_ref(&key) };
-        let OpenRequest { mut pass, resolved, mut deadline, mut observation } =
+        let OpenRequest { mut pass, mut resolved, mut deadline, mut observation } =
             self.open(&authorizer, Op::Get, &header, intent, Cost::request(key.len())).await?;
         let reserved = match self.reserve_values(caller, &resolved, 1, &mut deadline).await {
             Ok(reserved) => reserved,
             Err(refused) => return observation.end(Err(refused.into())),
         };
-        let local = match self.prepare_get(&resolved, &key, level, header.epoch) {
-            Ok(RoutedGet { route, replicator, key, level }) => {
-                let shard = *observation.shard.insert(route.row.shard);
-                let span =
-                    tracing::debug_span!("get", keyspace = %header.keyspace, %shard, %level, trace = %resolved.trace);
-                let context = resolved.context(route, header.epoch, deadline.shard_timeout);
-                let reading = span.in_scope(|| within(&resolved.trace, replicator.get(key.clone(), level, context)));
-                let found = deadline.limit_read(shard, reading).instrument(span).await.flatten();
-                found.map(|found| response::found(found, &key, &resolved.keyspace.row))
+        let reply = loop {
+            resolved.set_read_level(level);
+            let local = match self.prepare_get(&resolved, &key, level, header.epoch) {
+                Ok(RoutedGet { route, replicator, key, level }) => {
+                    let shard = *observation.shard.insert(route.row.shard);
+                    let keyspace = &header.keyspace;
+                    let span = tracing::debug_span!("get", %keyspace, %shard, %level, trace = %resolved.trace);
+                    let context = resolved.context(route, header.epoch, deadline.shard_timeout);
+                    let reading =
+                        span.in_scope(|| within(&resolved.trace, replicator.get(key.clone(), level, context)));
+                    let found = deadline.limit_read(shard, reading).instrument(span).await.flatten();
+                    found.map(|found| response::found(found, &key, &resolved.keyspace.row))
+                }
+                Err(error) => Err(error),
+            };
+            let reply = match local {
+                Ok(outcome) => Ok(Reply::Framed(outcome)),
+                Err(error) if header.epoch == 0 && can_forward_read(&error) => {
+                    pass.release_permit();
+                    // It was validated before the key was routed.
+                    let level = level.unwrap_or(resolved.keyspace.row.read_level);
+                    observation.shard = Some(resolved.keyspace.shard_of_key(&key));
+                    Box::pin(self.forwarder.get(&resolved, key.clone(), level, deadline)).await
+                }
+                Err(error) => Err(routing::read_error(error, &resolved.table)),
+            };
+            let error = match reply {
+                Ok(reply) => break Ok(reply),
+                Err(error) => error,
+            };
+            if let Err(error) = self.resolve_after_pause(&header, &mut resolved, &mut deadline, error).await {
+                break Err(error);
             }
-            Err(error) => Err(error),
-        };
-        pass.release_permit();
-        let reply = match local {
-            Ok(outcome) => Ok(Reply::Framed(outcome)),
-            Err(error) if header.epoch == 0 && can_forward_read(&error) => {
-                // It was validated before the key was routed.
-                let level = level.unwrap_or(resolved.keyspace.row.read_level);
-                observation.shard = Some(resolved.keyspace.shard_of_key(&key));
-                Box::pin(self.forwarder.get(&resolved, key.clone(), level, deadline)).await
-            }
-            Err(error) => Err(routing::read_error(error, &resolved.table)),
         };
         let reply = reply.and_then(|reply| {
             self.settle_values(caller, &resolved, reserved, 1, reply_bytes(&reply))?;
@@ -149,15 +160,17 @@ impl Frontend {
             }
             Ok(reply)
         });
-        match observation.end(reply)? {
-            Reply::Unary(reply) => Ok(reply),
-            Reply::Framed(Outcome::Found { delivered, entry, context }) => Ok(proto::GetReply {
+        let mut reply = match observation.end(reply)? {
+            Reply::Unary(reply) => reply,
+            Reply::Framed(Outcome::Found { delivered, entry, context }) => proto::GetReply {
                 receipt: Some(to_proto::receipt(&delivered)),
                 entry: entry.map(|entry| to_proto::entry(key, entry)),
                 context,
-            }),
+            },
             Reply::Framed(_) => unreachable!("a read has a read outcome"),
-        }
+        };
+        resolved.locality.label(reply.receipt.as_mut());
+        Ok(reply)
     }
 
     async fn serve_gets(&self, caller: &Caller, request: MultiGetRequest<'_>) -> Result<MultiGetReply, Error> {
@@ -168,23 +181,33 @@ impl Frontend {
         let cost = Cost::Requests { count: keys.len() as u64, bytes: keys.iter().map(Bytes::len).sum() };
         let OpenRequest { mut pass, mut resolved, mut deadline, observation } =
             self.open(&authorizer, Op::Get, &header, intent, cost).await?;
-        resolved.session = session.filter(|token| token.keyspace == resolved.keyspace.row.id);
-        let read = async {
-            let level = validate::read_level(level, &resolved.keyspace.row)?;
-            let reserved = self.reserve_values(caller, &resolved, keys.len(), &mut deadline).await?;
-            let reply = MultiGetReply { entries: vec![None; keys.len()], seen: Vec::new() };
-            let mut get =
-                MultiGet { frontend: self, resolved: &resolved, keys, level, deadline, reply, remote: Vec::new() };
-            get.read_local().await?;
-            pass.release_permit();
-            if !get.remote.is_empty() {
-                Box::pin(get.forward()).await?;
+        let reply = loop {
+            resolved.session = session.clone().filter(|token| token.keyspace == resolved.keyspace.row.id);
+            resolved.set_read_level(level);
+            let read = async {
+                let level = validate::read_level(level, &resolved.keyspace.row)?;
+                let reserved = self.reserve_values(caller, &resolved, keys.len(), &mut deadline).await?;
+                let reply = MultiGetReply { entries: vec![None; keys.len()], seen: Vec::new() };
+                let mut get =
+                    MultiGet { frontend: self, resolved: &resolved, keys, level, deadline, reply, remote: Vec::new() };
+                get.read_local().await?;
+                pass.release_permit();
+                if !get.remote.is_empty() {
+                    Box::pin(get.forward()).await?;
+                }
+                let bytes = get.reply.entries.iter().flatten().map(entry_bytes).sum();
+                self.settle_values(caller, &resolved, reserved, keys.len(), bytes)?;
+                Ok::<_, Error>(get.reply)
+            };
+            let error = match read.await {
+                Ok(reply) => break Ok(reply),
+                Err(error) => error,
+            };
+            if let Err(error) = self.resolve_after_pause(&header, &mut resolved, &mut deadline, error).await {
+                break Err(error);
             }
-            let bytes = get.reply.entries.iter().flatten().map(entry_bytes).sum();
-            self.settle_values(caller, &resolved, reserved, keys.len(), bytes)?;
-            Ok(get.reply)
         };
-        observation.end(read.await)
+        observation.end(reply)
     }
 }
 

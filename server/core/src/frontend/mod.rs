@@ -20,7 +20,9 @@ pub mod forward;
 mod gate;
 mod get;
 pub mod keyspace_stats;
+pub mod pause;
 mod read_options;
+mod recall;
 mod request;
 mod resolve;
 mod retry;
@@ -30,6 +32,7 @@ pub mod telemetry;
 #[cfg(any(test, feature = "suite"))]
 pub mod testing;
 mod write;
+pub mod zone;
 
 pub use deadline::Deadline;
 pub use gate::{Cost, Intent, OpenRequest, Pass};
@@ -39,6 +42,7 @@ pub use read_options::ReadOptions;
 pub use request::{GetRequest, KeyRange, MultiGetRequest, RequestHeader, ScanRequest, WriteRequest, operation_bytes};
 pub use resolve::ResolvedRequest;
 pub use retry::Throttling;
+pub use zone::Locality;
 
 use crate::{
     access::{Access, Caller, Resource},

@@ -1,5 +1,6 @@
 //! The typed requests that every adapter makes of what it parsed.
 
+use super::Locality;
 use crate::observability::metrics::Op;
 use bytes::Bytes;
 use kvorum_api::{
@@ -23,6 +24,7 @@ pub struct RequestHeader {
     pub epoch: u64,
     /// How long the caller waits; `None` selects the configured default. The configured maximum applies in any case.
     pub timeout: Option<Duration>,
+    pub locality: Locality,
 }
 
 impl RequestHeader {

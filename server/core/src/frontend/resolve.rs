@@ -1,13 +1,14 @@
 //! Resolving a header: its stamp is checked against the clock, and its keyspace and session token against the map.
 
 use super::{
-    Frontend, RequestHeader,
+    Frontend, Locality, RequestHeader,
     convert::malformed,
     router::{Keyspace, RoutingTable, ShardRoute},
+    zone,
 };
 use crate::error::Error;
 use futures::future::select;
-use kvorum_api::{KeyspaceId, Mode, ReadError, Refused, SessionToken, Stamp, WriteAck, limits};
+use kvorum_api::{KeyspaceId, Mode, ReadError, ReadLevel, Refused, SessionToken, Stamp, WriteAck, limits};
 use kvorum_consensus::{RequestContext, metadata::ClusterMap};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -23,6 +24,7 @@ pub struct ResolvedRequest {
     pub trace: String,
     /// The session's token for this keyspace.
     pub session: Option<Arc<SessionToken>>,
+    pub locality: Locality,
 }
 
 impl Frontend {
@@ -114,7 +116,14 @@ impl Frontend {
         if let Some(token) = &header.session {
             check_session(token, &table, &keyspace)?;
         }
-        Ok(ResolvedRequest { table, keyspace, stamp, trace: header.trace.clone(), session: header.session.clone() })
+        Ok(ResolvedRequest {
+            table,
+            keyspace,
+            stamp,
+            trace: header.trace.clone(),
+            session: header.session.clone(),
+            locality: header.locality.clone(),
+        })
     }
 
     /// A lone replica's estimate of the time is behind a correct stamp, and it must still serve AP keyspaces. Only a
@@ -158,6 +167,12 @@ impl Frontend {
 }
 
 impl ResolvedRequest {
+    /// Decides whether a read is at `local_quorum`, from the level that it names. Later steps see only `quorum`.
+    #[inline]
+    pub fn set_read_level(&mut self, level: Option<ReadLevel>) {
+        self.locality.is_local_quorum = zone::is_local_read(self, level);
+    }
+
     /// Builds the context passed to a shard.
     #[must_use]
     pub fn context(&self, route: &ShardRoute, epoch: u64, timeout: Duration) -> RequestContext {
@@ -168,7 +183,7 @@ impl ResolvedRequest {
             session: self.session.as_ref().map(|token| self.session_part(token, route)),
             epoch: if epoch == 0 { None } else { Some(epoch) },
             ack: WriteAck::default(),
-            is_local_quorum: false,
+            is_local_quorum: self.locality.is_local_quorum,
             keys: None,
         }
     }
@@ -201,6 +216,7 @@ fn check_session(token: &SessionToken, table: &RoutingTable, keyspace: &Keyspace
         return Ok(());
     }
     let fix = "begin a new session, or pass a token from a response of this keyspace";
+    let origin = table.map.keyspaces.get(&token.keyspace).map_or(token.keyspace, |row| row.origin());
     let problem = match table.map.keyspaces.get(&token.keyspace).filter(|row| !row.is_dropped()) {
         // With access control, not every caller may see every name.
         Some(_) if !table.map.access.is_empty() => format!("is of another keyspace than {}: {fix}", requested.name),
@@ -208,6 +224,9 @@ fn check_session(token: &SessionToken, table: &RoutingTable, keyspace: &Keyspace
             "is of keyspace {} (number {}), this request is for {} (number {}): {fix}",
             other.name, other.id, requested.name, requested.id
         ),
+        None if origin == requested.origin() => {
+            format!("is from before keyspace {} was converted: {fix}", requested.name)
+        }
         None => format!(
             "is of a keyspace that was dropped (number {}), this request is for {} (number {}): {fix}",
             token.keyspace, requested.name, requested.id

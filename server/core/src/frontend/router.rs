@@ -10,14 +10,14 @@
 //! each ends where the next starts. A request uses one revision of the map throughout.
 //!
 //! The table is built from the routing map, which shows a split as soon as this node knows of its seal. Keyspaces list
-//! only the shards that serve.
+//! only the shards that serve. The target of a conversion is left out until the swap.
 //!
 //! Routing does not enforce consistency; read levels and acknowledgements are implemented in `consensus`.
 
 use super::keyspace_stats::KeyspaceStats;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use kvorum_api::{NodeId, Refused, ShardId};
+use kvorum_api::{KeyspaceId, NodeId, Refused, ShardId};
 use kvorum_consensus::{
     Replicator,
     metadata::{ClusterMap, KeyspaceRow, METADATA_KEYSPACE, ShardRow, ShardStage},
@@ -63,6 +63,8 @@ pub struct Keyspace {
 pub struct RoutingTable {
     /// The map it was built from.
     pub map: Arc<ClusterMap>,
+    /// The keyspaces that are being converted.
+    pub converting: Vec<Arc<Keyspace>>,
     keyspaces: BTreeMap<String, Arc<Keyspace>>,
     /// The shards that were split and are still in the map.
     retired: BTreeMap<ShardId, Arc<ShardRoute>>,
@@ -110,6 +112,13 @@ impl Keyspace {
     #[must_use]
     pub fn is_bounded(&self) -> bool {
         self.row.options.bound.bytes_max > 0
+    }
+
+    /// Its id, if it comes from a conversion. That may have changed the order of its keys, so a cursor of a scan must
+    /// include this.
+    #[must_use]
+    pub fn converted_id(&self) -> Option<KeyspaceId> {
+        self.row.options.convert.origin.map(|_| self.row.id)
     }
 
     /// Every shard, in placement order.
@@ -167,6 +176,9 @@ impl RoutingTable {
         }
         let mut keyspaces = BTreeMap::new();
         for row in map.keyspaces.values().filter(|row| row.id != METADATA_KEYSPACE && !row.is_dropped()) {
+            if row.is_conversion_target() {
+                continue;
+            }
             let mut shards = shards.remove(&row.id).unwrap_or_default();
             shards.sort_by(|left, right| left.row.range.start.cmp(&right.row.range.start));
             // A keyspace without its first shard is being created or dropped; do not route to it.
@@ -176,7 +188,8 @@ impl RoutingTable {
                 keyspaces.insert(row.name.clone(), Arc::new(Keyspace { row: row.clone(), stats, shards }));
             }
         }
-        RoutingTable { map, keyspaces, retired }
+        let converting = keyspaces.values().filter(|keyspace| keyspace.row.is_converting()).cloned().collect();
+        RoutingTable { map, converting, keyspaces, retired }
     }
 
     /// Looks up a keyspace by name.
@@ -257,7 +270,12 @@ impl Router {
     /// Creates a router with an empty table.
     #[must_use]
     pub fn new(local_node: NodeId, replicator_of: ReplicatorLookup) -> Self {
-        let empty = RoutingTable { map: Arc::default(), keyspaces: BTreeMap::new(), retired: BTreeMap::new() };
+        let empty = RoutingTable {
+            map: Arc::default(),
+            converting: Vec::new(),
+            keyspaces: BTreeMap::new(),
+            retired: BTreeMap::new(),
+        };
         Router { local_node, replicator_of, table: ArcSwap::from_pointee(empty), update_lock: Mutex::new(()) }
     }
 

@@ -7,9 +7,11 @@ use super::{
     convert::{routing, to_proto},
     dispatch::{Mutations, WriteCall},
     forward::{ForwardedWrite, can_forward_write},
+    pause, recall,
 };
 use crate::{access::Caller, error::Error};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use kvorum_api::{
     frame::{Operation, Outcome},
     proto,
@@ -41,31 +43,48 @@ impl Frontend {
             header.stamp = header.stamp.max(id.first_sent);
         }
         let intent = Intent::Write { keyspace: &header.keyspace, operations: &operations };
-        let OpenRequest { mut pass, resolved, deadline, mut observation } =
+        let OpenRequest { mut pass, mut resolved, mut deadline, mut observation } =
             self.open(&authorizer, op, &header, intent, Cost::request(bytes)).await?;
         let keys: Vec<Bytes> = operations.iter().map(Operation::key).cloned().collect();
         let author = authorizer.author();
-        let mutations = Mutations::Batch(operations.clone());
-        let call = WriteCall { id, mutations, author: author.clone(), epoch: header.epoch, ack };
-        let local = match self.prepare_write(&resolved, call) {
-            Ok(write) => {
-                let shard = *observation.shard.insert(write.route.row.shard);
-                let span = tracing::debug_span!(
-                    "write", op = op.as_str(), keyspace = %header.keyspace, %shard, trace = %resolved.trace
-                );
-                write.run(&resolved, deadline).instrument(span).await
+        let reply = loop {
+            if let Some(id) = id
+                && recall::refuses_ids(&resolved.keyspace.row)
+                && !pause::must_wait(&resolved.keyspace, header.epoch)
+            {
+                let settling: BoxFuture<'_, _> = Box::pin(recall::settle(self, &resolved, id, operations, deadline));
+                break settling.await.map(Reply::Framed);
             }
-            Err(error) => Err(error),
-        };
-        pass.release_permit();
-        let reply = match local {
-            Ok(outcome) => Ok(Reply::Framed(outcome)),
-            Err(error) if header.epoch == 0 && can_forward_write(&error) => {
-                observation.shard = keys.first().map(|key| resolved.keyspace.shard_of_key(key));
-                let write = ForwardedWrite { op, bytes, id, ack, author, operations };
-                Box::pin(self.forwarder.write(&resolved, write, deadline)).await
+            let mutations = Mutations::Batch(operations.clone());
+            let call = WriteCall { id, mutations, author: author.clone(), epoch: header.epoch, ack };
+            let local = match self.prepare_write(&resolved, call) {
+                Ok(write) => {
+                    let shard = *observation.shard.insert(write.route.row.shard);
+                    let span = tracing::debug_span!(
+                        "write", op = op.as_str(), keyspace = %header.keyspace, %shard, trace = %resolved.trace
+                    );
+                    write.run(&self.node, &resolved, deadline).instrument(span).await
+                }
+                Err(error) => Err(error),
+            };
+            let reply = match local {
+                Ok(outcome) => Ok(Reply::Framed(outcome)),
+                Err(error) if header.epoch == 0 && can_forward_write(&error) => {
+                    pass.release_permit();
+                    observation.shard = keys.first().map(|key| resolved.keyspace.shard_of_key(key));
+                    let write =
+                        ForwardedWrite { op, bytes, id, ack, author: author.clone(), operations: operations.clone() };
+                    Box::pin(self.forwarder.write(&resolved, write, deadline)).await
+                }
+                Err(error) => Err(routing::write_error(error, &resolved.table)),
+            };
+            let error = match reply {
+                Ok(reply) => break Ok(reply),
+                Err(error) => error,
+            };
+            if let Err(error) = self.resolve_after_pause(&header, &mut resolved, &mut deadline, error).await {
+                break Err(error);
             }
-            Err(error) => Err(routing::write_error(error, &resolved.table)),
         };
         match observation.end(reply)? {
             Reply::Unary(reply) => Ok(reply),

@@ -7,11 +7,17 @@ use crate::{
     frontend::{
         Frontend,
         convert::routing,
+        pause::is_paused_in,
         router::{Keyspace, RoutingTable},
+        zone,
     },
 };
 use kvorum_api::{Mode, ReadError, Stamp, proto};
 use std::time::Duration;
+
+/// How long a handshake waits for the end of a pause. Its client may have learned of the swap from another node, and
+/// must not get the old mode again.
+const PAUSE_WAIT_MAX: Duration = Duration::from_millis(250);
 
 /// Describes the requested keyspaces that the caller may see.
 ///
@@ -41,6 +47,16 @@ pub async fn handshake(
             Err(error) if !error.is(&Reason::UnknownKeyspace) => return Err(error),
             Ok(_) | Err(_) => {}
         }
+    }
+    let mut converting = Vec::new();
+    for keyspace in &known.converting {
+        if names.contains(&&keyspace.row.name) {
+            converting.push(keyspace.row.id);
+        }
+    }
+    if !converting.is_empty() {
+        let wait_max = timeout.map_or(PAUSE_WAIT_MAX, |timeout| PAUSE_WAIT_MAX.min(timeout / 2));
+        frontend.routes_when(wait_max, |map| !converting.iter().any(|id| is_paused_in(map, *id))).await;
     }
     // A client that a sealed shard has just refused must get its children.
     let table = frontend.refresh_routes();
@@ -79,7 +95,11 @@ fn keyspace(table: &RoutingTable, keyspace: &Keyspace) -> proto::Keyspace {
         value_bytes_max: row.limits.value_bytes_max as u64,
         shards: keyspace.shards().iter().map(|route| routing::shard(table, route)).collect(),
         shard_by: row.sharding.to_string(),
-        read_level: row.read_level.to_string(),
+        read_level: if row.options.zones.reads_locally {
+            zone::LOCAL_QUORUM.to_owned()
+        } else {
+            row.read_level.to_string()
+        },
         write_ack: match row.mode {
             Mode::Cp => "majority".to_owned(),
             Mode::Ap => row.write_ack.to_string(),

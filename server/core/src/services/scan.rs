@@ -13,6 +13,8 @@
 //!
 //! A scan of a shard that was split reads the shards that serve its range, wherever they are.
 //!
+//! A scan waits out the pause of a conversion. It cannot go on after a swap, which may change the order of the keys.
+//!
 //! At a moment every replica gives the same rows, so a shard that breaks off goes on at another, after the last key.
 //!
 //! **Invariant.** A stream that ends without an error is complete. If the producer stops early (deadline, shutdown),
@@ -23,9 +25,10 @@ use crate::{
     access::{Caller, Need},
     error::Error,
     frontend::{
-        Cost, Frontend, Intent, OpenRequest, Pass, ResolvedRequest, ScanRequest,
+        Cost, Deadline, Frontend, Intent, OpenRequest, Pass, ResolvedRequest, ScanRequest,
         convert::{response, routing, to_proto, validate},
         forward::{can_forward_past_read, can_forward_read},
+        pause::PauseEnd,
         scan_plan::{self, ScanSpec, ShardScan},
     },
     memory::{Account, Charge},
@@ -140,39 +143,52 @@ async fn start(
 ) -> Result<(ScanStream, Option<Moment>), Error> {
     let ScanRequest { header, range, .. } = &request;
     let intent = Intent::Stream(Need::read_range(&header.keyspace, &range.start, &range.end));
-    let OpenRequest { pass, resolved, deadline, mut observation } =
+    let OpenRequest { pass, mut resolved, deadline, mut observation } =
         frontend.open(&caller.authorizer()?, Op::Scan, header, intent, Cost::Scan).await?;
     let time_limit = deadline.shard_timeout;
-    let opening = async {
-        let mut producer = match at {
-            Some(at) => Box::pin(ScanProducer::at(frontend.clone(), resolved, request, at, time_limit)).await?,
-            None => ScanProducer::new(frontend.clone(), resolved, request, time_limit)?,
+    let mut hold = Deadline::of_stream(Some(time_limit.min(frontend.limits.request_timeout_default)), &frontend.limits);
+    let (mut producer, source, keep_alive) = loop {
+        let opening = async {
+            let resolved = resolved.clone();
+            let request = request.clone();
+            let producer = match at {
+                Some(at) => Box::pin(ScanProducer::at(frontend.clone(), resolved, request, at, time_limit)).await?,
+                None => ScanProducer::new(frontend.clone(), resolved, request, time_limit)?,
+            };
+            // A caller that routes by itself reads shard by shard, and renews its snapshot itself.
+            let is_renewed = producer.request.header.epoch > 0 && matches!(at, Some(ReadAt::Snapshot(_)));
+            let keep_alive = producer.moment.as_ref().filter(|_| !is_renewed).map(|moment| moment.keep_alive(frontend));
+            let first = producer.parts.front().expect("every range lies in at least one shard");
+            observation.shard = Some(first.route.row.shard);
+            let source = producer.open_part(first).await?;
+            Ok::<_, Error>((producer, source, keep_alive))
         };
-        let moment = producer.moment.clone();
-        // A caller that routes by itself reads shard by shard, and renews its snapshot itself.
-        let is_renewed = producer.request.header.epoch > 0 && matches!(at, Some(ReadAt::Snapshot(_)));
-        let keep_alive = moment.as_ref().filter(|_| !is_renewed).map(|moment| moment.keep_alive(frontend));
-        let first = producer.parts.front().expect("every range lies in at least one shard");
-        let shard = *observation.shard.insert(first.route.row.shard);
-        let source = producer.open_part(first).await?;
-        let (sender, receiver) = mpsc::channel(1);
-        let account = frontend.account(caller).clone();
-        producer.resources = Some(Resources { pass, pages: account.charge(0), account, last_page_bytes: 0 });
-        frontend.tasks.spawn(producer.run(source, sender, keep_alive));
-        Ok((receive(receiver, ReadError::DeadlineExceeded { shard, deadline: time_limit }), moment))
+        let error = match opening.await {
+            Ok(opened) => break opened,
+            Err(error) => error,
+        };
+        if let Err(error) = frontend.resolve_after_pause(header, &mut resolved, &mut hold, error).await {
+            return observation.end(Err(error));
+        }
     };
-    let opened = opening.await;
-    observation.end(opened)
+    let moment = producer.moment.clone();
+    let shard = producer.parts[0].route.row.shard;
+    let (sender, receiver) = mpsc::channel(1);
+    let account = frontend.account(caller).clone();
+    producer.resources = Some(Resources { pass, pages: account.charge(0), account, last_page_bytes: 0 });
+    frontend.tasks.spawn(producer.run(source, sender, keep_alive));
+    observation.end(Ok((receive(receiver, ReadError::DeadlineExceeded { shard, deadline: time_limit }), moment)))
 }
 
 impl ScanProducer {
     /// Validates a request, and splits it by shard.
     fn new(
         frontend: Arc<Frontend>,
-        resolved: ResolvedRequest,
+        mut resolved: ResolvedRequest,
         mut request: ScanRequest,
         time_limit: Duration,
     ) -> Result<Self, Error> {
+        resolved.set_read_level(request.level);
         let row = &resolved.keyspace.row;
         let level = validate::read_level(request.level, row)?;
         let spec = ScanSpec::from_request(&request, row)?;
@@ -180,6 +196,9 @@ impl ScanProducer {
         if request.shard.is_some_and(|shard| resolved.table.map.was_split(shard)) {
             // No one node need lead all of its parts, so a redirect cannot help.
             request.header.epoch = 0;
+        }
+        if resolved.keyspace.row.is_paused() {
+            return Err(ReadError::paused(parts[0].route.row.shard).into());
         }
         if request.header.epoch > 0 {
             // The caller is redirected before it gets any row.
@@ -239,6 +258,22 @@ impl ScanProducer {
             Ok(rows) => Ok(Source::Local(rows)),
             Err(error) if self.request.header.epoch == 0 && can_forward_read(&error) => self.forward(part).await,
             Err(error) => Err(routing::read_error(error, &self.resolved.table)),
+        }
+    }
+
+    async fn open_later_part(&self, part: &ShardScan) -> Result<Source, Error> {
+        let expires_at = Instant::now() + self.attempt_timeout();
+        loop {
+            let error = match self.open_part(part).await {
+                Ok(source) => return Ok(source),
+                Err(error) => error,
+            };
+            let end = self.frontend.hold(&self.resolved.keyspace, &error, expires_at).await;
+            match end {
+                None => return Err(error),
+                Some(PauseEnd::Reopened) => {}
+                Some(end) => return Err(end.error(part.route.row.shard, false).into()),
+            }
         }
     }
 
@@ -318,7 +353,7 @@ impl ScanProducer {
                 Ok(true) => {
                     self.parts.pop_front();
                     let Some(part) = self.parts.front() else { return Ok(true) };
-                    self.open_part(part).await?
+                    self.open_later_part(part).await?
                 }
                 Err(error) if resumes < RESUMES_MAX && self.can_resume(&error) => {
                     resumes += 1;
@@ -401,6 +436,7 @@ impl ScanProducer {
             if reported.as_ref() != Some(&rows.receipt().seen) {
                 reported = Some(rows.receipt().seen.clone());
                 receipt = Some(to_proto::receipt(&response::wire_receipt(rows.receipt(), keyspace)));
+                self.resolved.locality.label(receipt.as_mut());
             }
             // Send an empty message now and then, or the client would consider the node dead.
             let skip_message = entries.is_empty() && receipt.is_none() && last_sent.elapsed() < SILENCE_MAX;

@@ -6,7 +6,9 @@ use super::txn::{Step, TxnCall, TxnRequest};
 use crate::{
     access::Caller,
     error::{Error, Reason},
-    frontend::{Frontend, MultiGetRequest, RequestHeader, RequestId, Throttling, WriteRequest, router::Keyspace},
+    frontend::{
+        Frontend, Locality, MultiGetRequest, RequestHeader, RequestId, Throttling, WriteRequest, router::Keyspace,
+    },
 };
 use bytes::Bytes;
 use kvorum_api::{
@@ -80,7 +82,7 @@ impl Session {
     pub fn header(&self, keyspace: &Keyspace) -> RequestHeader {
         let row = &keyspace.row;
         let session = self.tokens.get(&row.name).filter(|token| token.keyspace == row.id).cloned();
-        RequestHeader { session, ..RequestHeader::of(&row.name) }
+        RequestHeader { session, locality: locality(keyspace), ..RequestHeader::of(&row.name) }
     }
 
     /// Reads each key on its own, at `level` or else at the keyspace's default level.
@@ -91,7 +93,12 @@ impl Session {
         keys: &[Bytes],
         level: Option<ReadLevel>,
     ) -> Result<Vec<Option<Entry>>, Error> {
-        let header = RequestHeader { session: self.tokens.get(keyspace).cloned(), ..RequestHeader::of(keyspace) };
+        let mut header = RequestHeader { session: self.tokens.get(keyspace).cloned(), ..RequestHeader::of(keyspace) };
+        if level == Some(ReadLevel::Quorum)
+            && let Ok(keyspace) = self.frontend.router.table().keyspace(keyspace)
+        {
+            header.locality = locality(keyspace);
+        }
         let reply = self.frontend.get_many(caller, MultiGetRequest { header, keys, level }).await;
         if reply.as_ref().is_err_and(|error| error.is(&Reason::SessionNotMet)) {
             // What the session saw may be on a node that never returns.
@@ -117,8 +124,9 @@ impl Session {
         }
         let id = self.ids.take(&self.frontend)?;
         let mut request = WriteRequest::new(RequestHeader::of(&keyspace.row.name), operations);
-        // Without an id, the forwarder adds its own and can batch the write with those of other sessions.
-        if !self.remote_shards.remove(&shard) {
+        // Without an id, the forwarder adds its own and can batch the write with those of other sessions. But it
+        // would also apply the write to a keyspace that has become AP, whose results mean something else.
+        if !self.remote_shards.remove(&shard) || keyspace.row.is_converting() {
             request.id = Some(id);
         }
         let reply = self.frontend.write_with_retries(caller, request, Throttling::Fail).await;
@@ -209,6 +217,11 @@ impl Session {
         }
         self.tokens.insert(keyspace.to_owned(), Arc::new(token));
     }
+}
+
+/// A session reads at `quorum` to see its writes, so it asks the same replicas as they do.
+fn locality(keyspace: &Keyspace) -> Locality {
+    Locality { zone: None, is_local_quorum: keyspace.row.write_ack == WriteAck::LocalQuorum }
 }
 
 /// Whether only a stamp orders a write after one that another node coordinated: it has no version round that meets

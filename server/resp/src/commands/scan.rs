@@ -110,12 +110,26 @@ impl Keys {
         wanted_type: Option<&'static str>,
     ) -> Result<Self> {
         check_pattern(pattern)?;
-        let keyspace = store.keyspace(db).await?;
-        let header = store.session.header(&keyspace);
+        let frontend = &store.server.frontend;
         let range = KeyRange::of_prefix(glob::literal_prefix(pattern).into());
-        let request = ScanRequest { header, range, keys_only: wanted_type.is_none(), full_scan: true, ..request };
-        let pages = services::scan::open(&store.server.frontend, &store.caller, request).await?;
-        Ok(Keys { pages, page: Vec::new().into_iter(), keyspace, wanted_type, rows: 0, last: Bytes::new() })
+        let mut request = ScanRequest { range, keys_only: wanted_type.is_none(), full_scan: true, ..request };
+        loop {
+            let keyspace = store.keyspace(db).await?;
+            request.header = store.session.header(&keyspace);
+            let pages = services::scan::open(frontend, &store.caller, request.clone()).await;
+            // Otherwise it was held across a swap, with a token of the old keyspace.
+            if frontend.successor_of(&keyspace).is_none() {
+                let pages = pages?;
+                return Ok(Keys {
+                    pages,
+                    page: Vec::new().into_iter(),
+                    keyspace,
+                    wanted_type,
+                    rows: 0,
+                    last: Bytes::new(),
+                });
+            }
+        }
     }
 
     async fn next(&mut self, store: &mut Store) -> Result<Option<Bytes>> {
@@ -158,11 +172,19 @@ pub async fn scan(client: &mut Client, args: &[Bytes]) -> Result {
     let cursor = parse_cursor(&args[1])?;
     let Options { pattern, count, wanted_type, .. } = Options::parse(&args[0], &args[2..])?;
     let store = &mut client.store;
-    let after = key_of_cursor(store, client.db, pattern, cursor).await?;
-    let request = ScanRequest { after, limit: count, ..ScanRequest::default() };
-    let mut keys = Keys::open_typed(store, client.db, pattern, request, wanted_type).await?;
+    let mut after = key_of_cursor(store, client.db, pattern, cursor).await?;
+    let mut keys = loop {
+        let request = ScanRequest { after: after.clone(), limit: count, ..ScanRequest::default() };
+        let keys = Keys::open_typed(store, client.db, pattern, request, wanted_type).await?;
+        if after.is_empty() || cursor_of(&after, keys.keyspace.converted_id()) == cursor {
+            break keys;
+        }
+        // The cursor is from before a conversion.
+        after.clear();
+    };
     let found = keys.matching(store, pattern).await?;
-    let next = if keys.rows == count { store.server.cursors.insert(&keys.last) } else { 0 };
+    let next =
+        if keys.rows == count { store.server.cursors.insert(&keys.last, keys.keyspace.converted_id()) } else { 0 };
     Ok(Reply::Array(vec![Reply::text(next), Reply::Array(found)]))
 }
 
@@ -177,7 +199,7 @@ async fn key_of_cursor(store: &mut Store, db: usize, pattern: &[u8], cursor: u64
     }
     let mut keys = Keys::open(store, db, pattern, ScanRequest::default()).await?;
     while let Some(key) = keys.next(store).await? {
-        if cursor_of(&key) == cursor {
+        if cursor_of(&key, keys.keyspace.converted_id()) == cursor {
             return Ok(key);
         }
     }

@@ -51,6 +51,8 @@ pub struct Exchange {
     /// The reply format negotiated with the client.
     reply_format: ReplyFormat,
     options: ReadOptions,
+    /// The zone that the client names.
+    zone: Option<Arc<str>>,
     /// Finished response frames waiting to be sent, and their total size.
     full: VecDeque<Bytes>,
     full_bytes: usize,
@@ -84,6 +86,7 @@ impl Exchange {
         sender: mpsc::Sender<Result<StreamFrame, Status>>,
         reply_format: ReplyFormat,
         options: ReadOptions,
+        zone: Option<Arc<str>>,
     ) -> Self {
         Exchange {
             frontend,
@@ -91,6 +94,7 @@ impl Exchange {
             sender,
             reply_format,
             options,
+            zone,
             full: VecDeque::new(),
             full_bytes: 0,
             open: None,
@@ -194,7 +198,7 @@ impl Exchange {
         let frontend = self.frontend.clone();
         let caller = self.caller.clone();
         let mut waiting = Vec::new();
-        batch::start_calls(&frontend, &caller, request, |start| match start {
+        batch::start_calls(&frontend, &caller, self.zone.clone(), request, |start| match start {
             StartResult::Refused { id, error } => self.push_error(id, error),
             StartResult::Work(work) => {
                 self.calls_in_flight += work.calls();
@@ -214,7 +218,7 @@ impl Exchange {
         let frontend = self.frontend.clone();
         let caller = self.caller.clone();
         done.respond(&frontend, &caller, self.options, |call, response| {
-            self.calls_in_flight -= 1;
+            self.calls_in_flight -= usize::from(!call.is_held);
             self.bytes_in_flight -= call.bytes;
             match response {
                 Ok(response) => self.push(response),

@@ -21,7 +21,7 @@
 mod exchange;
 mod replies;
 
-use crate::rpc::{REQUEST_BYTES_MAX, caller, read_options_in};
+use crate::rpc::{REQUEST_BYTES_MAX, caller, locality, read_options_in};
 use exchange::Exchange;
 #[cfg(test)]
 pub(super) use exchange::tests;
@@ -39,7 +39,7 @@ use tonic::{
     body::Body,
     codec::Codec as _,
     codegen::http::{self, header::CONTENT_TYPE},
-    metadata::{GRPC_CONTENT_TYPE, MetadataValue},
+    metadata::{GRPC_CONTENT_TYPE, MetadataMap, MetadataValue},
 };
 use tonic_prost::ProstCodec;
 
@@ -59,20 +59,25 @@ pub fn exchange(context: Arc<ServerContext>, request: http::Request<Body>) -> Bo
         refused.metadata_mut().insert(ACCEPT_ENCODING, MetadataValue::from_static("identity"));
         refused.into_http()
     } else {
-        let mut response = http::Response::new(Body::new(start(&context.frontend, &head, body)));
-        response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
-        response
+        match locality(&MetadataMap::from_headers(head.headers.clone())) {
+            Ok(locality) => {
+                let mut response = http::Response::new(Body::new(start(&context.frontend, &head, locality.zone, body)));
+                response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+                response
+            }
+            Err(error) => Status::from(error).into_http(),
+        }
     };
     Box::pin(ready(response))
 }
 
 /// Spawns the task of a stream and returns its response body.
-fn start(frontend: &Arc<Frontend>, head: &http::request::Parts, body: Body) -> ReplyBody {
+fn start(frontend: &Arc<Frontend>, head: &http::request::Parts, zone: Option<Arc<str>>, body: Body) -> ReplyBody {
     let (sender, frames) = mpsc::channel(FRAMES_WAITING_MAX);
     let replies = head.headers.get(REPLIES).and_then(|value| value.to_str().ok());
     let caller = caller(&frontend.access, &head.extensions);
     let format = ReplyFormat::negotiate(replies);
-    let exchange = Exchange::new(frontend.clone(), caller, sender, format, read_options_in(&head.headers));
+    let exchange = Exchange::new(frontend.clone(), caller, sender, format, read_options_in(&head.headers), zone);
     let decoder = ProstCodec::<StreamFrame, StreamFrame>::new().decoder();
     frontend.tasks.spawn(exchange.run(Streaming::new_request(decoder, body, None, Some(REQUEST_BYTES_MAX))));
     ReplyBody::new(frames)

@@ -25,7 +25,7 @@ pub fn write_header(header: Option<proto::RequestHeader>) -> Result<(RequestHead
         trace: header.traceparent,
         session: session(&header.session_token)?,
         epoch: header.epoch,
-        timeout: None,
+        ..RequestHeader::default()
     };
     Ok((header, ack))
 }

@@ -14,11 +14,12 @@ use super::{
 use crate::{
     access::{Caller, Need},
     error::{Error, Reason},
-    frontend::{Cost, Deadline, Intent, Pass, RequestHeader, convert::to_proto},
+    frontend::{Cost, Deadline, Intent, Locality, Pass, RequestHeader, convert::to_proto},
     services::snapshot::Moment,
 };
 use futures::{
     StreamExt as _,
+    future::BoxFuture,
     stream::{self, BoxStream},
 };
 use kvorum_analytics::{
@@ -72,6 +73,7 @@ pub struct QueryOptions {
     pub parameters: Vec<proto::QueryParameter>,
     pub form: Form,
     pub timeout: Option<Duration>,
+    pub locality: Locality,
 }
 
 /// A query that this node coordinates.
@@ -115,7 +117,8 @@ impl Queries {
             star_columns,
             ..Default::default()
         };
-        self.aggregate(caller, request, QueryOptions { at, parameters, form: Form::Logical, timeout: header.timeout })
+        let RequestHeader { timeout, locality, .. } = header;
+        self.aggregate(caller, request, QueryOptions { at, parameters, form: Form::Logical, timeout, locality })
     }
 
     pub fn aggregate(
@@ -126,7 +129,7 @@ impl Queries {
     ) -> Result<Replies<proto::SelectReply>, Error> {
         let keyspace = keyspace_of(&request.header).to_owned();
         let call = QueryCall { caller, name: "aggregate", need: Need::read(&keyspace, &[]), timeout: options.timeout };
-        self.start(call, |queries, sender| aggregate(queries, request, options, sender))
+        self.start(call, |queries, sender| aggregate_across_pauses(queries, request, options, sender))
     }
 
     pub fn filter(
@@ -247,6 +250,28 @@ impl Queries {
     }
 }
 
+/// An aggregate sends nothing before its end, so it can start again if a conversion interrupts it.
+async fn aggregate_across_pauses(
+    queries: Arc<Queries>,
+    request: proto::AggregateRequest,
+    options: QueryOptions,
+    sender: Sender<proto::SelectReply>,
+) -> Result<(), QueryFailure> {
+    let frontend = &queries.frontend;
+    loop {
+        let table = frontend.router.table();
+        let attempt: BoxFuture<'_, _> =
+            Box::pin(aggregate(queries.clone(), request.clone(), options.clone(), sender.clone()));
+        let Err(failure) = attempt.await else { return Ok(()) };
+        let Ok(keyspace) = table.keyspace(keyspace_of(&request.header)) else { return Err(failure) };
+        let error = Error::from(failure.clone());
+        let expires_at = Instant::now() + frontend.limits.request_timeout_default;
+        if frontend.hold(keyspace, &error, expires_at).await.is_none() {
+            return Err(failure);
+        }
+    }
+}
+
 async fn aggregate(
     queries: Arc<Queries>,
     request: proto::AggregateRequest,
@@ -270,11 +295,12 @@ async fn aggregate(
         star_columns: request.star_columns,
         ..Default::default()
     };
-    let QueryOptions { at, parameters, form, .. } = options;
+    let QueryOptions { at, parameters, form, locality, .. } = options;
     if request.star_columns.is_empty() && needs_star_names(&queries, &request.statement).await {
-        request.star_columns = Box::pin(star_names(&queries, &request, at.as_ref())).await?;
+        request.star_columns = Box::pin(star_names(&queries, &request, at.as_ref(), locality.clone())).await?;
     }
-    let mut prepared = PreparedQuery::with_parameters(queries.clone(), request.clone(), parameters).await?;
+    let mut prepared = PreparedQuery::with_parameters(queries.clone(), request.clone(), parameters, locality).await?;
+    let locality = prepared.resolved.locality.clone();
     let _keep_alive = match &at {
         Some(at) => Some(prepared.read_at(at).await?.keep_alive(&queries.frontend)),
         None => None,
@@ -293,13 +319,20 @@ async fn aggregate(
     }
     metrics::aggregate_answered(&scope);
     for mut reply in wire::aggregate_replies(&result, keyspace, rules, form) {
-        if reply.result.as_ref().is_some_and(|part| part.summary.is_some()) {
+        if let Some(summary) = reply.result.as_mut().and_then(|part| part.summary.as_mut()) {
+            label_receipts(&mut summary.shards, &locality);
             reply.scope = Some(scope.clone().into());
         }
         send(&sender, reply).await;
     }
     queries.runner.pool().run_if(result.answer.rows().len() > 10_000, move || drop(result)).await;
     Ok(())
+}
+
+fn label_receipts(reports: &mut [proto::ShardReport], locality: &Locality) {
+    for report in reports {
+        locality.label(report.receipt.as_mut());
+    }
 }
 
 /// Runs an aggregate on its shards, again if one is split, and with sketches if the exact one runs out of memory.
@@ -351,9 +384,10 @@ async fn star_names(
     queries: &Arc<Queries>,
     request: &proto::ShardQueryRequest,
     at: Option<&ReadAt>,
+    locality: Locality,
 ) -> Result<Vec<String>, QueryFailure> {
     let sample = proto::ShardQueryRequest { statement: STAR_SAMPLE.to_owned(), ..request.clone() };
-    let mut prepared = PreparedQuery::new(queries.clone(), sample.clone()).await?;
+    let mut prepared = PreparedQuery::with_parameters(queries.clone(), sample.clone(), Vec::new(), locality).await?;
     let _keep_alive = match at {
         Some(at) => Some(prepared.read_at(at).await?.keep_alive(&queries.frontend)),
         None => None,
@@ -379,7 +413,8 @@ async fn filter(
     let job = Job::Filter.into();
     let aggregates = NO_AGGREGATES.to_owned();
     let request = proto::ShardQueryRequest { job, rows: Some(request), aggregates, ..Default::default() };
-    let mut prepared = PreparedQuery::with_parameters(queries.clone(), request, options.parameters).await?;
+    let mut prepared =
+        PreparedQuery::with_parameters(queries.clone(), request, options.parameters, options.locality).await?;
     let _keep_alive = match &options.at {
         Some(at) => Some(prepared.read_at(at).await?.keep_alive(&queries.frontend)),
         None => None,
@@ -395,12 +430,14 @@ async fn filter(
         failure => failure,
     })?;
     while let Some((entries, receipt)) = cursor.next().await? {
-        let receipts = vec![wire::receipt(receipt, prepared.resolved.keyspace_id())];
+        let mut receipts = vec![wire::receipt(receipt, prepared.resolved.keyspace_id())];
+        prepared.resolved.locality.label(receipts.first_mut());
         let filter = Some(proto::FilterReply { entries, receipts, summary: None });
         send(&sender, proto::FilterRowsReply { filter, scope: scope.take(), warnings: Vec::new() }).await;
     }
     let reports = if options.form == Form::Logical { cursor.reports() } else { &[] };
-    let (summary, warnings) = wire::summary(&cursor.notices(), reports, prepared.resolved.keyspace_id());
+    let (mut summary, warnings) = wire::summary(&cursor.notices(), reports, prepared.resolved.keyspace_id());
+    label_receipts(&mut summary.shards, &prepared.resolved.locality);
     let filter = Some(proto::FilterReply { summary: Some(summary), ..Default::default() });
     send(&sender, proto::FilterRowsReply { filter, scope, warnings }).await;
     Ok(())

@@ -14,10 +14,12 @@ use super::{
 use crate::{
     error::{Error, Reason},
     frontend::{
-        ResolvedRequest, ScanRequest,
+        Locality, ResolvedRequest, ScanRequest,
         convert::{from_proto, to_proto, validate},
+        pause::is_paused_in,
         router::{RoutingTable, ShardRoute},
         scan_plan::{self, ScanSpec, ShardScan},
+        zone::{is_zonal, zone_of},
     },
     gossip::Rank,
     services::snapshot::{self, Moment},
@@ -54,23 +56,24 @@ pub struct PreparedQuery {
 /// Where the bindings of a query come from.
 enum BindingSource {
     /// This node fixes them, for these parameters.
-    Coordinator(Vec<proto::QueryParameter>),
+    Coordinator(Vec<proto::QueryParameter>, Locality),
     Given(Option<live::QueryBindings>),
 }
 
 impl PreparedQuery {
     /// All query methods are expressed as a shard request; for a coordinator its shard is 0.
     pub async fn new(queries: Arc<Queries>, request: proto::ShardQueryRequest) -> Result<PreparedQuery, QueryFailure> {
-        PreparedQuery::with_parameters(queries, request, Vec::new()).await
+        PreparedQuery::with_parameters(queries, request, Vec::new(), Locality::default()).await
     }
 
-    /// As [`PreparedQuery::new`], with the values of its placeholders.
+    /// As [`PreparedQuery::new`], with the values of its placeholders, and what its caller says about zones.
     pub async fn with_parameters(
         queries: Arc<Queries>,
         request: proto::ShardQueryRequest,
         parameters: Vec<proto::QueryParameter>,
+        locality: Locality,
     ) -> Result<PreparedQuery, QueryFailure> {
-        PreparedQuery::prepare(queries, request, BindingSource::Coordinator(parameters)).await
+        PreparedQuery::prepare(queries, request, BindingSource::Coordinator(parameters, locality)).await
     }
 
     /// A further part of a query, with the [`PreparedQuery::bindings`] of its first.
@@ -92,7 +95,21 @@ impl PreparedQuery {
         let executor = wire::choice(request.executor)?;
         let rows = request.rows.get_or_insert_default();
         let mut scan = from_proto::scan(rows.scan.take().unwrap_or_default())?;
-        let resolved = frontend.resolve_or_refresh(&scan.header, frontend.limits.request_timeout_default).await?;
+        scan.header.locality = match &source {
+            BindingSource::Coordinator(_, locality) => locality.clone(),
+            BindingSource::Given(bindings) => {
+                let zone = bindings.as_ref().and_then(|bindings| bindings.quorum_zone.as_deref());
+                Locality { zone: zone.map(Arc::from), is_local_quorum: zone.is_some() }
+            }
+        };
+        let wait_max = frontend.limits.request_timeout_default;
+        let mut resolved = frontend.resolve_or_refresh(&scan.header, wait_max).await?;
+        if resolved.keyspace.row.is_paused() {
+            let id = resolved.keyspace_id();
+            frontend.routes_when(wait_max, |map| !is_paused_in(map, id)).await;
+            resolved = frontend.resolve(&scan.header)?;
+        }
+        resolved.set_read_level(scan.level);
         let keyspace = &resolved.keyspace.row;
         check_merge_rule(keyspace.merge)?;
         // Without a token, `session` would not show what was acknowledged a moment ago.
@@ -120,11 +137,16 @@ impl PreparedQuery {
                 let (plan, bindings) = pool.run(move || (parse::plan(&text, &name, bindings.as_ref()), bindings)).await;
                 (Parsed { plan: plan?, constant: None }, bindings)
             }
-            BindingSource::Coordinator(parameters) => {
+            BindingSource::Coordinator(parameters, _) => {
                 let support = resolved.table.map.require(Feature::QueryRules);
                 let is_version_6 = resolved.table.map.has(Feature::WideDecimals);
-                let bindings =
+                let mut bindings =
                     wire::bindings(parameters, frontend.node.stamp(), &keyspace.options.indexes, is_version_6);
+                if resolved.locality.is_local_quorum {
+                    resolved.table.map.require(Feature::ZoneReplicas).map_err(|it| it.malformed("level"))?;
+                    let own = zone_of(&resolved.table.map, frontend.id);
+                    bindings.quorum_zone = Some(resolved.locality.zone.as_deref().unwrap_or(own).to_owned());
+                }
                 let job = move || (parse::for_coordinator(&text, &name, &bindings, support), bindings);
                 let (parsed, bindings) = pool.run(job).await;
                 (parsed?, if support.is_ok() { Some(bindings) } else { None })
@@ -269,6 +291,14 @@ impl PreparedQuery {
         }
     }
 
+    /// Whether a node is in the zone that the query prefers. Without zonal settings, all replicas share the work.
+    pub fn is_near(&self, node: NodeId) -> bool {
+        let ResolvedRequest { table, keyspace, locality, .. } = &self.resolved;
+        let own = zone_of(&table.map, self.queries.frontend.id);
+        let has_preference = locality.is_local_quorum || is_zonal(&keyspace.row);
+        !has_preference || zone_of(&table.map, node) == locality.zone.as_deref().unwrap_or(own)
+    }
+
     fn local_node(&self, route: &ShardRoute) -> Option<NodeId> {
         if route.is_local() { Some(self.queries.frontend.id) } else { None }
     }
@@ -385,7 +415,10 @@ impl PreparedQuery {
         let is_lookup = is_lookup(&self.task.plan);
         let candidates = |route: &ShardRoute| {
             let nodes = route.row.replicas.iter().filter(|replica| replica.is_member()).map(|replica| replica.node);
-            let ranked: Vec<(NodeId, Rank)> = nodes.map(|node| (node, frontend.rank(node))).collect();
+            let mut ranked: Vec<(NodeId, Rank)> = nodes.map(|node| (node, frontend.rank(node))).collect();
+            if ranked.iter().any(|(node, rank)| self.is_near(*node) && *rank != Rank::Dead) {
+                ranked.retain(|(node, _)| self.is_near(*node));
+            }
             let nodes = best_ranked(distribution, frontend.id, &ranked);
             let status = self.queries.mirrors.get(route.row.shard).map(|mirror| mirror.status());
             let mirrored = status.filter(|it| it.state == MirrorState::Ready).map(|it| it.rows);

@@ -82,6 +82,7 @@ pub fn bindings(
         r#type: index.kind.clone(),
     };
     live::QueryBindings {
+        quorum_zone: None,
         parameters,
         now_micros: now.ms() as i64 * 1_000,
         indexes: indexes.iter().map(field).collect(),

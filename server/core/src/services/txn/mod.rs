@@ -28,7 +28,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::{BoxFuture, try_join_all};
-use kvorum_api::{KeyspaceId, Mode, Permission, ReadAt, ShardId, limits::KEY_BYTES_MAX, proto};
+use kvorum_api::{KeyspaceId, Mode, Permission, ReadAt, ShardId, WriteError, limits::KEY_BYTES_MAX, proto};
 use kvorum_consensus::metadata::ShardStage;
 use kvorum_consensus::txn::{
     Action, Lease, LeaseId, LeaseInfo, Leases, PageRead, PendingPart, PendingState, Reply, Request, Reservation,
@@ -91,7 +91,12 @@ impl<'a> TxnCall<'a> {
             let bytes = cost_bytes(operations) + token_bytes;
             let mut call = self.admit(operations.iter().flat_map(TxnOperation::intents), bytes)?;
             let reads = ReadMemory::reserve(self, operations, &mut call.timeout).await?;
-            let reply = call.transact(request, &self.trace).await?;
+            let reply = if call.converting(operations).is_empty() {
+                call.transact(request, &self.trace).await?
+            } else {
+                let attempts: BoxFuture<'_, _> = Box::pin(call.transact_across_pauses(request, &self.trace));
+                attempts.await?
+            };
             if let Some(reads) = reads {
                 reads.settle(self, &reply)?;
             }
@@ -125,8 +130,16 @@ impl<'a> TxnCall<'a> {
     ) -> Result<Vec<Option<Bytes>>, Error> {
         let work = async {
             let bytes = read.key.len() + size_of_val(read.ids.as_slice());
-            let call = self.admit([Intent::Grant(Need::read(keyspace, &read.key))], bytes)?;
-            call.read_pages(keyspace, read, at).await
+            let mut call = self.admit([Intent::Grant(Need::read(keyspace, &read.key))], bytes)?;
+            let expires_at = Instant::now() + call.timeout;
+            loop {
+                let used = Vec::from_iter(self.frontend.router.table().keyspace(keyspace).ok().cloned());
+                let error = match call.read_pages(keyspace, read.clone(), at).await {
+                    Ok(pages) => return Ok(pages),
+                    Err(error) => error,
+                };
+                call.hold(&used, error, expires_at).await?;
+            }
         };
         self.counted(Op::Txn, work).await
     }
@@ -137,9 +150,17 @@ impl<'a> TxnCall<'a> {
         let work = async {
             request::check_size(&self.frontend.node.map(), &keys)?;
             let intents = keys.iter().map(|it| Intent::Grant(Need { action: Permission::Write, ..it.need_to_read() }));
-            let call = self.admit(intents, cost_bytes(&keys))?;
-            let actions = call.actions(keys).await?;
-            Ok(call.transactions().reserve(actions, call.timeout).await?.encode())
+            let mut call = self.admit(intents, cost_bytes(&keys))?;
+            let expires_at = Instant::now() + call.timeout;
+            loop {
+                let converting = call.converting(&keys);
+                let actions = call.actions(keys.clone()).await?;
+                let error = match call.transactions().reserve(actions, call.timeout).await {
+                    Ok(reservation) => return Ok(reservation.encode()),
+                    Err(error) => Error::from(error),
+                };
+                call.hold(&converting, error, expires_at).await?;
+            }
         };
         self.counted(Op::Reserve, work).await
     }
@@ -234,9 +255,51 @@ impl<'a> OpenCall<'a> {
         self.frontend.node.transactions()
     }
 
+    /// The keyspaces of these operations that are being converted.
+    fn converting(&self, operations: &[TxnOperation]) -> Vec<Arc<Keyspace>> {
+        let mut keyspaces = self.frontend.router.table().converting.clone();
+        keyspaces.retain(|keyspace| operations.iter().any(|operation| operation.keyspace == keyspace.row.name));
+        keyspaces
+    }
+
+    /// Returns once the call can be repeated, if the conversion of one of `keyspaces` has caused `error`.
+    async fn hold(&mut self, keyspaces: &[Arc<Keyspace>], error: Error, expires_at: Instant) -> Result<(), Error> {
+        let mut may_repeat = false;
+        for keyspace in keyspaces {
+            may_repeat |= self.frontend.hold(keyspace, &error, expires_at).await.is_some();
+        }
+        self.timeout = expires_at.saturating_duration_since(Instant::now());
+        if may_repeat { Ok(()) } else { Err(error) }
+    }
+
+    /// As [`OpenCall::transact`], with a copy of the request for each attempt.
+    async fn transact_across_pauses(
+        &mut self,
+        request: TxnRequest,
+        trace: &str,
+    ) -> Result<proto::TransactReply, Error> {
+        let expires_at = Instant::now() + self.timeout;
+        loop {
+            let converting = self.converting(&request.operations);
+            let paused = converting.iter().find(|it| it.row.is_paused()).map(|it| it.shards()[0].row.shard);
+            let error = match paused {
+                // It takes no locks in other keyspaces meanwhile.
+                Some(shard) => Error::from(WriteError::paused(shard)),
+                None => match self.transact(request.clone(), trace).await {
+                    Ok(reply) => return Ok(reply),
+                    Err(error) => error,
+                },
+            };
+            self.hold(&converting, error, expires_at).await?;
+            if request.conflicts_with_pause {
+                return Err(TxnError::Conflict.into());
+            }
+        }
+    }
+
     async fn transact(&self, request: TxnRequest, trace: &str) -> Result<proto::TransactReply, Error> {
         let frontend = self.frontend;
-        let TxnRequest { operations, id, reservation, mut stamp, omits_deleted_values } = request;
+        let TxnRequest { operations, id, reservation, mut stamp, omits_deleted_values, .. } = request;
         let mut id = id.map(validate::request_id).transpose()?;
         if let Some(id) = &mut id {
             let reveals_value = operations.iter().any(|operation| operation.step.reveals_value());

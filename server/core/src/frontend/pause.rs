@@ -1,0 +1,150 @@
+//! Requests that meet a conversion: they are held during its pause, and then go to the keyspace that has the name.
+//!
+//! ```text
+//!   paused, by the map or by a shard ─▶ wait ─┬─ reopened or replaced ─▶ resolve the name again, and repeat
+//!                                             └─ near the deadline ────▶ the paused error, which clients retry
+//! ```
+//!
+//! A call of a frame is repeated by its client, so only its error is held. That error matters: a released client drops
+//! its request id, as an AP keyspace requires, only if its *first* attempt gets `REQUEST_ID_EXPIRED`.
+//!
+//! **Invariant.** Only a request without effect is repeated. The shards' fences keep requests out, not this file.
+
+use super::{Deadline, Frontend, RequestHeader, ResolvedRequest, recall, router::Keyspace};
+use crate::error::{Error, Reason};
+use futures::future::BoxFuture;
+use kvorum_api::{Effect, KeyspaceId, ShardId, WriteError};
+use kvorum_consensus::metadata::ClusterMap;
+use std::{sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep};
+
+/// A hold ends so long before the deadline, so that the caller learns that the request had no effect.
+const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(250);
+/// How often a replica is tried that is still closed although the map has reopened it.
+const REOPEN_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How the wait for a pause ended.
+pub enum PauseEnd {
+    Reopened,
+    Replaced(Arc<Keyspace>),
+    /// The deadline is near, or the node drains.
+    Abandoned,
+}
+
+impl PauseEnd {
+    /// The answer to a request that met the pause at `shard`, and that its caller must repeat.
+    pub fn error(&self, shard: ShardId, has_id: bool) -> WriteError {
+        match self {
+            PauseEnd::Reopened | PauseEnd::Abandoned => WriteError::paused(shard),
+            PauseEnd::Replaced(successor) if has_id && recall::refuses_ids(&successor.row) => recall::id_refused(),
+            PauseEnd::Replaced(successor) => WriteError::StaleEpoch {
+                shard,
+                epoch: successor.shards()[0].row.epoch,
+                why: "its keyspace was converted, and has new shards: send the request again".to_owned(),
+            },
+        }
+    }
+}
+
+/// Whether a request must wait. An `epoch` above those of all shards is that of their successors: the caller knows of
+/// a swap that this node does not.
+#[inline]
+pub(super) fn must_wait(keyspace: &Keyspace, epoch: u64) -> bool {
+    keyspace.row.is_converting()
+        && (keyspace.row.is_paused() || keyspace.shards().iter().all(|route| route.row.epoch < epoch))
+}
+
+pub fn is_paused_in(map: &ClusterMap, keyspace: KeyspaceId) -> bool {
+    map.keyspaces.get(&keyspace).is_some_and(|row| row.is_paused())
+}
+
+/// Whether a pause or a swap may have caused an error. A node that has seen the swap refuses the levels, ids, tokens
+/// and shards of the old keyspace.
+fn may_be_interrupted(keyspace: &Keyspace, error: &Error) -> bool {
+    let is_mismatch = matches!(
+        error.reason(),
+        Reason::LevelNotOffered
+            | Reason::Malformed
+            | Reason::RequestIdExpired
+            | Reason::ShardUnavailable
+            | Reason::SnapshotNotFound
+    );
+    error.effect() == Effect::None && (error.is_paused() || (is_mismatch && keyspace.row.is_converting()))
+}
+
+impl Frontend {
+    /// The keyspace that a conversion has put in the place of this one.
+    #[must_use]
+    pub fn successor_of(&self, keyspace: &Keyspace) -> Option<Arc<Keyspace>> {
+        let row = &keyspace.row;
+        let current = self.router.table().keyspace(&row.name).ok()?.clone();
+        if current.row.id != row.id && current.row.origin() == row.origin() { Some(current) } else { None }
+    }
+
+    /// Waits for the end of a pause that a request has met.
+    pub(super) async fn wait_out_pause(&self, keyspace: &Keyspace, expires_at: Instant) -> PauseEnd {
+        let time_left = expires_at.saturating_duration_since(Instant::now()).saturating_sub(DEADLINE_MARGIN);
+        let id = keyspace.row.id;
+        let waiting = async {
+            if !keyspace.row.is_paused() {
+                // Either this node's map has not seen the pause, or the shard has not seen its end.
+                drop(Box::pin(self.node.catch_up_with_map(CATCH_UP_TIMEOUT)).await);
+                sleep(REOPEN_INTERVAL).await;
+            }
+            let mut maps = self.node.metadata().watch_routing();
+            maps.wait_for(|map| !is_paused_in(map, id)).await.is_ok()
+        };
+        let has_ended = tokio::select! {
+            biased;
+            () = sleep(time_left) => false,
+            () = self.wait_for_drain() => false,
+            has_ended = waiting => has_ended,
+        };
+        if !has_ended {
+            return PauseEnd::Abandoned;
+        }
+        self.refresh_routes();
+        self.successor_of(keyspace).map_or(PauseEnd::Reopened, PauseEnd::Replaced)
+    }
+
+    /// Holds a request that has failed with `error`, if a conversion of `keyspace` is the cause. `None` if the error
+    /// stands; otherwise the request can be repeated.
+    pub fn hold<'a>(
+        &'a self,
+        keyspace: &'a Keyspace,
+        error: &'a Error,
+        expires_at: Instant,
+    ) -> BoxFuture<'a, Option<PauseEnd>> {
+        // Boxed, so that this rare path does not enlarge every request's future.
+        Box::pin(async move {
+            if !may_be_interrupted(keyspace, error) {
+                return None;
+            }
+            match self.wait_out_pause(keyspace, expires_at).await {
+                PauseEnd::Abandoned => None,
+                PauseEnd::Reopened if !error.is_paused() => None,
+                end => Some(end),
+            }
+        })
+    }
+
+    /// [`Frontend::hold`], and then prepares the request's next attempt.
+    ///
+    /// # Errors
+    /// `error` if that stands, or the header does not suit the new keyspace.
+    pub async fn resolve_after_pause(
+        &self,
+        header: &RequestHeader,
+        resolved: &mut ResolvedRequest,
+        deadline: &mut Deadline,
+        error: Error,
+    ) -> Result<(), Error> {
+        if self.hold(&resolved.keyspace, &error, deadline.expires_at).await.is_none() {
+            return Err(error);
+        }
+        *resolved = ResolvedRequest { trace: resolved.trace.clone(), ..self.resolve(header)? };
+        deadline.restart();
+        Ok(())
+    }
+}
