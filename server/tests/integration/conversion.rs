@@ -39,6 +39,13 @@ async fn planned(cluster: &Cluster, arguments: &str) -> Value {
     .await
 }
 
+/// Converts a keyspace to its end. A busy machine must not make it give up its pauses.
+pub(crate) async fn convert_now(cluster: &Cluster, arguments: &str) {
+    planned(cluster, arguments).await;
+    let status = json(cluster, &format!("keyspace convert {arguments} --pause-max 10s --yes")).await;
+    assert_eq!(status["stage"], "done");
+}
+
 async fn until_printed(cluster: &Cluster, line: &str, part: &str) {
     wait_until(part, || async {
         let tried = run(cluster, line).await;
@@ -77,9 +84,7 @@ async fn carts_go_to_ap_and_back_with_every_acknowledged_write() {
             [("carts --mode ap --shard-by hash:2", "mode ap, 2 shards"), ("carts --mode cp", "mode cp, 2 shards")]
         {
             more_writes().await;
-            planned(&cluster, arguments).await;
-            let status = json(&cluster, &format!("keyspace convert {arguments} --pause-max 10s --yes")).await;
-            assert_eq!(status["stage"], "done");
+            convert_now(&cluster, arguments).await;
             until_printed(&cluster, "keyspace describe carts", described).await;
         }
         more_writes().await;

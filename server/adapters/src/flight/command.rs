@@ -9,9 +9,10 @@ use kvorum_api::{
     proto::{self, read_level::Kind, shard_query_request::Job},
     snapshot::time_text,
     units,
+    zone::LOCAL_QUORUM_LEVEL,
 };
 use kvorum_server_core::{
-    frontend::{Locality, ReadOptions, zone::LOCAL_QUORUM},
+    frontend::{Locality, ReadOptions},
     services::query::{NO_AGGREGATES, isolation::Scope},
 };
 use serde::{
@@ -265,7 +266,7 @@ impl Read {
     }
 
     pub fn locality(&self) -> Locality {
-        let is_local_quorum = self.level.as_deref() == Some(LOCAL_QUORUM);
+        let is_local_quorum = self.level.as_deref() == Some(LOCAL_QUORUM_LEVEL);
         Locality { zone: self.zone.as_deref().map(Into::into), is_local_quorum }
     }
 
@@ -289,7 +290,7 @@ fn level(text: &str) -> Result<proto::ReadLevel, Refused> {
         let staleness_ms_max = staleness.as_millis().try_into().map_err(|_| unknown())?;
         return Ok(proto::ReadLevel { kind: Kind::Bounded.into(), staleness_ms_max });
     }
-    let text = if text == LOCAL_QUORUM { "quorum" } else { text };
+    let text = if text == LOCAL_QUORUM_LEVEL { "quorum" } else { text };
     match Kind::from_str_name(&text.to_ascii_uppercase()) {
         None | Some(Kind::Bounded) => Err(unknown()),
         Some(kind) => Ok(proto::ReadLevel { kind: kind.into(), staleness_ms_max: 0 }),

@@ -23,7 +23,8 @@ use kvorum_api::{
 };
 use kvorum_consensus::snapshot::{KeepAlive, OpenRequest};
 use kvorum_server_core::{
-    frontend::{Frontend, router::ShardRoute},
+    frontend::{Frontend, ResolvedRequest, router::ShardRoute, zone::is_near},
+    gossip::Rank,
     services::query::{
         Queries, QueryFailure,
         coordinator::{self, FilterCursor},
@@ -165,6 +166,7 @@ pub struct ReadPlan {
     /// The shards within the bounds.
     pub routes: Vec<Arc<ShardRoute>>,
     pub scope: Scope,
+    resolved: ResolvedRequest,
     layout: Arc<Layout>,
     /// How many rows it selects at least.
     rows: u64,
@@ -186,7 +188,7 @@ impl ReadPlan {
                 let fix = "name fewer columns, or shorten the filter";
                 return Err(over_limit("the tickets", bytes, "tickets_bytes_max", TICKETS_BYTES_MAX, fix));
             }
-            let locations = locations(frontend, route, index, scheme);
+            let locations = locations(frontend, &self.resolved, route, index, scheme);
             endpoints.push(FlightEndpoint { ticket: Some(Opaque { bytes: encoded.into() }), locations });
         }
         let schema = self.layout.schema_bytes();
@@ -304,7 +306,7 @@ async fn plan_in(
     let layout = Layout::of(&queries.runner, &ticket).await?;
     counts.resolve(&layout.plan)?;
     let routes = prepared.shards(QueryDistribution::Affinity)?.routes().cloned().collect();
-    Ok(ReadPlan { ticket, routes, scope, layout, rows: counts.profile.rows })
+    Ok(ReadPlan { ticket, routes, scope, resolved: prepared.resolved.clone(), layout, rows: counts.profile.rows })
 }
 
 fn over_limit(field: &'static str, actual: usize, limit: &'static str, max: usize, fix: &'static str) -> Refused {
@@ -390,13 +392,22 @@ async fn first_fields(source: &Source<'_>, read: &Read) -> Result<Vec<String>, Q
     Ok(runner.pool().run(fields).await)
 }
 
-/// The replicas of a shard, best-ranked first. Clients take the first, so it differs from shard to shard.
-fn locations(frontend: &Frontend, route: &ShardRoute, index: usize, scheme: &str) -> Vec<Location> {
+/// The replicas of a shard, near and best-ranked first. Clients take the first, so it differs from shard to shard.
+fn locations(
+    frontend: &Frontend,
+    resolved: &ResolvedRequest,
+    route: &ShardRoute,
+    index: usize,
+    scheme: &str,
+) -> Vec<Location> {
     let mut nodes: Vec<_> = route.row.replicas.iter().filter(|it| it.is_member()).map(|it| it.node).collect();
     nodes.sort_unstable();
     let turn = index % nodes.len().max(1);
     nodes.rotate_left(turn);
-    nodes.sort_by_cached_key(|node| frontend.rank(*node));
+    nodes.sort_by_cached_key(|node| {
+        let rank = frontend.rank(*node);
+        (rank == Rank::Dead, !is_near(resolved, frontend.id, *node), rank)
+    });
     let table = frontend.router.table();
     let rows = nodes.iter().filter_map(|node| table.map.nodes.get(node)).filter(|row| !row.client.is_empty());
     rows.map(|row| Location { uri: format!("{scheme}://{}", row.client) }).collect()

@@ -24,7 +24,7 @@ fn fixture() -> Fixture {
     Fixture::new(map, "")
 }
 
-fn call(fixture: &Fixture) -> call::Call {
+pub(super) fn call(fixture: &Fixture) -> call::Call {
     let caller = rpc::caller(&fixture.frontend.access, &Default::default());
     call::Call { frontend: fixture.frontend.clone(), caller, metadata: Default::default() }
 }
@@ -35,17 +35,17 @@ fn header(keyspace: &str, write_ack: &str) -> Option<proto::RequestHeader> {
     Some(proto::RequestHeader { keyspace, write_ack, ..proto::RequestHeader::default() })
 }
 
-fn put(keyspace: &str, ack: &str, put: proto::Put) -> proto::PutRequest {
+pub(super) fn put(keyspace: &str, ack: &str, put: proto::Put) -> proto::PutRequest {
     let put = Some(proto::Put { key: "k".into(), value: "v".into(), ..put });
     proto::PutRequest { header: header(keyspace, ack), request_id: None, put }
 }
 
-fn get(keyspace: &str, ack: &str, kind: Kind) -> proto::GetRequest {
+pub(super) fn get(keyspace: &str, ack: &str, kind: Kind) -> proto::GetRequest {
     let level = Some(proto::ReadLevel { kind: kind.into(), staleness_ms_max: 0 });
     proto::GetRequest { header: header(keyspace, ack), key: "k".into(), level, at: None }
 }
 
-fn refused<T: std::fmt::Debug>(result: Result<T, impl Into<Status>>) -> (String, String) {
+pub(super) fn refused<T: std::fmt::Debug>(result: Result<T, impl Into<Status>>) -> (String, String) {
     let status: Status = result.expect_err("must be refused").into();
     let info = status.get_details_error_info().unwrap();
     assert_eq!(info.metadata["effect"], "none", "{status:?}");

@@ -15,6 +15,8 @@ mod element_limit;
 mod error_tests;
 mod kv;
 mod methods;
+#[cfg(test)]
+mod pause_tests;
 mod query;
 mod shard_watch;
 mod stream;

@@ -15,10 +15,10 @@ use hyper::{
     header,
     http::request::Parts,
 };
-use kvorum_api::{Feature, ReadAt, ReadLevel, Stamp, WriteAck, limits};
+use kvorum_api::{Feature, ReadAt, ReadLevel, Stamp, WriteAck, limits, zone::LOCAL_QUORUM_LEVEL};
 use kvorum_server_core::{
     access::{Caller, Denial},
-    frontend::{Frontend, Locality, ReadOptions, RequestHeader, RequestId, zone::LOCAL_QUORUM},
+    frontend::{Frontend, Locality, ReadOptions, RequestHeader, RequestId},
     services::{admin::AdminCall, txn::TxnCall},
     tls::ClientConnection,
 };
@@ -75,7 +75,7 @@ fn parse_level(text: &str) -> Result<ReadLevel, String> {
         "session" => Ok(ReadLevel::Session),
         "local" => Ok(ReadLevel::Local),
         "one" => Ok(ReadLevel::One),
-        "quorum" | LOCAL_QUORUM => Ok(ReadLevel::Quorum),
+        "quorum" | LOCAL_QUORUM_LEVEL => Ok(ReadLevel::Quorum),
         "all" => Ok(ReadLevel::All),
         _ => {
             Err("use linearizable or local (cp); one, local_quorum, quorum or all (ap); session or bounded:TIME"
@@ -294,7 +294,7 @@ impl<'a> Request<'a> {
             timeout: self.timeout()?,
             locality: Locality {
                 zone: self.parse("zone", |text| Ok(Arc::<str>::from(text)))?,
-                is_local_quorum: self.parameter("level")? == Some(LOCAL_QUORUM.as_bytes()),
+                is_local_quorum: self.parameter("level")? == Some(LOCAL_QUORUM_LEVEL.as_bytes()),
             },
             ..RequestHeader::of(self.keyspace()?)
         })

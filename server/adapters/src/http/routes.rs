@@ -141,7 +141,7 @@ const PUT: Route = Route::new("PUT", KEY, "Kv/Put", Handler::Put).about("Write a
 );
 const DELETE: Route = Route::new("DELETE", KEY, "Kv/Delete", Handler::Delete)
     .about("Delete a key", WRITTEN)
-    .takes(Input::None, "ack timeout If-Match If-None-Match Idempotency-Key Kvorum-Session Kvorum-Context");
+    .takes(Input::None, "ack zone timeout If-Match If-None-Match Idempotency-Key Kvorum-Session Kvorum-Context");
 const HEAD: Route = Route::new("HEAD", KEY, "Kv/Get", Handler::Get)
     .about("Read the version and size of a key", &[(200, "Found"), (304, "Unchanged")])
     .takes(Input::None, READ);
@@ -150,7 +150,7 @@ const INCREMENT: Route = Route::new("POST", KEY, "Kv/Increment", Handler::Increm
     .takes(Input::None, "increment ttl ack zone timeout Idempotency-Key Kvorum-Session");
 const CHANGE_SET: Route = Route::new("PATCH", KEY, "Kv/Batch", Handler::ChangeSet)
     .about("Add an element to a set, or remove one", WRITTEN)
-    .takes(Input::Json("SetChange", LARGE_JSON_BYTES_MAX), "ack timeout Kvorum-Session");
+    .takes(Input::Json("SetChange", LARGE_JSON_BYTES_MAX), "ack zone timeout Kvorum-Session");
 
 /// The most frequent come first.
 #[rustfmt::skip]

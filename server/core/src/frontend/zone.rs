@@ -4,12 +4,9 @@
 //! exception is a write for which neither its caller nor its keyspace names zones: it fails over to any replica.
 
 use super::{ResolvedRequest, convert::malformed, dispatch::RouteError, router::ShardRoute};
-use kvorum_api::{Feature, Mode, NodeId, ReadLevel, WriteAck, proto};
+use kvorum_api::{Feature, Mode, NodeId, ReadLevel, WriteAck, proto, zone::LOCAL_QUORUM_LEVEL};
 use kvorum_consensus::metadata::{ClusterMap, KeyspaceRow};
 use std::sync::Arc;
-
-/// The name of the read level, which [`ReadLevel`] lacks.
-pub const LOCAL_QUORUM: &str = "local_quorum";
 
 /// Why a node neither serves nor forwards a request.
 pub(super) const OTHER_ZONE: &str = "the request is for the local_quorum of another zone: send it to a node there";
@@ -31,7 +28,7 @@ impl Locality {
         if self.is_local_quorum
             && let Some(receipt) = receipt
         {
-            LOCAL_QUORUM.clone_into(&mut receipt.level);
+            LOCAL_QUORUM_LEVEL.clone_into(&mut receipt.level);
         }
     }
 }
@@ -61,6 +58,14 @@ pub(super) fn is_local_write(resolved: &ResolvedRequest, ack: Option<WriteAck>) 
     row.mode == Mode::Ap
         && ack.unwrap_or(row.write_ack) == WriteAck::LocalQuorum
         && (resolved.locality.zone.is_some() || is_zonal(row))
+}
+
+/// Whether `node` is in the zone that a query from `here` prefers. Without zonal settings, all replicas share the work.
+pub fn is_near(resolved: &ResolvedRequest, here: NodeId, node: NodeId) -> bool {
+    let ResolvedRequest { table, keyspace, locality, .. } = resolved;
+    let own = zone_of(&table.map, here);
+    let has_preference = locality.zone.is_some() || locality.is_local_quorum || is_zonal(&keyspace.row);
+    !has_preference || zone_of(&table.map, node) == locality.zone.as_deref().unwrap_or(own)
 }
 
 /// Checks that the request's zone has a replica of the shard, and is the zone of `here`.

@@ -9,10 +9,9 @@ use crate::{
         convert::routing,
         pause::is_paused_in,
         router::{Keyspace, RoutingTable},
-        zone,
     },
 };
-use kvorum_api::{Mode, ReadError, Stamp, proto};
+use kvorum_api::{Mode, ReadError, Stamp, proto, zone::LOCAL_QUORUM_LEVEL};
 use std::time::Duration;
 
 /// How long a handshake waits for the end of a pause. Its client may have learned of the swap from another node, and
@@ -96,7 +95,7 @@ fn keyspace(table: &RoutingTable, keyspace: &Keyspace) -> proto::Keyspace {
         shards: keyspace.shards().iter().map(|route| routing::shard(table, route)).collect(),
         shard_by: row.sharding.to_string(),
         read_level: if row.options.zones.reads_locally {
-            zone::LOCAL_QUORUM.to_owned()
+            LOCAL_QUORUM_LEVEL.to_owned()
         } else {
             row.read_level.to_string()
         },

@@ -104,6 +104,8 @@ fn check_serves(server: &Server, request: &ForwardedBatch) -> std::result::Resul
     if frontend.node.map().revision < request.revision || frontend.is_draining() || frontend.check_time().is_err() {
         return Err(Decline::Other);
     }
+    // A conversion's floor must cover the id, or a sender that settles after the swap would not look in this shard.
+    frontend.advance_clock(request.note.request.first_sent).map_err(|_| Decline::Other)?;
     let route = server.route_of(request.db as usize, &request.note.key).ok_or(Decline::Other)?;
     match server.leader_of(&route) {
         Some(leader) if leader == frontend.id => Ok(()),

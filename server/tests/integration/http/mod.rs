@@ -6,6 +6,7 @@ mod clients;
 mod collections;
 mod console;
 mod consumers;
+mod conversions;
 mod data;
 mod drops;
 mod indexes;

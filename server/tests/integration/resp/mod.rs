@@ -10,6 +10,7 @@ mod cache_settings;
 mod clients;
 mod collection_commands;
 mod collections;
+mod conversions;
 mod differential;
 mod differential_collections;
 mod differential_pubsub;

@@ -6,7 +6,7 @@ import { base64, bytesOf, document as documentText, plural, shown, size, time } 
 
 const PAGE_KEYS = 50;
 const CHANGES_MAX = 100;
-const LEVELS = { cp: ["linearizable", "local"], ap: ["one", "quorum", "all"] };
+const LEVELS = { cp: ["linearizable", "local"], ap: ["one", "local_quorum", "quorum", "all"] };
 
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 const collectionText = ({ type, count, summary }) =>

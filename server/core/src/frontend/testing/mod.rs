@@ -168,6 +168,11 @@ pub struct Fixture {
 impl Fixture {
     /// `limits` is the TOML body of the `[limits]` section.
     pub fn new(map: ClusterMap, limits: &str) -> Fixture {
+        Fixture::with_stale_routes(map.clone(), map, limits)
+    }
+
+    /// Requests are routed by `routed` until one refreshes the routes, and so finds `map`.
+    pub fn with_stale_routes(routed: ClusterMap, map: ClusterMap, limits: &str) -> Fixture {
         let local = map.shards.keys().filter(|shard| map.replica_on(**shard, LOCAL_NODE).is_some());
         let shards: BTreeMap<_, _> = local.map(|shard| (*shard, FakeShard::new(*shard, map.mode_of(*shard)))).collect();
         let config = Config::parse(Some(&format!("[limits]\n{limits}")), []).unwrap();
@@ -176,7 +181,7 @@ impl Fixture {
             LOCAL_NODE,
             Arc::new(move |shard| known.get(&shard).map(|shard| shard.clone() as Arc<dyn Replicator>)),
         );
-        router.update(&Arc::new(map.clone()));
+        router.update(&Arc::new(routed));
         let node = node(map);
         let access = Access::new(&config, &node, LOCAL_NODE, Clock::new(|| NOW_MS), Box::new(Vec::new)).unwrap();
         let forwarder = Forwarder::new(LOCAL_NODE, &config);

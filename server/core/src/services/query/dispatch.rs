@@ -19,7 +19,7 @@ use crate::{
         pause::is_paused_in,
         router::{RoutingTable, ShardRoute},
         scan_plan::{self, ScanSpec, ShardScan},
-        zone::{is_zonal, zone_of},
+        zone::{is_near, zone_of},
     },
     gossip::Rank,
     services::snapshot::{self, Moment},
@@ -291,14 +291,6 @@ impl PreparedQuery {
         }
     }
 
-    /// Whether a node is in the zone that the query prefers. Without zonal settings, all replicas share the work.
-    pub fn is_near(&self, node: NodeId) -> bool {
-        let ResolvedRequest { table, keyspace, locality, .. } = &self.resolved;
-        let own = zone_of(&table.map, self.queries.frontend.id);
-        let has_preference = locality.is_local_quorum || is_zonal(&keyspace.row);
-        !has_preference || zone_of(&table.map, node) == locality.zone.as_deref().unwrap_or(own)
-    }
-
     fn local_node(&self, route: &ShardRoute) -> Option<NodeId> {
         if route.is_local() { Some(self.queries.frontend.id) } else { None }
     }
@@ -416,8 +408,8 @@ impl PreparedQuery {
         let candidates = |route: &ShardRoute| {
             let nodes = route.row.replicas.iter().filter(|replica| replica.is_member()).map(|replica| replica.node);
             let mut ranked: Vec<(NodeId, Rank)> = nodes.map(|node| (node, frontend.rank(node))).collect();
-            if ranked.iter().any(|(node, rank)| self.is_near(*node) && *rank != Rank::Dead) {
-                ranked.retain(|(node, _)| self.is_near(*node));
+            if ranked.iter().any(|(node, rank)| is_near(&self.resolved, frontend.id, *node) && *rank != Rank::Dead) {
+                ranked.retain(|(node, _)| is_near(&self.resolved, frontend.id, *node));
             }
             let nodes = best_ranked(distribution, frontend.id, &ranked);
             let status = self.queries.mirrors.get(route.row.shard).map(|mirror| mirror.status());
