@@ -78,6 +78,7 @@ fn every_refused() -> Vec<Refused> {
         Refused::StampAhead { ahead_ms: 2, max_ms: 1 },
         Refused::out_of_memory(ShardId(1)),
         Refused::backlog_full(ShardId(1)),
+        Refused::read_only(),
         Refused::wrong_type("p"),
         Refused::collection_not_accepted(b"k", kvorum_api::collection::Kind::List),
     ]
