@@ -9,14 +9,16 @@
 //! - `txn`: transactions across CP shards, and leases.
 //! - `snapshot`: snapshots of CP keyspaces, and reads in the past.
 //! - `consumer`: delivery of the changelog to durable consumers.
+//! - `conversion`: the online copy of a keyspace into another mode or sharding.
 //! - `feed`: the change feed of a replica, for watches, caches and mirrors.
 //! - `ordered_watch`: that feed in version order, for watches of whole transactions.
 //! - `load`: request sampling, for hot keys and automatic splits.
 //! - `net`: peer RPCs, handshakes and fencing.
 //! - `clock`: the hybrid logical clock and skew detection.
 //!
-//! Imports point one way: `node`, then `snapshot`, then `consumer`, `recovery`, `txn` and `replicas`, then `cp`, `ap`,
-//! `metadata` and `hard_state`, then `context`, `net`, `clock` and the other shared modules. The tidy test checks this.
+//! Imports point one way: `node`, then `conversion` and `snapshot`, then `consumer`, `recovery`, `txn` and `replicas`,
+//! then `cp`, `ap`, `metadata` and `hard_state`, then `context`, `net`, `clock` and the other shared modules. The tidy
+//! test checks this.
 //!
 //! **Invariant.** This crate opens no files or sockets and uses no ambient wall clock or randomness. All of that comes
 //! from [`Env`].
@@ -28,6 +30,7 @@ pub mod clock;
 pub mod config;
 pub mod consumer;
 pub mod context;
+pub mod conversion;
 pub mod cp;
 mod demand;
 mod disk_reserve;

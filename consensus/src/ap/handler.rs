@@ -81,6 +81,7 @@ pub(super) async fn handle(replica: &ApReplica, message: Incoming) -> Result<Byt
         | MessageKind::Load
         | MessageKind::Consumer
         | MessageKind::FetchRows
+        | MessageKind::Conversion
         | MessageKind::Recover
         | MessageKind::Heartbeats => Err(ApError::WrongKind(message.kind)),
     }

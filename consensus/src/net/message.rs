@@ -76,6 +76,8 @@ pub enum MessageKind {
     HighestStamp = 32,
     /// From a damaged replica: requests rows in place of its own. From feature version 6 on.
     FetchRows = 33,
+    /// Node to node: a step of a keyspace's conversion. From feature version 6 on.
+    Conversion = 34,
 }
 
 impl MessageKind {
@@ -116,6 +118,7 @@ impl MessageKind {
             31 => MessageKind::Consumer,
             32 => MessageKind::HighestStamp,
             33 => MessageKind::FetchRows,
+            34 => MessageKind::Conversion,
             _ => return None,
         })
     }

@@ -67,6 +67,7 @@ pub(super) async fn respond(node: &Node, request: VerifiedRequest) -> Bytes {
         MessageKind::Consumer => {
             Box::pin(node.consumers.handle(request.envelope.payload.clone())).await.map_err(refused)
         }
+        MessageKind::Conversion => node.conversions.handle(request.envelope.payload.clone()).await.map_err(refused),
         MessageKind::FetchRows => Box::pin(node.row_source.handle(&node.replicas, &request)).await.map_err(refused),
         MessageKind::Recover => Participant::new(&node.reconciler).handle(&request).await.map_err(refused),
     };

@@ -41,6 +41,7 @@ use crate::{
     config::ReplicaRow,
     consumer::Consumers,
     context::NodeContext,
+    conversion::Conversions,
     cp::service::log_ahead_reason,
     env::{Clock, Env},
     hard_state::HardStateWriter,
@@ -132,7 +133,8 @@ pub struct Node {
     replicas: Arc<ReplicaRegistry>,
     metadata: Arc<MetadataService>,
     reconciler: Arc<Reconciler>,
-    transactions: Transactions,
+    transactions: Arc<Transactions>,
+    conversions: Conversions,
     snapshots: Snapshots,
     consumers: Consumers,
     server_calls: ServerCalls,
@@ -204,7 +206,7 @@ impl Node {
         let metadata = MetadataService::new(&context, config.bootstrap, config.map);
         let replicas = Arc::new(ReplicaRegistry::new(Arc::clone(&context), hard_state.erased_serial()));
         let hard_state = Arc::new(hard_state);
-        let transactions = Transactions::new(&context, &replicas, &metadata);
+        let transactions = Arc::new(Transactions::new(&context, &replicas, &metadata));
         let integrity = context.env.engine.integrity();
         Ok(Arc::new(Node {
             static_shards: config.shards,
@@ -220,6 +222,7 @@ impl Node {
                 Arc::clone(&hard_state),
             )),
             snapshots: Snapshots::new(transactions.coordinator.clone()),
+            conversions: Conversions::new(&replicas, &metadata, &transactions),
             transactions,
             consumers: Consumers::new(&replicas, &metadata),
             server_calls: ServerCalls::new(&context, &metadata),
@@ -329,6 +332,11 @@ impl Node {
     /// The service of durable consumers.
     pub fn consumers(&self) -> &Consumers {
         &self.consumers
+    }
+
+    /// The conversion service.
+    pub fn conversions(&self) -> &Conversions {
+        &self.conversions
     }
 
     /// The snapshot service.
@@ -604,6 +612,7 @@ impl Node {
         self.context.health.set_draining();
         self.context.env.engine.set_wait_for_space(false);
         self.workers.stop().await;
+        self.conversions.stop().await;
         self.replicas.stop().await;
         // Persist the exact HLC value, so that the next boot need not wait out the unused part of the bound.
         let final_write =

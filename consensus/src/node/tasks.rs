@@ -26,6 +26,7 @@
 //!   splits       1 s      reports seals, purges the logs of retired shards and has them removed
 //!   consumers    1 s      leaders open and close consumers' rows, mark them lost, release the children of splits
 //!   shares       500 ms   moves shares of bounds and history limits to the shards that request room
+//!   conversions  250 ms   starts and ends the copiers and drivers of conversions
 //!   salvage      250 ms   reports a damaged table file, finds the unreadable rows, and copies the others
 //!   rebuild      250 ms   replaces unreadable rows with those of other replicas
 //!   scrub        1 s      verifies the table files when a pass is due
@@ -136,6 +137,7 @@ pub(super) fn start_all(node: &Arc<Node>) {
         shares::run_round(&node).await;
         Ok(())
     });
+    start(node, "conversions", 250, |node| async move { node.conversions.maintain().await });
     start_integrity_tasks(node);
 }
 

@@ -221,6 +221,7 @@ async fn every_worker_is_listed() {
             "splits",
             "consumers",
             "shares",
+            "conversions",
             "salvage",
             "rebuild",
             "scrub",

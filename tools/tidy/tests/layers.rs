@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const CONSENSUS: [&[&str]; 5] = [
     &["backup", "ordered_watch"],
     &["node"],
-    &["snapshot"],
+    &["conversion", "snapshot"],
     &["consumer", "recovery", "replicas", "txn"],
     &["ap", "cp", "hard_state", "metadata"],
 ];

@@ -89,6 +89,7 @@ pub(crate) async fn handle(group: &Group, message: Incoming) -> Result<Bytes, Rp
         | MessageKind::Load
         | MessageKind::Consumer
         | MessageKind::FetchRows
+        | MessageKind::Conversion
         | MessageKind::Recover => return Err(RpcError::WrongKind(message.kind)),
     };
     // If the node was poisoned meanwhile, the vote or acknowledgement may not be durable.

@@ -188,6 +188,7 @@ impl CpReplica {
             | MessageKind::Load
             | MessageKind::Consumer
             | MessageKind::FetchRows
+            | MessageKind::Conversion
             | MessageKind::Recover => {
                 return Err(HandleError::Refused(format!("{:?} is not for a replica", message.kind)));
             }

@@ -1,0 +1,151 @@
+//! What the tasks of one node share about one attempt of a conversion, which its target names.
+
+use super::wire::{Failure, Report};
+use crate::metadata::{ClusterMap, Conversion, ConversionStep, KeyspaceRow, ShardRow};
+use bytes::Bytes;
+use kvorum_api::{NodeId, ShardId};
+use kvorum_storage::fence::Fence;
+use parking_lot::Mutex;
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+};
+use tokio::{
+    sync::{Notify, Semaphore},
+    time::Instant,
+};
+
+/// Steps that a node runs at once. They bound its memory, whatever the number of shards.
+const SCAN_STEPS_MAX: usize = 4;
+const CHANGE_STEPS_MAX: usize = 16;
+
+pub(super) struct Attempt {
+    /// The first map here that had the attempt. The shards and replicas of both keyspaces stay as it shows them.
+    pub(super) map: Arc<ClusterMap>,
+    pub(super) source: KeyspaceRow,
+    pub(super) target: KeyspaceRow,
+    /// In placement order.
+    target_shards: Vec<ShardRow>,
+    pub(super) copiers: BTreeMap<ShardId, Arc<CopierHandle>>,
+    /// How many copiers of all nodes share the rate. Never 0.
+    pub(super) scanners: AtomicU32,
+    pub(super) scan_permits: Semaphore,
+    pub(super) change_permits: Semaphore,
+    /// The start count that each node's loaders last gave.
+    pub(super) loader_starts: Mutex<BTreeMap<NodeId, u64>>,
+    /// See [`Report::setback`].
+    pub(super) setback: Mutex<Option<String>>,
+}
+
+/// The part of a copier that other tasks see.
+#[derive(Default)]
+pub(super) struct CopierHandle {
+    pub(super) state: Mutex<CopierState>,
+    pub(super) wake: Notify,
+}
+
+#[derive(Default)]
+pub(super) struct CopierState {
+    pub(super) stage: Stage,
+    pub(super) copied_bytes: u64,
+    pub(super) estimated_bytes: u64,
+    pub(super) lag_changes: u64,
+    /// The target has every change from before this. `None` while the copier is idle.
+    pub(super) behind_since: Option<Instant>,
+    pub(super) steps: u64,
+    /// When the rate allows the next piece of a pass.
+    pub(super) paced_until: Option<Instant>,
+    pub(super) obstacle: Option<Failure>,
+    /// The fence under which the local replica has had its last write.
+    pub(super) drain_requested: Fence,
+    /// The fence under which the copier has sent its last batch.
+    pub(super) drained: Fence,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Stage {
+    #[default]
+    Copying,
+    Comparing,
+    Following,
+}
+
+impl Attempt {
+    pub(super) fn new(map: &Arc<ClusterMap>, step: ConversionStep, me: NodeId) -> Option<Self> {
+        let shards = map.shards_of(step.source);
+        let own = shards.iter().filter(|row| map.worker_of(row.shard) == Some(me));
+        Some(Attempt {
+            map: map.clone(),
+            source: map.keyspaces.get(&step.source)?.clone(),
+            target: map.keyspaces.get(&step.target)?.clone(),
+            target_shards: map.shards_of(step.target).into_iter().cloned().collect(),
+            copiers: own.map(|row| (row.shard, Arc::default())).collect(),
+            scanners: AtomicU32::new(shards.len().max(1) as u32),
+            scan_permits: Semaphore::new(SCAN_STEPS_MAX),
+            change_permits: Semaphore::new(CHANGE_STEPS_MAX),
+            loader_starts: Mutex::default(),
+            setback: Mutex::default(),
+        })
+    }
+
+    /// Its state in `map`, unless it has ended.
+    pub(super) fn state_in(&self, map: &ClusterMap) -> Result<(ConversionStep, Conversion), Failure> {
+        let row = map.keyspaces.get(&self.source.id);
+        let state = row.and_then(|row| row.conversion_step().zip(row.options.convert.conversion.clone()));
+        state.filter(|(step, _)| step.target == self.target.id).ok_or_else(|| Failure::retry("the attempt has ended"))
+    }
+
+    /// The bytes a second that one copier may scan; `None` without a limit.
+    pub(super) fn rate_share(&self, map: &ClusterMap) -> Option<u64> {
+        let (_, conversion) = self.state_in(map).ok()?;
+        match conversion.rate {
+            0 => None,
+            rate => Some(rate.div_ceil(self.scanners.load(Ordering::Relaxed).into())),
+        }
+    }
+
+    /// The target's shard and placement key for a placement key of the source.
+    pub(super) fn route(&self, key: &Bytes) -> (ShardId, Bytes) {
+        let placed = self.target.sharding.placement_key(&self.source.sharding.key(key));
+        let after = self.target_shards.partition_point(|row| row.range.start <= placed);
+        (self.target_shards[after - 1].shard, placed)
+    }
+
+    /// The reverse of [`Attempt::route`].
+    pub(super) fn source_key(&self, key: &Bytes) -> Bytes {
+        self.source.sharding.placement_key(&self.target.sharding.key(key))
+    }
+
+    pub(super) fn report(&self) -> Report {
+        let mut report = Report { setback: self.setback.lock().clone(), ..Report::default() };
+        for copier in self.copiers.values() {
+            report.add(copier.state.lock().report());
+        }
+        report
+    }
+}
+
+impl CopierState {
+    pub(super) fn is_paced(&self) -> bool {
+        self.stage != Stage::Following && self.paced_until.is_some_and(|until| until > Instant::now())
+    }
+
+    fn report(&self) -> Report {
+        let is_copying = self.stage == Stage::Copying;
+        Report {
+            copying: is_copying.into(),
+            comparing: (self.stage == Stage::Comparing).into(),
+            copied_bytes: self.copied_bytes,
+            total_bytes: if is_copying { self.estimated_bytes.max(self.copied_bytes) } else { self.copied_bytes },
+            lag_changes: self.lag_changes,
+            lag_ms: self.behind_since.map_or(0, |since| since.elapsed().as_millis() as u64),
+            steps: self.steps,
+            is_paced: self.is_paced(),
+            obstacle: self.obstacle.clone(),
+            setback: None,
+        }
+    }
+}
