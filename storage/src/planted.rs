@@ -144,7 +144,7 @@ const CATALOGUE: &[Bug] = &[
     Bug { name: "late-copy-applied", what: "a delayed batch of a conversion overwrites a newer one" },
     Bug { name: "closed-shard-serves-reads", what: "a CP replica that a conversion has closed still answers reads" },
     Bug { name: "copy-skips-deletes", what: "a conversion does not copy the deletes that follow its scan" },
-    Bug { name: "close-skips-replica", what: "a conversion closes the source only on the nodes that copy it" },
+    Bug { name: "close-skips-replica", what: "a conversion closes only the replicas that it copies from" },
     Bug { name: "drain-skipped", what: "a conversion swaps before the last changes are copied" },
     Bug { name: "target-not-sealed", what: "a converted keyspace still accepts late batches of its copy" },
     Bug { name: "trim-ignores-consumers", what: "the changelog is trimmed past a consumer's position" },

@@ -3,7 +3,7 @@
 //! It is a local row in the engine of the source's replica, so a crash never leaves it ahead of the rows.
 //!
 //! **Invariant.** A copier sends nothing before its first checkpoint is flushed, and no earlier attempt overwrites it.
-//! So if there is none, the target has no row of this shard.
+//! So if there is none, the target has no row of this shard. Damage can erase it, and therefore cancels a conversion.
 
 use super::wire::Failure;
 use crate::{context::NodeContext, durability::poison_if_fatal};

@@ -106,7 +106,7 @@ impl<'a> Copier<'a> {
         }
         let checkpoint = match resumed {
             Some(checkpoint) => {
-                // In AP the vector detects a changelog that began anew, and the seq a change that left the vector as is.
+                // AP needs both: its changelog may have begun anew, and a change may leave the vector as it was.
                 let Checkpoint { next_seq, vector, .. } = checkpoint.clone();
                 let located = feed.blocking(move |source| source.locate(next_seq, &vector)).await?;
                 feed.seek(located.next_seq.min(next_seq));
@@ -356,7 +356,7 @@ impl<'a> Copier<'a> {
     async fn drain(&mut self, fence: Fence) -> Result<(), Failure> {
         self.follow_to_head().await?;
         self.state().drained = fence;
-        while self.replica.fence() == fence {
+        while self.replica.fence() <= fence {
             sleep(RETRY_INTERVAL).await;
         }
         Ok(())

@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-const PREPARE_TIMEOUT: Duration = Duration::from_secs(30);
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(10);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The copiers may lag by this fraction of the pause's limit when it begins.
@@ -164,7 +164,7 @@ impl Driver<'_> {
         let began = Instant::now();
         command(self.node, ConvertCommand::Pause(step)).await?;
         let step = ConversionStep { fence: step.fence.next(FenceLevel::Closed), ..step };
-        let floor = self.cut_over(step, began + STALL_MAX.min(Duration::from_millis(conversion.pause_ms_max))).await?;
+        let floor = self.cut_over(step, began + Duration::from_millis(conversion.pause_ms_max)).await?;
         let keep_ms = self.node.context.size_limits.drop_retention.as_millis() as u64;
         let pause_ms = began.elapsed().as_millis() as u64;
         tracing::info!(keyspace = self.attempt.source.name, pause_ms, "swapping a keyspace for its converted copy");
@@ -173,11 +173,7 @@ impl Driver<'_> {
 
     /// Makes the target equal to the closed source, and final. Returns a stamp that no write to the source exceeds.
     async fn cut_over(&self, step: ConversionStep, deadline: Instant) -> Result<Stamp, Failure> {
-        let mut sources = self.attempt.map.nodes_of(step.source);
-        if planted!("close-skips-replica") {
-            let map = &self.attempt.map;
-            sources = map.shards_of(step.source).iter().filter_map(|row| map.worker_of(row.shard)).collect();
-        }
+        let sources = self.attempt.map.nodes_of(step.source);
         let mut written = self.ask(&sources, Call::Close(step), deadline).await?;
         if !planted!("drain-skipped") {
             let drained = self.ask(&sources, Call::Drain(step, written.clone()), deadline).await?;

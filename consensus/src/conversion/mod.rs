@@ -270,6 +270,22 @@ impl Conversions {
         None
     }
 
+    /// Cancels the conversions of the keyspaces on this node, if it is damaged. Call it before a rebuild, which may
+    /// end between two polls of the driver. A failure is only logged: the metadata group may need that rebuild.
+    pub(crate) async fn cancel_if_damaged(&self) {
+        let Err(why) = self.node.check_undamaged() else { return };
+        let map = self.node.metadata.map();
+        for row in map.keyspaces.values() {
+            let Some(conversion) = &row.options.convert.conversion else { continue };
+            if map.nodes_of(row.id).contains(&self.node.context.me()) {
+                let cancel = ConvertCommand::Cancel { first_target: conversion.first_target, why: why.to_string() };
+                if let Err(error) = driver::command(&self.node, cancel).await {
+                    tracing::warn!(keyspace = row.name, %error, "could not cancel a conversion before a rebuild");
+                }
+            }
+        }
+    }
+
     /// Ends all tasks. The node's workers must have stopped.
     pub(crate) async fn stop(&self) {
         let tasks = std::mem::take(&mut *self.tasks.lock());

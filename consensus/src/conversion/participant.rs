@@ -24,7 +24,7 @@ use kvorum_storage::{
     ColumnFamily, CpShard, StorageError,
     backup::CopyBatch,
     fence::{Fence, FenceLevel},
-    keys,
+    keys, planted,
     txn::PendingState,
 };
 use parking_lot::Mutex;
@@ -145,8 +145,24 @@ impl Participant {
         if causes.disk_full.is_some() {
             return Err(Failure::Cancel(format!("the disk of node {me} is full: make room, and convert again")));
         }
-        match causes.poisoned.or(causes.damaged) {
-            Some(_) => Err(Failure::Retry(format!("node {me} has a storage fault: see `kvctl doctor`"))),
+        if causes.poisoned.is_some() {
+            return Err(Failure::Retry(format!("node {me} has a storage fault: see `kvctl doctor`")));
+        }
+        self.check_undamaged()
+    }
+
+    /// A rebuild replaces rows without recording changes, and may erase checkpoints.
+    pub(super) fn check_undamaged(&self) -> Result<(), Failure> {
+        if self.context.env.engine.integrity().is_none_or(|integrity| integrity.damage().is_none()) {
+            return Ok(());
+        }
+        let me = self.context.me();
+        Err(Failure::Cancel(format!("node {me} has a damaged table file: convert again once it has repaired that")))
+    }
+
+    pub(super) fn check_clock(&self) -> Result<(), Failure> {
+        match self.context.health.time_doubt() {
+            Some(why) => Err(Failure::Retry(format!("the clock of node {} is in doubt: {why}", self.context.me()))),
             None => Ok(()),
         }
     }
@@ -162,9 +178,7 @@ impl Participant {
             return Ok(Answer::Done);
         }
         // The seal raises the target to this node's time.
-        if let Some(why) = self.context.health.clock_refusal() {
-            return Err(Failure::Retry(format!("the clock of node {} is in doubt: {why}", self.context.me())));
-        }
+        self.check_clock()?;
         self.frontier(&shards)?;
         self.catch_up(&shards, deadline).await?;
         self.context.flush().await?;
@@ -209,7 +223,10 @@ impl Participant {
 
     async fn close(&self, step: ConversionStep, deadline: Instant) -> Response {
         let attempt = self.attempt(step.target)?;
-        let shards = self.held(&attempt.map, &[step.source]);
+        let mut shards = self.held(&attempt.map, &[step.source]);
+        if planted!("close-skips-replica") {
+            shards.retain(|shard| self.is_worker(*shard));
+        }
         self.raise_fences(&shards, step.fence, Stamp::default(), deadline).await?;
         if attempt.source.mode == Mode::Cp {
             // A restarted replica serves local reads before it learns what is committed.
@@ -279,7 +296,8 @@ impl Participant {
             let replica = self.replica(*shard)?;
             wait_for(deadline, || replica.check_covers(&loaded)).await?;
         }
-        self.raise_fences(&shards, step.fence.next(FenceLevel::Open), loaded.stamp, deadline).await?;
+        let level = if attempt.source.options.convert.is_read_only { FenceLevel::ReadOnly } else { FenceLevel::Open };
+        self.raise_fences(&shards, step.fence.next(level), loaded.stamp, deadline).await?;
         self.frontier(&shards).map(Answer::Frontier)
     }
 
@@ -288,7 +306,7 @@ impl Participant {
             return Err(Failure::Cancel(format!("shard {shard} is not an AP shard")));
         };
         self.attempt(replica.config().keyspace)?;
-        match replica.load_copy(batch, start, time_left(deadline)).await {
+        match Box::pin(replica.load_copy(batch, start, time_left(deadline))).await {
             Ok(()) => Ok(Answer::Done),
             Err(LoadError::WrongStart(start)) => Ok(Answer::WrongStart(start)),
             Err(LoadError::Retry(why)) => Err(Failure::Retry(why)),

@@ -9,7 +9,7 @@ use kvorum_api::{MergeRule, Mode, collection::PageId};
 use kvorum_storage::{
     Entry, StorageError,
     backup::CopiedRow,
-    changelog::ChangeSource,
+    changelog::{ChangeSource, RowSnapshot},
     codec::field::encode,
     cp_shard::{Row, ScanRange},
     pages::{PageRead, StoredPage},
@@ -82,7 +82,7 @@ pub(super) fn read_pages(
 ) -> Result<Vec<StoredPage>, StorageError> {
     let mut pages = Vec::new();
     let mut total = 0;
-    let mut pinned = None;
+    let mut pinned: Option<RowSnapshot> = None;
     while total < PIECE_BYTES {
         let Some(PageTask { key, generation, wanted }) = tasks.pop_front() else { break };
         let found = match wanted {
@@ -114,7 +114,7 @@ pub(super) fn read_pages(
 /// The entry that a target of mode `to` loads for a live entry of the source.
 pub(super) fn convert(entry: Entry, from: Mode, to: Mode) -> Result<Entry, Failure> {
     match (from, to) {
-        (Mode::Cp, _) if entry.number != 0 => Err(blocked_by("keys with a lease")),
+        (Mode::Cp, _) if entry.number != 0 => Err(blocked_by("keys with leases (revoke them, or let them expire)")),
         (Mode::Cp, Mode::Cp) | (Mode::Ap, Mode::Ap) => Ok(entry),
         (Mode::Cp, Mode::Ap) if entry.collection.is_some() => Err(collections_refused()),
         // An implied expiry and the protection from eviction are left over from a bound, which AP does not have.
@@ -129,7 +129,7 @@ pub(super) fn convert(entry: Entry, from: Mode, to: Mode) -> Result<Entry, Failu
 }
 
 pub(super) fn blocked_by(what: &str) -> Failure {
-    Failure::Cancel(format!("it has {what}, which a conversion cannot carry over: remove them, and convert again"))
+    Failure::Cancel(format!("it has {what}, which a conversion cannot carry over"))
 }
 
 pub(super) fn collections_refused() -> Failure {

@@ -113,11 +113,13 @@ impl Sender {
 
     async fn load(&self, shard: ShardId, mut batch: CopyBatch) -> Result<Vec<Bytes>, Failure> {
         let (step, _) = self.attempt.state_in(&self.node.metadata.map())?;
+        // A sequence from the future would be above all later ones.
+        self.node.check_clock()?;
         batch.epoch = step.fence.epoch();
         batch.sequence = self.next_sequence();
         let timeout = TRY_TIMEOUT + transfer_time(batch_bytes(&batch));
         if self.attempt.target.mode == Mode::Cp {
-            return Ok(self.node.transactions.copy(shard, batch, timeout).await?);
+            return Ok(Box::pin(self.node.transactions.copy(shard, batch, timeout)).await?);
         }
         let loader = self.worker_of(shard)?;
         let start = self.attempt.loader_starts.lock().get(&loader).copied().unwrap_or_default();

@@ -5,6 +5,7 @@ mod ap_recovery;
 mod changes;
 mod commands;
 mod consumers;
+mod conversions;
 mod damage;
 mod degraded;
 mod dropping;
