@@ -125,6 +125,11 @@ pub(super) async fn progress(
     let conversion = row.options.convert.conversion.as_ref()?;
     let time_limit = STATUS_TIME_MAX.min(deadline.time_left() / 2);
     let progress = Box::pin(frontend.node.conversions().progress(row.id, time_limit)).await;
+    // It has ended since `row` was read.
+    if progress.stage == "none" {
+        let map = frontend.node.map();
+        return ended(map.keyspace(&row.name)?, conversion.first_target);
+    }
     Some(proto::ConversionStatus {
         id: conversion.first_target.0,
         stage: progress.stage.to_owned(),
