@@ -31,6 +31,7 @@ use kvorum_api::{
 };
 use kvorum_storage::{
     Condition, Entry, Operation, WriteCommand,
+    bounds::IMPLIED_TTL_MS,
     changelog::ChangeSource,
     cp_shard::{Row, ScanRange},
     pages::StoredPage,
@@ -392,7 +393,8 @@ fn malformed(problem: String) -> Refused {
 
 fn command_of(row: RestoredRow, rule: MergeRule, now_ms: u64) -> Result<WriteCommand, Refused> {
     let key = row.key;
-    let ttl_ms = row.expires_ms.map(|expires_ms| expires_ms - now_ms);
+    // An implied expiry is left over from a bound, which AP does not have.
+    let ttl_ms = row.expires_ms.filter(|expires_ms| *expires_ms < IMPLIED_TTL_MS).map(|expires_ms| expires_ms - now_ms);
     let operation = |value: Bytes| {
         let key = key.clone();
         let return_previous = false;

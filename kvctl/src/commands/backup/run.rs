@@ -225,7 +225,24 @@ impl Run {
             return sleep(SAVE_INTERVAL / 2).await;
         };
         let deadline = Instant::now() + LAST_WRITES_TIMEOUT;
-        while Instant::now() < deadline && timeout_at(deadline, self.has_resolved(catalog.time_ms)).await == Ok(false) {
+        let mut time_ms = catalog.time_ms;
+        // The last writes may be in a keyspace that was just converted or created.
+        if let Err(error) = Box::pin(self.follow_catalog(catalog, true)).await {
+            print_stderr(&format!("warning: the backup may lack the last writes: {error:#}"));
+            return;
+        }
+        self.wait_for_time(time_ms, deadline).await;
+        // The times of such a keyspace begin later, and the others must have one of them too.
+        for copy in self.copies.values() {
+            if let Ok(Some((from, _))) = timeout_at(deadline, copy.window()).await {
+                time_ms = time_ms.max(from);
+            }
+        }
+        self.wait_for_time(time_ms, deadline).await;
+    }
+
+    async fn wait_for_time(&mut self, time_ms: u64, deadline: Instant) {
+        while Instant::now() < deadline && timeout_at(deadline, self.has_resolved(time_ms)).await == Ok(false) {
             if self.follow_splits().await.is_err() {
                 return;
             }

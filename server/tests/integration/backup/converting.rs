@@ -1,6 +1,7 @@
 //! Restores into another mode or other shards, and backups of keyspaces that are converted.
 
 use super::{resuming::checkpoint, *};
+use crate::conversion::convert_now;
 
 async fn run(cluster: &Cluster, line: &str) -> Run {
     kvctl(cluster, &line.split_whitespace().collect::<Vec<_>>()).await
@@ -106,17 +107,61 @@ async fn backups_follow_a_keyspace_through_conversions() {
     fill(&client, "default", 0..3_000, 1_000).await;
     // The other keyspace keeps the backup running. Whenever the conversion ends, the backup must have the carts.
     let mut slow = Background::start(&cluster, &["backup", "create", &place, "--rate", "400KiB"], &[]);
-    run(&cluster, "keyspace convert carts --shard-by hash:2 --yes").await.ok();
+    convert_now(&cluster, "carts --shard-by hash:2").await;
     assert_eq!(slow.exit_code().await, 0);
     let (elsewhere, restored) = start(1).await;
     run(&elsewhere, &format!("backup restore {place}")).await.ok();
     assert_eq!(rows(&restored, "carts").await, rows(&client, "carts").await);
 
-    run(&cluster, "keyspace convert carts --mode ap --yes").await.ok();
+    convert_now(&cluster, "carts --mode ap").await;
     let client = connect(&cluster);
     fill(&client, "carts", 10..30, 20).await;
     run(&cluster, &format!("backup create {place} --incremental")).await.ok();
     run(&cluster, &format!("backup restore {place} -k carts --as copy")).await.ok();
     assert_eq!(layout(&client, "copy").await, "ap hash:2");
     assert_eq!(rows(&client, "copy").await, rows(&client, "carts").await);
+}
+
+#[tokio::test]
+async fn continuous_backups_have_the_moments_before_and_after_a_conversion() {
+    let ((cluster, client), (elsewhere, restored)) = tokio::join!(start(1), start(1));
+    let whole = destination(&cluster);
+    let alone = destination(&elsewhere);
+    let spec = KeyspaceSpec { changes: "new".into(), ..KeyspaceSpec::default() };
+    client.admin().create_keyspace("carts", spec).await.unwrap();
+    fill(&client, "carts", 0..20, 20).await;
+    let before = rows(&client, "carts").await;
+    let of_whole = Background::start(&cluster, &["backup", "create", &whole, "--continuous"], &[]);
+    let of_carts = Background::start(&cluster, &["backup", "create", &alone, "--continuous", "-k", "carts"], &[]);
+    tokio::join!(finished(&whole, 1), finished(&alone, 1));
+    let first = kvctl_json(&elsewhere, &["backup", "restore", &alone, "--as", "first"]).await;
+
+    // They are stopped at once, and so mostly before they have read the catalog again.
+    convert_now(&cluster, "carts --shard-by hash:2").await;
+    fill(&client, "carts", 10..30, 20).await;
+    client.keyspace("carts").delete("key/000000").await.unwrap();
+    assert_eq!(tokio::join!(of_whole.terminate(), of_carts.terminate()), (0, 0));
+
+    run(&elsewhere, &format!("backup restore {whole}")).await.ok();
+    run(&elsewhere, &format!("backup restore {alone} --as new")).await.ok();
+    for name in ["carts", "new"] {
+        assert_eq!(layout(&restored, name).await, "cp hash:2");
+        assert_eq!(rows(&restored, name).await, rows(&client, "carts").await);
+    }
+    run(&elsewhere, &format!("backup restore {alone} --as old --at {}", first["time"].as_str().unwrap())).await.ok();
+    assert_eq!(layout(&restored, "old").await, "cp range:1");
+    assert_eq!(rows(&restored, "old").await, before);
+}
+
+#[tokio::test]
+async fn cache_that_is_restored_as_ap_keeps_only_the_expiry_that_was_written() {
+    let (cluster, client) = start(1).await;
+    let place = destination(&cluster);
+    run(&cluster, "keyspace create cache --max-bytes 1MiB").await.ok();
+    client.keyspace("cache").put("brief", "v").ttl(HOUR).await.unwrap();
+    client.keyspace("cache").put("lasting", "v").await.unwrap();
+    run(&cluster, &format!("backup create {place} -k cache")).await.ok();
+    run(&cluster, &format!("backup restore {place} --as copy --mode ap")).await.ok();
+    let expires: Vec<bool> = rows(&client, "copy").await.iter().map(|row| row.2).collect();
+    assert_eq!(expires, [true, false]);
 }

@@ -2,7 +2,7 @@
 
 use super::{Redis, encode, strings};
 use crate::{
-    cluster::{Cluster, wait_until},
+    cluster::{Cluster, program::kvctl, wait_until},
     conversion::convert_now,
 };
 use std::{
@@ -94,4 +94,18 @@ async fn cursor_watch_tracking_and_blocked_pop_notice_a_resharding() {
     assert_eq!(watcher.exec(&["SET k1 lost"]), "*-1");
     redis.expect("RPUSH jobs j", ":1");
     assert_eq!(strings(&worker.read()), ["jobs", "j"]);
+}
+
+#[tokio::test]
+async fn read_only_keyspace_refuses_only_the_writes_of_a_pipeline() {
+    let cluster = Cluster::start_with(1, |_| SETTINGS.to_owned()).await;
+    let mut redis = Redis::connect(&cluster.nodes[0], 0);
+    redis.wait_for("SET k v", "+OK");
+    redis.expect("RPUSH jobs j", ":1");
+    kvctl(&cluster, &["keyspace", "alter", "default", "--read-only", "--timeout", "30s"]).await.ok();
+    let replies = redis.pipeline(&["LPOP jobs", "LLEN jobs", "APPEND k x", "STRLEN k", "DEL k", "EXISTS k"]);
+    for at in [0, 2, 4] {
+        assert!(replies[at].starts_with("-ERR") && replies[at].contains("read-only"), "{replies:?}");
+        assert_eq!(replies[at + 1], ":1");
+    }
 }

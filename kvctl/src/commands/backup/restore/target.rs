@@ -10,7 +10,10 @@ use crate::{
     exit::Usage,
     output::escaped,
 };
-use kvorum_api::proto::{BackupSettings, KeyspaceSpec, PlacementOptions};
+use kvorum_api::{
+    placement::zone_counts,
+    proto::{BackupSettings, KeyspaceSpec, PlacementOptions},
+};
 use prost::Message as _;
 use std::mem::take;
 
@@ -54,6 +57,11 @@ pub fn check(choice: &Choice<'_>, args: &RestoreBackup) -> anyhow::Result<()> {
     Ok(())
 }
 
+fn fits_counts(spec: &KeyspaceSpec, counts: &str) -> bool {
+    let sum: u32 = zone_counts(counts).unwrap_or_default().iter().map(|(_, count)| count).sum();
+    spec.mode == "ap" && sum == spec.replicas
+}
+
 impl Target {
     pub fn of(backup: &KeyspaceBackup, args: &RestoreBackup) -> anyhow::Result<Self> {
         let mut target = Target {
@@ -62,6 +70,8 @@ impl Target {
             placement: PlacementOptions::decode(backup.placement.0.clone())?,
             left_out: Vec::new(),
         };
+        // A backup reads the counts by name, so just after a conversion it may have noted those of the successor.
+        target.backup.zone_replicas = backup.zone_replicas.clone().filter(|counts| fits_counts(&target.spec, counts));
         match args.mode.as_deref().filter(|mode| *mode != target.spec.mode) {
             Some("ap") => target.change_to_ap(),
             Some(_) => target.change_to_cp()?,
@@ -138,5 +148,18 @@ impl Target {
         self.spec.shards = layout.shards;
         self.spec.split_at = layout.split_at;
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn zone_counts_of_a_successor_do_not_fit() {
+        for (mode, replicas, fits) in [("ap", 3, true), ("ap", 5, false), ("cp", 3, false)] {
+            let spec = KeyspaceSpec { mode: mode.to_owned(), replicas, ..KeyspaceSpec::default() };
+            assert_eq!(fits_counts(&spec, "eu=2,us=1"), fits);
+        }
     }
 }
