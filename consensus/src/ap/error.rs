@@ -72,6 +72,11 @@ pub(crate) enum ApError {
     NotHandedOver(ReplicaId, String),
     #[error("a majority has not finished streaming to the new replica: {}", .0.join("; "))]
     NoReadyMajority(Vec<String>),
+    #[error(
+        "node {0} may have local_quorum writes that the new replica lacks: if it is down, start it, or give them up \
+         with `kvctl node forget {0}`"
+    )]
+    ZoneNotReady(NodeId),
     #[error("too few of the remaining replicas have all acknowledged writes yet")]
     SurvivorsDiffer,
     #[error("catching up: the replica has {has} and needs {needs}")]

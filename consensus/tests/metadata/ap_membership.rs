@@ -7,10 +7,12 @@ use kvorum_api::{Mode, NodeId, OperatorId, ReadLevel, ShardId, Stamp, WriteAck};
 use kvorum_consensus::{
     Replicator as _, RequestContext,
     ap::ApReplica,
-    metadata::{ClusterMap, KeyspaceSpec, METADATA_SHARD, MetadataCommand, OperatorSpec, OperatorState, Origin},
+    metadata::{
+        ClusterMap, ConvertCommand, KeyspaceSpec, METADATA_SHARD, MetadataCommand, OperatorSpec, OperatorState, Origin,
+    },
     net::peers::MessageKind,
 };
-use kvorum_storage::{Condition, Operation, WriteCommand};
+use kvorum_storage::{Condition, Operation, WriteCommand, fence::FenceLevel};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
@@ -34,7 +36,7 @@ impl TestCluster {
         (cluster, shard)
     }
 
-    fn ap_replica(&self, id: u64, shard: ShardId) -> Option<Arc<ApReplica>> {
+    pub(super) fn ap_replica(&self, id: u64, shard: ShardId) -> Option<Arc<ApReplica>> {
         self.nodes.get(&id)?.replicas().ap_replica(shard)
     }
 
@@ -207,6 +209,24 @@ async fn tombstone_gc_pauses_while_replica_joins() {
         cluster.ap_replica(id, shard).is_some_and(|held| held.shard().entry(&key).expect("in-memory read").is_none())
     };
     wait_until("the tombstone is collected", || [1, 3, 4].into_iter().all(is_collected)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn replica_that_joins_a_read_only_shard_gets_its_rows_and_its_fence() {
+    let (cluster, shard) = TestCluster::with_ap_shard(3).await;
+    let set = |is_read_only| ConvertCommand::SetReadOnly { name: "orders".to_owned(), is_read_only };
+    cluster.put_with_retry(2, shard, "before", WriteAck::All).await;
+    run_command(&cluster.nodes[&1], MetadataCommand::Convert(set(true))).await.unwrap();
+    let operator = cluster.start_operator(shard, MOVE, Origin::User).await;
+    cluster.wait_for_operator(operator, OperatorState::Done).await;
+    wait_until("the new member knows it", || cluster.nodes[&4].map().operator_of(shard).is_none()).await;
+    let joined = cluster.ap_replica(4, shard).unwrap();
+    wait_until("its fence is logged", || joined.fence().level() == FenceLevel::ReadOnly).await;
+    assert!(cluster.has(4, shard, "before", ReadLevel::One).await);
+    let error = joined.write(put("refused", "v", None), context(5_000)).await.unwrap_err();
+    assert_eq!(error.to_string(), joined.fence().write_error(shard).unwrap().to_string());
+    run_command(&cluster.nodes[&1], MetadataCommand::Convert(set(false))).await.unwrap();
+    cluster.put_with_retry(4, shard, "after", WriteAck::All).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -2,6 +2,7 @@
 
 mod ap_membership;
 mod ap_recovery;
+mod ap_zones;
 mod changes;
 mod commands;
 mod consumers;

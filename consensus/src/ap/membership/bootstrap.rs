@@ -2,7 +2,8 @@
 //!
 //! Adding a replica:
 //! - Once the map lists it, members send it all new writes and, one member at a time, their existing data.
-//! - It checks that enough members are ready, then requests that they enter the joint quorum.
+//! - It checks that enough members are ready, then requests that they enter the joint quorum. If the keyspace is set
+//!   up for zones, they must also meet every local quorum of its own zone.
 //! - It waits until it covers the version vectors they had at that point, and reports the operator done.
 //!
 //! Removing without a replacement: the replica stops coordinating, waits until all others cover its version vector, and
@@ -33,7 +34,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::join_all;
-use kvorum_api::{NodeId, ReplicaId, VersionVector};
+use kvorum_api::{NodeId, ReplicaId, VersionVector, WriteAck};
 use kvorum_storage::{ap_shard::DurableMarks, planted};
 use parking_lot::Mutex;
 use std::{
@@ -201,7 +202,7 @@ impl Reconfiguration {
             ReconfigRole::None => return Ok(()),
             ReconfigRole::Join => {
                 let predecessor = if is_abandoned { None } else { leaving.map(|(replica, _)| replica) };
-                self.join_shard(predecessor).await?;
+                self.join_shard(map, operator, predecessor).await?;
                 OperatorResult::Done
             }
             ReconfigRole::RemoveLost if planted!("survivors-not-compared") => OperatorResult::Done,
@@ -245,12 +246,19 @@ impl Reconfiguration {
 
     /// Moves enough members into the joint quorum, then waits until this replica covers their version vectors as of
     /// that point.
-    async fn join_shard(&self, leaving: Option<ReplicaId>) -> Result<(), ApError> {
+    async fn join_shard(
+        &self,
+        map: &ClusterMap,
+        operator: &OperatorRow,
+        leaving: Option<ReplicaId>,
+    ) -> Result<(), ApError> {
         let quorum = JointQuorum::of(&self.core.config(), self.core.id);
         let prepared = self.request_enter_joint(&quorum, false).await;
         let ready = check_ready_quorum(&quorum, leaving, &prepared)?;
+        self.check_ready_zone(map, operator, &ready)?;
         let committed = self.request_enter_joint(&quorum, true).await;
-        check_ready_quorum(&quorum, leaving, &committed)?;
+        let ready = check_ready_quorum(&quorum, leaving, &committed)?;
+        self.check_ready_zone(map, operator, &ready)?;
         let mut wanted = VersionVector::new();
         for covered in committed.values().flatten() {
             wanted.join(covered);
@@ -263,6 +271,33 @@ impl Reconfiguration {
         );
         self.wait_until_covered(&wanted).await?;
         self.core.has_caught_up.store(true, Ordering::Release);
+        Ok(())
+    }
+
+    /// Checks that the members of this zone which are not ready are no local quorum, unless all of them are given up.
+    /// They could hold writes that this replica lacks, and go on acknowledging more.
+    fn check_ready_zone(
+        &self,
+        map: &ClusterMap,
+        operator: &OperatorRow,
+        ready: &BTreeSet<ReplicaId>,
+    ) -> Result<(), ApError> {
+        let config = self.core.config();
+        if !map.keyspaces.get(&config.keyspace).is_some_and(|row| row.options.zones.is_zonal()) {
+            return Ok(());
+        }
+        let zone = JointQuorum::of(&config, self.core.id).for_ack(WriteAck::LocalQuorum).into_owned();
+        let missing: BTreeSet<ReplicaId> = zone.all().filter(|replica| !ready.contains(replica)).collect();
+        if !zone.is_old_majority(&missing) {
+            return Ok(());
+        }
+        let abandoned = self.abandoned_replica(map, operator);
+        for row in config.replicas.iter().filter(|row| row.is_member() && missing.contains(&row.replica)) {
+            let is_forgotten = is_being_forgotten(map, row.node) && self.core.node.liveness.is_lost(row.node);
+            if !is_forgotten && abandoned != Some(row.replica) {
+                return Err(ApError::ZoneNotReady(row.node));
+            }
+        }
         Ok(())
     }
 

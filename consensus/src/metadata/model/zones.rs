@@ -20,6 +20,12 @@ pub struct ZoneOptions {
 record!(ZoneOptions { replicas, reads_locally, is_resident });
 
 impl ZoneOptions {
+    /// Whether the keyspace is set up for zones that serve on their own.
+    #[must_use]
+    pub fn is_zonal(&self) -> bool {
+        self.reads_locally || !self.replicas.is_empty()
+    }
+
     /// The count of a zone; 0 if it is not listed.
     #[must_use]
     pub fn replicas_in(&self, zone: &str) -> u32 {

@@ -39,7 +39,7 @@ pub fn zone_of(map: &ClusterMap, node: NodeId) -> &str {
 
 /// Whether a keyspace is set up for zones that serve on their own.
 pub fn is_zonal(keyspace: &KeyspaceRow) -> bool {
-    keyspace.options.zones.reads_locally || !keyspace.options.zones.replicas.is_empty()
+    keyspace.options.zones.is_zonal()
 }
 
 /// Whether a read is at `local_quorum`. `None` is the keyspace's default level.
