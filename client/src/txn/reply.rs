@@ -31,9 +31,8 @@ pub struct Committed {
 pub struct TxnResult {
     /// Gets: the entry. Writes: the previous entry, on request.
     pub entry: Option<Entry>,
-    /// `entry` has only its version, and an increment no `number`. Either the request was a duplicate, and the value
-    /// was too large to keep or is pinned to a region. Or it is a collection, and the client does not
-    /// [accept those](crate::Client::with_collections).
+    /// `entry` has only its version: the request was a duplicate and the value was too large to keep, or it is a
+    /// collection and the client does not [accept those](crate::Client::with_collections).
     pub value_forgotten: bool,
     /// Increments: the new value.
     pub number: Option<i64>,

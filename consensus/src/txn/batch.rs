@@ -47,12 +47,7 @@ pub(super) async fn write(
         let shards = Shards::of(&map, keyspace)
             .map_err(|refused| write_error(run.fail(plan_error(&map, [keyspace], refused)), home))?;
         home = shards.holding(command.operations[0].key());
-        let mut parts = Parts::of_batch(home);
-        for (at, operation) in (0u32..).zip(&command.operations) {
-            let part = parts.entry(&map, shards.holding(operation.key()));
-            part.principal.clone_from(&command.principal);
-            part.steps.push((at, step_of(operation)));
-        }
+        let parts = parts_of(&map, &shards, home, &command);
         let executed = run.execute(parts).await.map_err(|error| write_error(error, home))?;
         if let Some(outcome) = executed {
             return result_of(coordinator, &map, home, &command.operations, outcome);
@@ -77,7 +72,9 @@ pub(super) async fn recall(
     let key = shards.sharding.key(first.key());
     let recall = Recall { coordinator, map: &map, deadline };
     let outcome = recall.write(keyspace, &key, id, home).await.map_err(|error| write_error(error, home))?;
-    let Some(outcome) = outcome else { return Ok(None) };
+    let Some(mut outcome) = outcome else { return Ok(None) };
+    let parts = parts_of(&map, &shards, home, command);
+    Box::pin(recall.pinned_results(&parts, &mut outcome.finished)).await.map_err(|error| write_error(error, home))?;
     let mut result = result_of(coordinator, &map, home, &command.operations, outcome)?;
     if map.mode_of(home) == Mode::Ap {
         // The conversion has copied its effect to every replica.
@@ -89,6 +86,16 @@ pub(super) async fn recall(
         result.receipt.level = None;
     }
     Ok(Some(result))
+}
+
+fn parts_of(map: &ClusterMap, shards: &Shards<'_>, home: ShardId, command: &WriteCommand) -> Parts {
+    let mut parts = Parts::of_batch(home);
+    for (at, operation) in (0u32..).zip(&command.operations) {
+        let part = parts.entry(map, shards.holding(operation.key()));
+        part.principal.clone_from(&command.principal);
+        part.steps.push((at, step_of(operation)));
+    }
+    parts
 }
 
 fn step_of(operation: &Operation) -> Step {

@@ -15,7 +15,8 @@ use super::{
     Reservation, TxnError,
     parts::Parts,
     plan::is_converted,
-    residency::PinnedOperations,
+    recall::Recall,
+    residency::{PinnedOperations, request_id_of},
     router::{Delivery, Router},
     wire::{Answer, Call, ShardError, Wait},
 };
@@ -151,6 +152,7 @@ struct Attempt<'a> {
     primary: ShardId,
     /// The shards to prepare, in order.
     participants: &'a [ShardId],
+    pinned: &'a PinnedOperations,
     request: Option<RequestId>,
     deadline: Instant,
     wait: Wait,
@@ -194,10 +196,9 @@ impl Coordinator {
 
     /// A request id for a transaction that writes and has none.
     pub(super) fn lend_request_id(&self) -> RequestId {
-        let Version { stamp, actor } = self.new_id().0;
-        let fresh = u128::from(stamp.0) << 64 | u128::from(actor.node.0 << 32 ^ actor.start.0);
-        let (client, sequence) = self.idle_ids.lock().pop().unwrap_or((fresh, 1));
-        RequestId { client, sequence, first_sent: stamp, lowest_unanswered: sequence }
+        let fresh = request_id_of(self.new_id());
+        let (client, sequence) = self.idle_ids.lock().pop().unwrap_or((fresh.client, 1));
+        RequestId { client, sequence, lowest_unanswered: sequence, ..fresh }
     }
 
     /// Takes back a lent id whose transaction has an outcome.
@@ -229,6 +230,11 @@ impl Coordinator {
         deadline: Instant,
     ) -> Result<Outcome, Unfinished> {
         let (primary, participants) = parts.roles();
+        let pinned = if parts.len() > 1 && request.is_some() {
+            PinnedOperations::of(&self.router.map(), parts, primary)
+        } else {
+            PinnedOperations::default()
+        };
         let mut wait = self.first_wait();
         let mut may_have_committed = false;
         let mut is_parallel = participants.len() > 1;
@@ -239,6 +245,7 @@ impl Coordinator {
                 parts,
                 primary,
                 participants: &participants,
+                pinned: &pinned,
                 request,
                 deadline,
                 wait,
@@ -248,7 +255,16 @@ impl Coordinator {
                 stored_batch: None,
             };
             let interruption = match self.attempt(&mut attempt, is_parallel).await {
-                Ok(finished) => return Ok(self.finish(attempt, finished).await?),
+                Ok(finished) => {
+                    let is_repeat = finished.id != attempt.id;
+                    let mut outcome = self.finish(attempt, finished).await?;
+                    if is_repeat && parts.len() > 1 {
+                        let map = self.router.map();
+                        let recall = Recall { coordinator: self, map: &map, deadline };
+                        Box::pin(recall.pinned_results(parts, &mut outcome.finished)).await?;
+                    }
+                    return Ok(outcome);
+                }
                 Err(interruption) => interruption,
             };
             may_have_committed |= attempt.is_in_doubt && request.is_some();
@@ -319,7 +335,7 @@ impl Coordinator {
         shards: &[ShardId],
         is_parallel: bool,
     ) -> Result<(Stamp, Verdict), Interruption> {
-        let Attempt { id, parts, primary, deadline, wait, .. } = *attempt;
+        let Attempt { id, parts, primary, pinned, deadline, wait, .. } = *attempt;
         let wait = if is_parallel { Wait { limit_ms: 0, ..wait } } else { wait };
         let returns_rows = parts.values().flat_map(|part| &part.steps).any(|(_, step)| step.returns_rows());
         let at_once = if !is_parallel {
@@ -341,7 +357,7 @@ impl Coordinator {
             let shards: Vec<ShardId> =
                 shards.iter().copied().filter(|it| matters(it, first_failure.as_ref())).collect();
             let prepare = |shard: &ShardId| {
-                let command = TxnCommand::Prepare { id, primary, part: parts[shard].clone() };
+                let command = TxnCommand::Prepare { id, primary, part: pinned.part_to_prepare(&parts[shard], id) };
                 self.propose(*shard, command, wait, deadline)
             };
             let deliveries = join_all(shards.iter().map(prepare)).await;
@@ -402,12 +418,7 @@ impl Coordinator {
         let mut participants = attempt.locked.clone();
         participants.retain(|shard| request.is_some() && learns_stamp(&parts[shard]));
         let mut stored = if request.is_some() { without_large_values(&others) } else { Ok(Vec::new()) };
-        let pinned = if parts.len() > 1 {
-            PinnedOperations::of(&self.router.map(), parts, primary)
-        } else {
-            PinnedOperations::default()
-        };
-        pinned.strip(&mut stored);
+        attempt.pinned.strip(&mut stored);
         let part = if attempt.participants.contains(&primary) {
             // It holds its locks already. As if it had reserved them, it skips the queue, which may be waiting for it.
             Part { reservation: Some(id), ..Part::default() }
@@ -444,8 +455,6 @@ impl Coordinator {
                 // The commit of a read-only transaction does not carry the others' verdict.
                 (Ok(_), Err(other)) => finished.verdict = Err(other),
             }
-        } else {
-            pinned.restore(&mut finished.verdict, others);
         }
         Ok(finished)
     }

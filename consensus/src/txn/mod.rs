@@ -123,19 +123,6 @@ impl Request {
         let keyspaces = self.actions.iter().map(|(keyspace, _)| *keyspace);
         Plan::of_request(map, self).map_err(|refused| plan_error(map, keyspaces, refused))
     }
-
-    /// A caller without a request id expects no repeated outcome, and so could take a missing number for 0.
-    fn check_numbers(&self, reply: Reply) -> Result<Reply, TxnError> {
-        for ((_, action), result) in self.actions.iter().zip(reply.results.iter().flatten()) {
-            let is_increment = matches!(action, Action::Write(Operation::Increment { .. }, _));
-            if is_increment && result.number.is_none() && self.id.is_none() {
-                let why = "the transaction has committed, but the result of an increment in another region was not \
-                           kept: read its key";
-                return Err(TxnError::Unavailable { why: why.to_owned(), effect: Effect::Unknown });
-            }
-        }
-        Ok(reply)
-    }
 }
 
 /// The result of one action.
@@ -282,7 +269,7 @@ impl Transactions {
                 }
                 if let Some(outcome) = outcome {
                     let stamp = self.router().context.hlc.now_advertised();
-                    return request.check_numbers(plan.layout.reply(&request.actions, outcome, stamp)?);
+                    return plan.layout.reply(&request.actions, outcome, stamp);
                 }
             }
         };

@@ -71,7 +71,7 @@ impl Participant {
         let seal = || if call.reaches_retired() { None } else { replica.shard().sealed() };
         let sealed = match seal() {
             Some(sealed) => sealed,
-            None => match self.answer(&replica, call, timeout).await {
+            None => match self.answer_when_current(&replica, call, timeout).await {
                 Err(ShardError::Unavailable(_) | ShardError::NotLeader(_)) if let Some(sealed) = seal() => sealed,
                 result => return result,
             },
@@ -80,6 +80,20 @@ impl Participant {
         replica.wait_for_children(deadline.saturating_duration_since(Instant::now())).await;
         let [low, high] = sealed.children();
         Err(ShardError::Split(low, high))
+    }
+
+    /// A recall in a shard that still takes writes needs a read barrier first.
+    async fn answer_when_current(
+        &self,
+        replica: &Arc<CpReplica>,
+        call: &Call,
+        timeout: Duration,
+    ) -> Result<Answer, ShardError> {
+        if matches!(call, Call::Recall(_, fence) if !fence.is_closed()) {
+            let barrier = Call::Read(Arc::default());
+            Box::pin(self.answer(replica, &barrier, timeout)).await?;
+        }
+        self.answer(replica, call, timeout).await
     }
 
     async fn answer(&self, replica: &Arc<CpReplica>, call: &Call, timeout: Duration) -> Result<Answer, ShardError> {

@@ -3,6 +3,7 @@
 //! A conversion copies rows, but no stored outcomes. So a request that may have been sent before the swap first asks
 //! the old shard that would have its outcome: for a write that of its first key, for a note that of its key, and for a
 //! transaction its primary. No other shard is asked, because a client's watermark there says nothing about the request.
+//! The same lookup finds the results that a pinned shard has kept for its primary.
 //!
 //! **Invariant.** Only a replica with the predecessor's closed fence answers. It has applied every write that its shard
 //! will ever take, so a request that it does not know can run on the new shards.
@@ -12,16 +13,17 @@ use super::{
     coordinator::{Coordinator, Outcome},
     parts::Parts,
     plan::Shards,
+    residency,
     router::Router,
     wire::{Answer, Call, ShardError},
 };
 use crate::{
-    metadata::{ClusterMap, KeyspaceRow, Predecessor},
+    metadata::{ClusterMap, KeyspaceRow},
     replicas::CpReplica,
 };
 use bytes::Bytes;
 use futures::future::join_all;
-use kvorum_api::{Effect, KeyspaceId, LogPosition, Mode, ShardId, Version, WriteError};
+use kvorum_api::{Effect, Feature, KeyspaceId, LogPosition, Mode, ShardId, Version, WriteError};
 use kvorum_storage::{
     Entry, Outcome as Stored, RequestId,
     codec::{decode_outcomes, encode_outcomes},
@@ -33,15 +35,19 @@ use kvorum_storage::{
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::time::Instant;
 
-/// Whether a predecessor of the keyspace may have the outcome of a request.
+/// How far a stamp that a leader has accepted may be ahead of its clock, which stops at its persisted bound.
+const FLOOR_MARGIN_MS: u64 = 1_000;
+
+/// Whether a predecessor of the keyspace may have the outcome of a write to one shard, or of a note.
+///
+/// Its leader has seen its `first_sent`, so the floor covers that. An id without a watermark may come from
+/// an idempotency key, which gets a new `first_sent` with each attempt. Transactions are always recalled: only their
+/// coordinator checks `first_sent`, and its clock may be far ahead.
 #[must_use]
 pub fn needs_recall(row: &KeyspaceRow, id: Option<&RequestId>) -> bool {
-    id.is_some_and(|id| row.options.convert.predecessors.iter().any(|predecessor| may_know(predecessor, id)))
-}
-
-/// An id without a watermark may come from an idempotency key, which gets a new `first_sent` with each attempt.
-fn may_know(predecessor: &Predecessor, id: &RequestId) -> bool {
-    (id.first_sent <= predecessor.floor || id.lowest_unanswered <= 1) && !planted!("recall-skipped")
+    let Some(id) = id else { return false };
+    let predecessors = &row.options.convert.predecessors;
+    predecessors.iter().any(|it| id.first_sent.ms() <= it.floor.ms() + FLOOR_MARGIN_MS || id.lowest_unanswered <= 1)
 }
 
 /// Answers [`Call::Recall`] from the rows of the local replica, which need not lead or be awake.
@@ -66,7 +72,8 @@ pub(super) struct Recall<'a> {
 impl Recall<'_> {
     /// The stored outcome of a transaction, or the failure of its first note whose id an old shard would refuse.
     pub(super) async fn transaction(&self, request: &Request, parts: &Parts) -> Result<Option<Outcome>, TxnError> {
-        if let Some(finished) = self.commit(request).await? {
+        if let Some(mut finished) = self.commit(request).await? {
+            Box::pin(self.pinned_results(parts, &mut finished)).await?;
             let positions = self.positions(parts.shards()).await?;
             return Ok(Some(Outcome { finished, positions, stored_batch: None }));
         }
@@ -91,7 +98,7 @@ impl Recall<'_> {
 
     async fn commit(&self, request: &Request) -> Result<Option<FinalOutcome>, TxnError> {
         let Some((id, keyspace)) = request.id.zip(keyspace_of_primary(self.map, request)) else { return Ok(None) };
-        let homes = self.homes(keyspace, &id, |shards| {
+        let homes = self.homes(keyspace, |shards| {
             let actions = request.actions.iter().filter(|(other, _)| *other == keyspace);
             shards.last_used_by(actions.map(|(_, action)| action))
         });
@@ -100,6 +107,9 @@ impl Recall<'_> {
 
     /// What the step of a note would find in the old shard, if that has the id or has let it expire.
     pub(super) async fn note(&self, keyspace: KeyspaceId, note: &Note) -> Result<Option<Previous>, TxnError> {
+        if !self.map.keyspaces.get(&keyspace).is_some_and(|row| needs_recall(row, Some(&note.request))) {
+            return Ok(None);
+        }
         let Some(stored) = self.by_key(keyspace, &note.key, note.request).await? else { return Ok(None) };
         if let Stored::Txn(outcome) = stored
             && let TxnOutcome::Noted(body) = *outcome
@@ -130,22 +140,54 @@ impl Recall<'_> {
         Ok(Some(Outcome { finished, positions, stored_batch }))
     }
 
+    /// Completes a stored outcome with the results that stayed in their regions.
+    pub(super) async fn pinned_results(&self, parts: &Parts, finished: &mut FinalOutcome) -> Result<(), TxnError> {
+        if !self.map.has(Feature::ZoneReplicas) {
+            return Ok(());
+        }
+        for (home, fence) in self.homes_of_results(parts, finished) {
+            let call = Call::Recall(residency::request_id_of(finished.id), fence);
+            for (shard, answer) in self.router().call_successors(home, &call, self.deadline).await {
+                let stored = stored_of(answer).map_err(|error| incomplete_reply(shard, error))?;
+                if let Some(Stored::Txn(outcome)) = stored
+                    && let TxnOutcome::Prepared { verdict, .. } = *outcome
+                {
+                    residency::restore(&mut finished.verdict, verdict);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The present and earlier CP shards of the keys whose values an outcome lacks.
+    fn homes_of_results(&self, parts: &Parts, finished: &FinalOutcome) -> BTreeMap<ShardId, Fence> {
+        let incomplete = residency::incomplete_operations(&finished.verdict);
+        let mut homes = BTreeMap::new();
+        for shard in parts.shards() {
+            let Some((keyspace, _)) = self.map.extent_of(shard) else { continue };
+            let Some(row) = self.map.keyspaces.get(&keyspace) else { continue };
+            for (_, placed) in residency::keys_of(&parts[&shard]).filter(|(at, _)| incomplete.contains(at)) {
+                let key = row.sharding.key(placed);
+                homes.extend(self.homes(keyspace, |shards| Some(shards.place(&key).0)));
+                if row.mode == Mode::Cp {
+                    homes.insert(shard, Fence::default());
+                }
+            }
+        }
+        homes
+    }
+
     async fn by_key(&self, keyspace: KeyspaceId, key: &Bytes, id: RequestId) -> Result<Option<Stored>, TxnError> {
-        let homes = self.homes(keyspace, &id, |shards| Some(shards.place(key).0));
+        let homes = self.homes(keyspace, |shards| Some(shards.place(key).0));
         self.ask(homes, id).await
     }
 
-    /// The shard that `home` selects in each predecessor that may know the id, with that predecessor's fence.
-    fn homes(
-        &self,
-        keyspace: KeyspaceId,
-        id: &RequestId,
-        home: impl Fn(&Shards<'_>) -> Option<ShardId>,
-    ) -> Vec<(ShardId, Fence)> {
+    /// The shard that `home` selects in each predecessor, with that predecessor's fence.
+    fn homes(&self, keyspace: KeyspaceId, home: impl Fn(&Shards<'_>) -> Option<ShardId>) -> Vec<(ShardId, Fence)> {
         let mut homes = Vec::new();
         let Some(row) = self.map.keyspaces.get(&keyspace) else { return homes };
         for predecessor in &row.options.convert.predecessors {
-            if may_know(predecessor, id)
+            if !planted!("recall-skipped")
                 && let Some(shards) = Shards::even_if_dropped(self.map, predecessor.keyspace)
                 && let Some(shard) = home(&shards)
             {
@@ -175,13 +217,7 @@ impl Recall<'_> {
         let deliveries = join_all(shards.iter().map(|shard| self.router().call(*shard, &call, self.deadline))).await;
         let mut positions = BTreeMap::new();
         for (shard, delivery) in shards.iter().zip(deliveries) {
-            let answer = delivery.result.map_err(|error| TxnError::Unavailable {
-                why: format!(
-                    "the request has an outcome from before a conversion, but {}",
-                    error.into_txn_error(*shard)
-                ),
-                effect: Effect::Unknown,
-            })?;
+            let answer = delivery.result.map_err(|error| incomplete_reply(*shard, error))?;
             if let Answer::Outcome(_, position) = answer {
                 positions.insert(*shard, position);
             }
@@ -192,6 +228,11 @@ impl Recall<'_> {
     fn router(&self) -> &Router {
         &self.coordinator.router
     }
+}
+
+fn incomplete_reply(shard: ShardId, error: ShardError) -> TxnError {
+    let why = format!("the request has an outcome from an earlier attempt, but {}", error.into_txn_error(shard));
+    TxnError::Unavailable { why, effect: Effect::Unknown }
 }
 
 fn keyspace_of_primary(map: &ClusterMap, request: &Request) -> Option<KeyspaceId> {

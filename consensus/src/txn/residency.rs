@@ -1,19 +1,40 @@
 //! Data residency in transactions: keeps the values of a region out of a primary that lies outside it.
 //!
 //! The primary logs the results of the other shards, to answer a repeated request. Of a pinned key it gets only the
-//! version. The first reply is whole, because the coordinator has the results in memory.
+//! version. The pinned shard stores its results itself when it prepares, under a request id that is made of the
+//! attempt's id. A repeated request learns that id from the primary, and recalls them.
 //!
-//! **Invariant.** A value or number that is left out is marked as [`Previous::VersionOnly`], never just missing.
+//! **Invariant.** A result is left out only if its shard has stored it, and is marked as [`Previous::VersionOnly`].
 
 use super::parts::Parts;
 use crate::metadata::{ClusterMap, Region};
-use kvorum_api::{ShardId, Version};
-use kvorum_storage::{command::Previous, txn::Verdict};
-use std::collections::{BTreeMap, BTreeSet};
+use bytes::Bytes;
+use kvorum_api::{Feature, ShardId, Version};
+use kvorum_storage::{
+    RequestId,
+    command::Previous,
+    txn::{Note, Part, Step, TxnId, Verdict},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 /// Whether a shard is pinned to zones that the region allows.
 pub(super) fn is_within(map: &ClusterMap, shard: ShardId, region: &Region) -> bool {
     map.region_of(shard).is_some_and(|own| own.zones.iter().all(|zone| region.has_zone(zone)))
+}
+
+/// The first request id of a client that is as unique as `id`.
+pub(super) fn request_id_of(id: TxnId) -> RequestId {
+    let Version { stamp, actor } = id.0;
+    let client = u128::from(stamp.0) << 64 | u128::from(actor.node.0 << 32 ^ actor.start.0);
+    RequestId { client, sequence: 1, first_sent: stamp, lowest_unanswered: 1 }
+}
+
+/// The placement keys of a part, each with the number of its operation.
+pub(super) fn keys_of(part: &Part) -> impl Iterator<Item = (u32, &Bytes)> {
+    part.steps.iter().filter_map(|(at, step)| Some((*at, step.data_key()?)))
 }
 
 /// The numbers of the operations whose values the primary must not store.
@@ -21,87 +42,80 @@ pub(super) fn is_within(map: &ClusterMap, shard: ShardId, region: &Region) -> bo
 pub(super) struct PinnedOperations(BTreeSet<u32>);
 
 impl PinnedOperations {
+    /// None before feature version 6, when only the primary can store a result.
     pub(super) fn of(map: &ClusterMap, parts: &Parts, primary: ShardId) -> Self {
+        if !map.has(Feature::ZoneReplicas) {
+            return PinnedOperations::default();
+        }
         let mut numbers = BTreeSet::new();
         for shard in parts.shards().into_iter().filter(|shard| *shard != primary) {
             let Some(region) = map.region_of(shard) else { continue };
             // After a change of regions, the primary's replicas may still be on their way.
             let is_placed = map.replicas_of(primary).iter().all(|replica| region.has_zone(map.zone_of(replica.node)));
             if !is_placed || !is_within(map, primary, region) {
-                numbers.extend(parts[&shard].steps.iter().map(|(at, _)| *at));
+                numbers.extend(keys_of(&parts[&shard]).map(|(at, _)| at));
             }
         }
         PinnedOperations(numbers)
     }
 
+    /// The part as the attempt `id` prepares it. A pinned one has a note, which makes its shard store the results.
+    pub(super) fn part_to_prepare(&self, part: &Part, id: TxnId) -> Part {
+        let mut prepared = part.clone();
+        if let Some((at, key)) = keys_of(part).next()
+            && self.0.contains(&at)
+        {
+            let note = Note { key: key.clone(), request: request_id_of(id), body: Bytes::new() };
+            prepared.steps.push((at, Step::Note(Arc::new(note))));
+        }
+        prepared
+    }
+
     /// Removes their values from the verdict of a transaction that writes, which has no scans.
     pub(super) fn strip(&self, verdict: &mut Verdict) {
-        for result in verdict.iter_mut().flatten().filter(|result| self.0.contains(&result.at)) {
-            if result.number.take().is_some() {
-                // The default version stands for the commit's.
-                result.found = Previous::VersionOnly(Version::default());
-            }
-        }
-        for found in self.found_in(verdict).into_values() {
-            if let Previous::Found(entry) = found {
-                *found = Previous::VersionOnly(entry.version);
-            }
-        }
-    }
-
-    /// Puts back into a stored verdict the values that a repeated request has read again, with the same versions.
-    pub(super) fn restore(&self, stored: &mut Verdict, mut fresh: Verdict) {
-        let mut fresh = self.found_in(&mut fresh);
-        for (at, found) in self.found_in(stored) {
-            if let Some(Previous::Found(entry)) = fresh.remove(&at)
-                && entry.version != Version::default()
-                && *found == Previous::VersionOnly(entry.version)
-            {
-                *found = Previous::Found(entry.clone());
-            }
-        }
-    }
-
-    /// What each of them has found. Only one step of an operation returns an entry.
-    fn found_in<'a>(&self, verdict: &'a mut Verdict) -> BTreeMap<u32, &'a mut Previous> {
         match verdict {
             Ok(results) => {
-                let pinned = results.iter_mut().filter(|result| self.0.contains(&result.at));
-                pinned.map(|result| (result.at, &mut result.found)).collect()
+                for result in results.iter_mut().filter(|result| self.0.contains(&result.at)) {
+                    strip_value(&mut result.found);
+                    if result.number.take().is_some() {
+                        result.found = Previous::VersionOnly(Version::default());
+                    }
+                }
             }
-            Err(failure) if self.0.contains(&failure.at) => BTreeMap::from([(failure.at, &mut failure.found)]),
-            Err(_) => BTreeMap::new(),
+            Err(failure) if self.0.contains(&failure.at) => strip_value(&mut failure.found),
+            Err(_) => {}
         }
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use kvorum_api::Stamp;
-    use kvorum_storage::{Entry, txn::StepResult};
-
-    fn version(stamp: u64) -> Version {
-        Version { stamp: Stamp(stamp), ..Version::default() }
+fn strip_value(found: &mut Previous) {
+    if let Previous::Found(entry) = found {
+        *found = Previous::VersionOnly(entry.version);
     }
+}
 
-    fn entry(stamp: u64) -> Previous {
-        Previous::Found(Entry::plain(version(stamp), Some("v".into()), None))
+/// The operations whose results may have been stripped. The map cannot tell, since regions change.
+pub(super) fn incomplete_operations(verdict: &Verdict) -> BTreeSet<u32> {
+    let lacks_value = |found: &Previous| matches!(found, Previous::VersionOnly(_));
+    match verdict {
+        Ok(results) => results.iter().filter(|result| lacks_value(&result.found)).map(|result| result.at).collect(),
+        Err(failure) if lacks_value(&failure.found) => BTreeSet::from([failure.at]),
+        Err(_) => BTreeSet::new(),
     }
+}
 
-    fn results(found: [Previous; 4]) -> Vec<StepResult> {
-        let result = |(at, found)| StepResult { at, found, number: None, rows: Vec::new(), pages: Vec::new() };
-        (0u32..).zip(found).map(result).collect()
-    }
-
-    #[test]
-    fn repeat_gets_back_only_the_pinned_values_that_are_unchanged() {
-        let pinned = PinnedOperations(BTreeSet::from([0, 1, 2]));
-        let bare = |stamp| Previous::VersionOnly(version(stamp));
-        let mut stored = Ok(results([entry(5), entry(6), entry(0), entry(7)]));
-        pinned.strip(&mut stored);
-        assert_eq!(stored, Ok(results([bare(5), bare(6), bare(0), entry(7)])));
-        pinned.restore(&mut stored, Ok(results([entry(5), entry(9), entry(0), entry(9)])));
-        assert_eq!(stored, Ok(results([entry(5), bare(6), bare(0), entry(7)])));
+/// Puts the results that a pinned shard has kept back into the primary's verdict of the same attempt.
+pub(super) fn restore(stored: &mut Verdict, kept: Verdict) {
+    match (stored, kept) {
+        (Ok(results), Ok(kept)) => {
+            let mut kept: BTreeMap<u32, _> = kept.into_iter().map(|result| (result.at, result)).collect();
+            for result in results {
+                if let Some(whole) = kept.remove(&result.at) {
+                    *result = whole;
+                }
+            }
+        }
+        (Err(failure), Err(kept)) if failure.at == kept.at => *failure = kept,
+        _ => {}
     }
 }

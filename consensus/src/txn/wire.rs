@@ -64,7 +64,8 @@ pub(crate) enum Call {
     Renew(TxnId, bool),
     List,
     Snapshot(Arc<SnapshotCall>),
-    /// Looks a request id up, on any replica that has reached the fence. Needs feature version 6.
+    /// Looks a request id up: on any replica that has reached a closed fence, or else on the leader.
+    /// Needs feature version 6.
     Recall(RequestId, Fence),
 }
 

@@ -5,7 +5,7 @@ use crate::{
     support::{Setup, TestCluster, context, wait_until},
 };
 use bytes::Bytes;
-use kvorum_api::{KeyspaceId, Mode, PlacementRange, Sharding, WriteError};
+use kvorum_api::{KeyspaceId, Mode, PlacementRange, Sharding, Stamp, WriteError};
 use kvorum_consensus::{
     Replicator as _,
     metadata::{ConvertCommand, KeyspaceSpec, MetadataCommand, ShardStage},
@@ -106,6 +106,18 @@ async fn transaction_commits_once_whichever_of_its_keyspaces_is_resharded() {
     }
     let results = fixture.transact(unsent, actions()).await.results.unwrap();
     assert!(results.iter().all(|result| result.number == Some(2)), "{results:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn transaction_that_a_fast_clock_has_stamped_commits_once() {
+    let fixture = Fixture::new().await;
+    let mut id = fixture.request_id(1, 5);
+    id.first_sent = Stamp::from_ms(id.first_sent.ms() + 300_000);
+    let first = fixture.transact(Some(id), vec![("first", count("a"))]).await;
+    for mode in [Mode::Ap, Mode::Cp] {
+        fixture.convert("first", mode, 2).await;
+    }
+    assert_eq!(fixture.transact(Some(id), vec![("first", count("a"))]).await.results, first.results);
 }
 
 #[tokio::test(start_paused = true)]

@@ -198,7 +198,7 @@ fn print_results(output: &Output, lines: &[Line], committed: &Committed) -> anyh
             let gets = results().filter(|(line, _)| matches!(line.action, Action::Get));
             output.raw(&gets.flat_map(row).collect::<Vec<u8>>())?;
             if results().any(|(_, result)| result.value_forgotten) {
-                print_stderr("warning: a large or pinned value was not kept for a repeated request, and is left out");
+                print_stderr("warning: a value was too large to remember for a repeated request, and is left out");
             }
         }
     }
@@ -223,7 +223,7 @@ fn print_failure(output: &Output, failed: &NotCommitted, mut document: Value) ->
 
 fn value_text(entry: &Entry, is_forgotten: bool) -> String {
     if is_forgotten {
-        "(too large to remember for a repeated request, or pinned to a region)".to_owned()
+        "(too large to remember for a repeated request)".to_owned()
     } else {
         collection::value_text(entry)
     }

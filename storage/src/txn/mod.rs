@@ -118,7 +118,8 @@ pub enum Step {
     SpliceCollection(Arc<CollectionSplice>),
     /// Returns stored pages, and takes no lock. A repeated outcome lacks them. Needs feature version 5.
     ReadPages(PageRead),
-    /// Only in a commit within one shard. Needs feature version 6.
+    /// In a commit within one shard. In a prepare it stores the part's verdict instead of its body, if that has a value
+    /// or a number. Needs feature version 6.
     Note(Arc<Note>),
 }
 
@@ -164,6 +165,15 @@ impl Step {
             Step::PutCollection(put) => Target::Row { table: Table::Data, key: &put.key, is_write: true },
             Step::ReadPages(read) => Target::Pages(&read.key),
             Step::Note(note) => Target::Pages(&note.key),
+        }
+    }
+
+    /// The placement key of the user's row that it names.
+    #[must_use]
+    pub fn data_key(&self) -> Option<&Bytes> {
+        match self.target() {
+            Target::Row { table: Table::Data, key, .. } => Some(key),
+            Target::Row { .. } | Target::Span(_) | Target::Pages(_) => None,
         }
     }
 

@@ -3,7 +3,7 @@
 use super::{STEADY, admin::start_in_zones, client_of, run};
 use crate::cluster::{Cluster, WAIT_TIMEOUT, wait_until};
 use kvorum_api::NodeId;
-use kvorum_client::{Client, Condition, Effect, Options, WriteAck, txn::TxnError};
+use kvorum_client::{Client, Condition, Effect, Options, RequestId, WriteAck, txn::TxnError};
 use std::{fs, path::Path, time::Duration};
 
 const SECRET: &str = "q7Zp1xKw9LmB3vRt8YcN5hJd2GsF6aUe";
@@ -37,17 +37,10 @@ async fn values_of_a_region_stay_there_and_it_serves_alone() {
     let users = client.keyspace("users");
     users.put("eu/record", SECRET).await.unwrap();
 
-    let across = || {
-        let in_eu = client.transaction().get("users", "eu/record").increment("users", "eu/sum", SECRET_NUMBER);
-        in_eu.increment("users", "us/views", 1)
-    };
-    let first = across().await.unwrap();
+    let in_eu = client.transaction().get("users", "eu/record").increment("users", "eu/sum", SECRET_NUMBER);
+    let first = in_eu.increment("users", "us/views", 1).await.unwrap();
     assert_eq!(first.results[0].entry.as_ref().unwrap().value, SECRET);
-    assert!(first.repeated || first.results[1].number == Some(SECRET_NUMBER), "{first:?}");
-    let again = across().request_id(first.request_id.unwrap()).await.unwrap();
-    assert!(again.repeated && again.results[0] == first.results[0], "{again:?}");
-    assert!(again.results[1].value_forgotten && again.results[1].number.is_none(), "{again:?}");
-    assert_eq!(again.results[2].number, Some(1));
+    assert_eq!(first.results[1].number, Some(SECRET_NUMBER));
 
     let failing = client.transaction().check("users", "eu/record", Condition::Absent).put("users", "us/views", "0");
     let Err(TxnError::NotCommitted(failed)) = failing.await else { panic!("the record exists") };
@@ -76,6 +69,35 @@ async fn values_of_a_region_stay_there_and_it_serves_alone() {
     let mut scan = users.scan().prefix("eu/").await.unwrap();
     while scan.next().await.unwrap().is_some() {}
     locks.lock("job").await.unwrap().release().await.unwrap();
+}
+
+#[tokio::test]
+async fn repeated_transaction_across_regions_returns_its_first_results() {
+    let cluster = three_zones().await;
+    run(&cluster, "keyspace create users --replicas 1 --region eu/=eu --region us/=us").await.ok();
+    let client = client_of(&cluster);
+    let users = client.keyspace("users");
+    users.put("eu/a", "first").await.unwrap();
+    let across = || {
+        let in_eu = client.transaction().get("users", "eu/a").put("users", "eu/a", "second");
+        in_eu.increment("users", "eu/z", 7).increment("users", "us/views", 1)
+    };
+    let failing = || client.transaction().check("users", "eu/a", Condition::Absent).put("users", "us/views", "0");
+    let first = across().await.unwrap();
+    let id = first.request_id.unwrap();
+    let failing_id = RequestId { client: [7; 16], ..id };
+    assert!(failing().request_id(failing_id).await.is_err());
+    client_of(&cluster).keyspace("users").put("eu/a", "third").await.unwrap();
+
+    for boundary in [None, Some("eu/m"), Some("us/m")] {
+        if let Some(key) = boundary {
+            run(&cluster, &format!("keyspace convert users --split-at {key} --yes")).await.ok();
+        }
+        let again = across().request_id(id).await.unwrap();
+        assert!(again.repeated && again.results == first.results, "{boundary:?}: {again:?}");
+        let Err(TxnError::NotCommitted(failed)) = failing().request_id(failing_id).await else { panic!("it exists") };
+        assert_eq!(failed.current.unwrap().value, "second");
+    }
 }
 
 #[tokio::test]

@@ -21,10 +21,10 @@ use crate::{
     pages::PageChange,
     planted,
     txn::{
-        Cause, Commit, Failure, FinalOutcome, Footprint, Hold, Part, Table, Target, TxnCommand, TxnId, TxnOutcome,
-        Verdict,
+        Cause, Commit, Failure, FinalOutcome, Footprint, Hold, Part, Table, TxnCommand, TxnId, TxnOutcome, Verdict,
         table::{CommitRecord, Intent, PreparedPart},
         watch::is_marker,
+        without_large_values,
     },
 };
 use kvorum_api::{ShardId, Stamp, Version};
@@ -110,7 +110,23 @@ impl TxnApply<'_, '_> {
             let reserved_bytes = room.bytes;
             self.hold(id, PreparedPart { primary, principal, time_ms, expires_ms, footprint, intents, reserved_bytes });
         }
+        self.keep_verdict(part, &verdict)?;
         Ok(Outcome::from(TxnOutcome::Prepared { stamp: self.prepare_stamp(), verdict }))
+    }
+
+    /// Stores under the id of a prepared part's note the values that its primary, in another region, must not store.
+    fn keep_verdict(&mut self, part: &Part, verdict: &Verdict) -> Result<(), StorageError> {
+        let Some((_, note)) = part.notes().next() else { return Ok(()) };
+        let has_values = match verdict {
+            Ok(results) => results.iter().any(|it| it.number.is_some() || matches!(it.found, Previous::Found(_))),
+            Err(failure) => matches!(failure.found, Previous::Found(_)),
+        };
+        let ApplyContext { dedup, overlay, state, .. } = &mut *self.context;
+        if has_values && dedup.admit(overlay, state, &note.request)?.is_none() {
+            let kept = TxnOutcome::Prepared { stamp: Stamp::default(), verdict: without_large_values(verdict) };
+            dedup.record_outcome(overlay, state, &note.request, &note.key, &Outcome::from(kept));
+        }
+        Ok(())
     }
 
     /// A transaction that is prepared now commits above this.
@@ -193,10 +209,7 @@ impl TxnApply<'_, '_> {
         }
         let finished = Outcome::from(TxnOutcome::Finished(self.commit(commit)?));
         if let Some(request) = &commit.request {
-            let key = commit.part.steps.iter().find_map(|(_, step)| match step.target() {
-                Target::Row { table: Table::Data, key, .. } => Some(&key[..]),
-                Target::Row { .. } | Target::Span(_) | Target::Pages(_) => None,
-            });
+            let key = commit.part.steps.iter().find_map(|(_, step)| step.data_key()).map(|key| &key[..]);
             let ApplyContext { dedup, overlay, state, .. } = &mut *self.context;
             dedup.record_outcome(overlay, state, request, key.unwrap_or_default(), &finished);
         }
