@@ -10,7 +10,7 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc,
-        atomic::{AtomicU32, Ordering},
+        atomic::{AtomicU32, AtomicU64, Ordering},
     },
 };
 use tokio::{
@@ -30,6 +30,10 @@ pub(super) struct Attempt {
     /// In placement order.
     target_shards: Vec<ShardRow>,
     pub(super) copiers: BTreeMap<ShardId, Arc<CopierHandle>>,
+    /// Held while a copier claims the target, so that the node sends one command for all.
+    pub(super) claiming: tokio::sync::Mutex<()>,
+    /// [`Conversion::rate`] as last read.
+    rate: AtomicU64,
     /// How many copiers of all nodes share the rate. Never 0.
     pub(super) scanners: AtomicU32,
     pub(super) scan_permits: Semaphore,
@@ -77,12 +81,15 @@ impl Attempt {
     pub(super) fn new(map: &Arc<ClusterMap>, step: ConversionStep, me: NodeId) -> Option<Self> {
         let shards = map.shards_of(step.source);
         let own = shards.iter().filter(|row| map.worker_of(row.shard) == Some(me));
+        let source = map.keyspaces.get(&step.source)?;
         Some(Attempt {
             map: map.clone(),
-            source: map.keyspaces.get(&step.source)?.clone(),
+            source: source.clone(),
             target: map.keyspaces.get(&step.target)?.clone(),
             target_shards: map.shards_of(step.target).into_iter().cloned().collect(),
             copiers: own.map(|row| (row.shard, Arc::default())).collect(),
+            claiming: tokio::sync::Mutex::new(()),
+            rate: AtomicU64::new(source.options.convert.conversion.as_ref()?.rate),
             scanners: AtomicU32::new(shards.len().max(1) as u32),
             scan_permits: Semaphore::new(SCAN_STEPS_MAX),
             change_permits: Semaphore::new(CHANGE_STEPS_MAX),
@@ -98,10 +105,20 @@ impl Attempt {
         state.filter(|(step, _)| step.target == self.target.id).ok_or_else(|| Failure::retry("the attempt has ended"))
     }
 
+    /// Adopts a changed rate, and ends the waits for the old one: after a large row they can take minutes.
+    pub(super) fn follow_rate(&self, map: &ClusterMap) {
+        let Ok((_, Conversion { rate, .. })) = self.state_in(map) else { return };
+        if self.rate.swap(rate, Ordering::Relaxed) != rate {
+            for copier in self.copiers.values() {
+                copier.state.lock().paced_until = None;
+                copier.wake.notify_one();
+            }
+        }
+    }
+
     /// The bytes a second that one copier may scan; `None` without a limit.
-    pub(super) fn rate_share(&self, map: &ClusterMap) -> Option<u64> {
-        let (_, conversion) = self.state_in(map).ok()?;
-        match conversion.rate {
+    pub(super) fn rate_share(&self) -> Option<u64> {
+        match self.rate.load(Ordering::Relaxed) {
             0 => None,
             rate => Some(rate.div_ceil(self.scanners.load(Ordering::Relaxed).into())),
         }

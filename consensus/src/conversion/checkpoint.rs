@@ -2,11 +2,13 @@
 //!
 //! It is a local row in the engine of the source's replica, so a crash never leaves it ahead of the rows.
 //!
-//! **Invariant.** A copier sends nothing before its first checkpoint is flushed, and no earlier attempt overwrites it.
-//! So if there is none, the target has no row of this shard. Damage can erase it, and therefore cancels a conversion.
+//! A snapshot install, a rebuild or a late write of an earlier attempt can erase it. A new scan would then miss the
+//! deletes of keys that were already sent, so the map records which process of each node was the first to send.
+//!
+//! **Invariant.** Only that process begins a scan, and once for each shard: it keeps the checkpoint in memory too.
 
-use super::wire::Failure;
-use crate::{context::NodeContext, durability::poison_if_fatal};
+use super::{attempt::Attempt, driver::command, participant::Participant, wire::Failure};
+use crate::{context::NodeContext, durability::poison_if_fatal, metadata::ConvertCommand};
 use bytes::Bytes;
 use kvorum_api::{KeyspaceId, ShardId, VersionVector};
 use kvorum_storage::{
@@ -15,7 +17,6 @@ use kvorum_storage::{
     keys::{MetaKind, meta_key},
     message, record,
 };
-use parking_lot::Mutex;
 use std::sync::{
     Arc,
     atomic::{AtomicU64, Ordering},
@@ -36,10 +37,25 @@ pub(super) struct Checkpoint {
 record!(Checkpoint { target, scan_from, copied_bytes, next_seq, vector });
 message!(Checkpoint, 1, "copy checkpoint");
 
+/// Proves that no earlier process of this node has sent rows to the target. A claim never changes, so any map that has
+/// it is recent enough.
+pub(super) async fn claim_target(node: &Participant, attempt: &Attempt) -> Result<(), Failure> {
+    let me = node.context.me();
+    let boot_nonce = node.boot_nonce;
+    let claimed = || attempt.state_in(&node.metadata.map()).map(|(_, conversion)| conversion.claims.get(&me).copied());
+    let _claiming = attempt.claiming.lock().await;
+    if claimed()?.is_none() {
+        command(node, ConvertCommand::Claim { target: attempt.target.id, node: me, boot_nonce }).await?;
+    }
+    match claimed()? {
+        Some(first) if first == boot_nonce => Ok(()),
+        Some(_) => Err(Failure::Restart(format!("node {me} restarted, and cannot tell what it had copied"))),
+        None => Err(Failure::Retry(format!("node {me} has not received the cluster map yet"))),
+    }
+}
+
 pub(super) struct Checkpoints {
     context: Arc<NodeContext>,
-    /// A write may still run after its copier has been aborted.
-    writer: Arc<Mutex<()>>,
     /// How many flushes were requested, and how many of those requests are served.
     flushes_requested: AtomicU64,
     flushes_served: tokio::sync::Mutex<u64>,
@@ -47,33 +63,20 @@ pub(super) struct Checkpoints {
 
 impl Checkpoints {
     pub(super) fn new(context: Arc<NodeContext>) -> Self {
-        Checkpoints {
-            context,
-            writer: Arc::default(),
-            flushes_requested: AtomicU64::new(0),
-            flushes_served: tokio::sync::Mutex::new(0),
-        }
+        Checkpoints { context, flushes_requested: AtomicU64::new(0), flushes_served: tokio::sync::Mutex::new(0) }
     }
 
     pub(super) async fn load(&self, shard: ShardId, target: KeyspaceId) -> Result<Option<Checkpoint>, Failure> {
         let engine = self.context.env.engine.clone();
-        match self.context.env.blocking.run(move || read(&*engine, shard)).await {
-            Ok(stored) => Ok(stored.filter(|stored| stored.target == target)),
-            // The repair of a damaged file would leave none, which reads as a copy that has not begun.
-            Err(error) => Err(Failure::Cancel(format!("the checkpoint of shard {shard} is unreadable: {error}"))),
-        }
+        let stored = self.context.env.blocking.run(move || read(&*engine, shard)).await?;
+        Ok(stored.filter(|stored| stored.target == target))
     }
 
     /// Does not flush.
     pub(super) async fn save(&self, shard: ShardId, checkpoint: Checkpoint) -> Result<(), Failure> {
         let context = self.context.clone();
-        let writer = self.writer.clone();
         let write = move || -> Result<(), Failure> {
-            let _writer = writer.lock();
             let engine = &*context.env.engine;
-            if read(engine, shard)?.is_some_and(|stored| stored.target > checkpoint.target) {
-                return Err(Failure::Restart(format!("shard {shard} has been copied for a later attempt")));
-            }
             let mut batch = Batch::new();
             batch.put(ColumnFamily::Meta, meta_key(MetaKind::CopyCheckpoint, shard), checkpoint.encode());
             Ok(engine.write_consuming(batch).inspect_err(|error| poison_if_fatal(&context.health, error))?)

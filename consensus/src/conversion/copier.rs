@@ -13,7 +13,7 @@
 
 use super::{
     attempt::{CopierState, Stage},
-    checkpoint::Checkpoint,
+    checkpoint::{Checkpoint, claim_target},
     local::LocalReplica,
     rows::{self, ChangedKeys, PIECE_BYTES, PageTask, WantedPages},
     sender::Sender,
@@ -21,6 +21,7 @@ use super::{
 };
 use crate::feed::Subscription;
 use bytes::Bytes;
+use kvorum_api::backoff;
 use kvorum_storage::{Entry, backup::CopiedRow, cp_shard::Row, fence::Fence, planted};
 use parking_lot::MutexGuard;
 use std::{
@@ -28,7 +29,7 @@ use std::{
     convert::Infallible,
     time::Duration,
 };
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 const CHANGES_BYTES_MAX: usize = 1 << 20;
 
@@ -39,17 +40,27 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Each failed read begins the comparison anew, which the driver takes for progress. These end that after 10 minutes.
+const FAILURES_MAX: u32 = 30;
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
+
 /// Copies until it is aborted, or has a failure that only the driver can deal with.
 pub(super) async fn run(sender: Sender) {
     let estimated_bytes = sender.node.estimate_bytes(&sender.attempt.map, sender.shard).await;
     sender.handle.state.lock().estimated_bytes = estimated_bytes;
     let mut resumed = None;
+    let mut failures = 0;
     loop {
         let failure = match Box::pin(Copier::open(&sender, resumed.clone())).await {
             Ok(mut copier) => {
                 let Err(failure) = Box::pin(copier.copy()).await;
                 resumed = Some(copier.checkpoint);
-                failure
+                failures += 1;
+                if failures < FAILURES_MAX {
+                    failure
+                } else {
+                    Failure::Cancel(format!("the copy of shard {} failed {failures} times: {failure}", sender.shard))
+                }
             }
             Err(failure) => failure,
         };
@@ -58,13 +69,15 @@ pub(super) async fn run(sender: Sender) {
         if is_final {
             return;
         }
-        sleep(RETRY_INTERVAL).await;
+        sleep(backoff::delay(RETRY_INTERVAL, BACKOFF_MAX, failures)).await;
     }
 }
 
 struct Copier<'a> {
     sender: &'a Sender,
     replica: LocalReplica,
+    /// The replica's, from before it caught up.
+    install_count: u64,
     feed: Subscription,
     /// What the target has acknowledged.
     checkpoint: Checkpoint,
@@ -85,11 +98,12 @@ impl<'a> Copier<'a> {
     async fn open(sender: &'a Sender, mut resumed: Option<Checkpoint>) -> Result<Self, Failure> {
         let Sender { node, attempt, shard, .. } = sender;
         let replica = node.replica(*shard)?;
+        let install_count = replica.install_count();
         if replica.fence().is_closed() {
             return Err(Failure::Retry(format!("the copier of shard {shard} waits for the end of a pause")));
         }
         match &replica {
-            // After a crash the replica may be older than what was sent from it.
+            // After a crash or a rebuild the replica may be older than what was sent from it.
             LocalReplica::Cp(_) => replica.catch_up(BARRIER_TIMEOUT).await?,
             LocalReplica::Ap(ap) if ap.config().ap.changes.is_none() => {
                 return Err(Failure::Retry(format!("shard {shard} keeps no changelog yet")));
@@ -97,12 +111,9 @@ impl<'a> Copier<'a> {
             LocalReplica::Ap(_) => {}
         }
         let mut feed = replica.replicator().subscribe().await?;
-        if resumed.is_none() {
+        // With interval durability, a crash may have lost writes that were copied.
+        if resumed.is_none() && attempt.source.interval_ms == 0 {
             resumed = node.checkpoints.load(*shard, attempt.target.id).await?;
-            if resumed.is_some() && attempt.source.interval_ms > 0 {
-                let why = format!("node {} restarted, and may have lost writes that it had copied", node.context.me());
-                return Err(Failure::Restart(why));
-            }
         }
         let checkpoint = match resumed {
             Some(checkpoint) => {
@@ -113,6 +124,7 @@ impl<'a> Copier<'a> {
                 checkpoint
             }
             None => {
+                claim_target(node, attempt).await?;
                 let head = feed.skip_to_head();
                 Checkpoint {
                     target: attempt.target.id,
@@ -123,11 +135,27 @@ impl<'a> Copier<'a> {
                 }
             }
         };
-        Ok(Copier { sender, replica, feed, checkpoint, compare_from: Some(Bytes::new()), suspects: BTreeSet::new() })
+        Ok(Copier {
+            sender,
+            replica,
+            install_count,
+            feed,
+            checkpoint,
+            compare_from: Some(Bytes::new()),
+            suspects: BTreeSet::new(),
+        })
     }
 
     fn state(&self) -> MutexGuard<'_, CopierState> {
         self.sender.handle.state.lock()
+    }
+
+    /// Must follow each read. A rebuild may install older rows, and replay changes that the feed has already passed.
+    fn check_not_replaced(&self) -> Result<(), Failure> {
+        if self.replica.install_count() == self.install_count {
+            return Ok(());
+        }
+        Err(Failure::Retry(format!("a replica of shard {} has installed a snapshot", self.sender.shard)))
     }
 
     fn stage(&self) -> Stage {
@@ -203,11 +231,13 @@ impl<'a> Copier<'a> {
         let read_at = Instant::now();
         let head_seq = self.feed.head().next_seq;
         let changes = self.feed.read(CHANGES_BYTES_MAX, u64::MAX).await?;
+        self.check_not_replaced()?;
         let changed = rows::changed_keys(&changes);
         let mut keys: VecDeque<Bytes> = changed.keys().cloned().collect();
         while !keys.is_empty() {
             let read = self.feed.blocking(move |source| Ok((rows::read_rows(source, &mut keys)?, keys)));
             let (current, rest) = read.await?;
+            self.check_not_replaced()?;
             keys = rest;
             self.send_changed(current, &changed).await?;
         }
@@ -260,35 +290,37 @@ impl<'a> Copier<'a> {
         while !tasks.is_empty() {
             let read = self.feed.blocking(move |source| Ok((rows::read_pages(source, &mut tasks)?, tasks)));
             let (pages, rest) = read.await?;
+            self.check_not_replaced()?;
             tasks = rest;
-            let mut next_at = Instant::now();
             if cause == Cause::Pass {
-                next_at = self.charge(pages.iter().map(|page| page.bytes.len()).sum());
+                self.charge(pages.iter().map(|page| page.bytes.len()).sum());
             }
             self.sender.send(&[], pages).await?;
             if !tasks.is_empty() {
                 self.state().steps += 1;
-                sleep_until(next_at).await;
+                if cause == Cause::Pass {
+                    self.wait_for_rate().await;
+                }
             }
         }
         Ok(())
     }
 
-    fn rate(&self) -> Option<u64> {
-        self.sender.attempt.rate_share(&self.sender.node.metadata.map())
+    async fn wait_for_rate(&self) {
+        let until = self.state().paced_until.unwrap_or_else(Instant::now);
+        let _ = timeout_at(until, self.sender.handle.wake.notified()).await;
     }
 
-    /// Counts bytes that a pass sends. Returns when the rate allows the next.
-    fn charge(&self, bytes: usize) -> Instant {
-        let seconds = self.rate().map_or(0.0, |rate| bytes as f64 / rate as f64);
+    /// Counts bytes that a pass sends, and sets the time at which the rate allows the next.
+    fn charge(&self, bytes: usize) {
         let now = Instant::now();
         let mut state = self.state();
+        let seconds = self.sender.attempt.rate_share().map_or(0.0, |rate| bytes as f64 / rate as f64);
         if self.stage() == Stage::Copying {
             state.copied_bytes += bytes as u64;
         }
         let until = state.paced_until.unwrap_or(now).max(now) + Duration::from_secs_f64(seconds);
         state.paced_until = Some(until);
-        until
     }
 
     /// Copies or compares the next rows.
@@ -297,11 +329,12 @@ impl<'a> Copier<'a> {
         let _permit = sender.attempt.scan_permits.acquire().await;
         let is_copying = self.stage() == Stage::Copying;
         let start = self.checkpoint.scan_from.as_ref().or(self.compare_from.as_ref()).cloned().unwrap_or_default();
-        let bytes_max = match self.rate() {
+        let bytes_max = match sender.attempt.rate_share() {
             Some(rate) if is_copying => PIECE_BYTES.min(rate as usize),
             _ => PIECE_BYTES,
         };
         let scanned = self.feed.background(move |source| Ok(rows::scan(source, start, bytes_max)?)).await?;
+        self.check_not_replaced()?;
         let next_start = rows::next_start(&scanned);
         let bytes: usize = scanned.iter().map(Row::bytes).sum();
         let mut piece = Vec::with_capacity(scanned.len());
@@ -343,6 +376,7 @@ impl<'a> Copier<'a> {
     /// Copies every change whose row could be read before this call.
     async fn follow_to_head(&mut self) -> Result<(), Failure> {
         let head_seq = self.feed.blocking(|source| Ok(source.next_seq())).await?;
+        self.check_not_replaced()?;
         while self.feed.next_seq() < head_seq {
             let before = self.feed.next_seq();
             self.follow().await?;

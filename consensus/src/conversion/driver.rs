@@ -25,8 +25,11 @@ use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-const PREPARE_TIMEOUT: Duration = Duration::from_secs(10);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Short at first, for a lost message. It doubles each time that it passes, for a slow disk.
+const PREPARE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+const PREPARE_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// The copiers may lag by this fraction of the pause's limit when it begins.
 const LAG_DIVISOR: u64 = 3;
@@ -48,8 +51,14 @@ pub(super) async fn command(node: &Participant, command: ConvertCommand) -> Resu
 pub(super) async fn run(node: Arc<Participant>, attempt: Arc<Attempt>) {
     loop {
         let now = Instant::now();
-        let mut driver =
-            Driver { node: &node, attempt: &attempt, scanners: 0, stall: StallTimer::new(now), next_try: now };
+        let mut driver = Driver {
+            node: &node,
+            attempt: &attempt,
+            scanners: 0,
+            stall: StallTimer::new(now),
+            next_try: now,
+            prepare_timeout: PREPARE_TIMEOUT_MIN,
+        };
         while node.metadata.is_leader() {
             if let Err(why) = Box::pin(driver.run_round()).await {
                 tracing::debug!(keyspace = attempt.source.name, %why, "a step of a conversion failed");
@@ -105,6 +114,7 @@ struct Driver<'a> {
     scanners: u32,
     stall: StallTimer,
     next_try: Instant,
+    prepare_timeout: Duration,
 }
 
 impl Driver<'_> {
@@ -156,7 +166,7 @@ impl Driver<'_> {
         if !is_created || !is_ready(&report, &conversion) || Instant::now() < self.next_try {
             return Ok(());
         }
-        self.ask(&required_nodes(&map), Call::Prepare(step), Instant::now() + PREPARE_TIMEOUT).await?;
+        self.prepare(&required_nodes(&map), step).await?;
         // A flush can take long.
         if !is_ready(&gather(self.node, step, 0, STATUS_TIMEOUT).await, &conversion) {
             return Err(Failure::retry("the copy fell behind just before the pause"));
@@ -169,6 +179,17 @@ impl Driver<'_> {
         let pause_ms = began.elapsed().as_millis() as u64;
         tracing::info!(keyspace = self.attempt.source.name, pause_ms, "swapping a keyspace for its converted copy");
         command(self.node, ConvertCommand::Swap { step, floor, keep_ms, pause_ms }).await
+    }
+
+    async fn prepare(&mut self, nodes: &BTreeSet<NodeId>, step: ConversionStep) -> Result<(), Failure> {
+        let deadline = Instant::now() + self.prepare_timeout;
+        let prepared = self.ask(nodes, Call::Prepare(step), deadline).await;
+        if prepared.is_ok() {
+            self.prepare_timeout = PREPARE_TIMEOUT_MIN;
+        } else if time_left(deadline) < POLL_INTERVAL {
+            self.prepare_timeout = PREPARE_TIMEOUT_MAX.min(2 * self.prepare_timeout);
+        }
+        prepared.map(drop)
     }
 
     /// Makes the target equal to the closed source, and final. Returns a stamp that no write to the source exceeds.

@@ -37,6 +37,14 @@ impl LocalReplica {
         }
     }
 
+    /// Changes when its rows are replaced without changes. An AP repair records what it changes.
+    pub(super) fn install_count(&self) -> u64 {
+        match self {
+            LocalReplica::Cp(replica) => replica.shard().install_count(),
+            LocalReplica::Ap(_) => 0,
+        }
+    }
+
     /// Waits until it has every write that was acknowledged before. It wakes a hibernated group.
     pub(super) async fn catch_up(&self, timeout: Duration) -> Result<(), Failure> {
         let level = match self {

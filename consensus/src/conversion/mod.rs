@@ -83,6 +83,7 @@ impl Conversions {
         replicas: &Arc<ReplicaRegistry>,
         metadata: &Arc<MetadataService>,
         transactions: &Arc<Transactions>,
+        boot_nonce: u64,
     ) -> Self {
         let node = Participant {
             context: replicas.context.clone(),
@@ -90,6 +91,7 @@ impl Conversions {
             metadata: metadata.clone(),
             transactions: transactions.clone(),
             checkpoints: Checkpoints::new(replicas.context.clone()),
+            boot_nonce,
             attempts: Mutex::default(),
         };
         Conversions { node: Arc::new(node), tasks: Mutex::default(), predecessors: Mutex::default() }
@@ -256,6 +258,9 @@ impl Conversions {
             }
             attempts.insert(step.target, attempt);
         }
+        for attempt in attempts.values() {
+            attempt.follow_rate(map);
+        }
     }
 
     fn due_predecessor(&self, map: &ClusterMap) -> Option<KeyspaceId> {
@@ -268,22 +273,6 @@ impl Conversions {
             }
         }
         None
-    }
-
-    /// Cancels the conversions of the keyspaces on this node, if it is damaged. Call it before a rebuild, which may
-    /// end between two polls of the driver. A failure is only logged: the metadata group may need that rebuild.
-    pub(crate) async fn cancel_if_damaged(&self) {
-        let Err(why) = self.node.check_undamaged() else { return };
-        let map = self.node.metadata.map();
-        for row in map.keyspaces.values() {
-            let Some(conversion) = &row.options.convert.conversion else { continue };
-            if map.nodes_of(row.id).contains(&self.node.context.me()) {
-                let cancel = ConvertCommand::Cancel { first_target: conversion.first_target, why: why.to_string() };
-                if let Err(error) = driver::command(&self.node, cancel).await {
-                    tracing::warn!(keyspace = row.name, %error, "could not cancel a conversion before a rebuild");
-                }
-            }
-        }
     }
 
     /// Ends all tasks. The node's workers must have stopped.

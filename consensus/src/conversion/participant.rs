@@ -46,6 +46,7 @@ pub(super) struct Participant {
     pub(super) metadata: Arc<MetadataService>,
     pub(super) transactions: Arc<Transactions>,
     pub(super) checkpoints: Checkpoints,
+    pub(super) boot_nonce: u64,
     /// By their targets.
     pub(super) attempts: Mutex<BTreeMap<KeyspaceId, Arc<Attempt>>>,
 }
@@ -145,19 +146,10 @@ impl Participant {
         if causes.disk_full.is_some() {
             return Err(Failure::Cancel(format!("the disk of node {me} is full: make room, and convert again")));
         }
-        if causes.poisoned.is_some() {
+        if causes.poisoned.is_some() || causes.damaged.is_some() {
             return Err(Failure::Retry(format!("node {me} has a storage fault: see `kvctl doctor`")));
         }
-        self.check_undamaged()
-    }
-
-    /// A rebuild replaces rows without recording changes, and may erase checkpoints.
-    pub(super) fn check_undamaged(&self) -> Result<(), Failure> {
-        if self.context.env.engine.integrity().is_none_or(|integrity| integrity.damage().is_none()) {
-            return Ok(());
-        }
-        let me = self.context.me();
-        Err(Failure::Cancel(format!("node {me} has a damaged table file: convert again once it has repaired that")))
+        Ok(())
     }
 
     pub(super) fn check_clock(&self) -> Result<(), Failure> {

@@ -1094,8 +1094,16 @@ pub(super) mod tests {
         let format_11 = Row::Keyspace(row.clone()).encode();
         let target = KeyspaceId(4);
         let first_target = KeyspaceId(3);
-        let conversion =
-            Conversion { target, first_target, rate: 5, pause_ms_max: 6, started_ms: 7, pauses: 8, restarts: 9 };
+        let conversion = Conversion {
+            target,
+            first_target,
+            rate: 5,
+            pause_ms_max: 6,
+            started_ms: 7,
+            pauses: 8,
+            restarts: 9,
+            claims: [(NodeId(2), 3)].into(),
+        };
         row.options.convert = ConvertState {
             fence: Fence(10),
             is_read_only: true,
@@ -1109,7 +1117,8 @@ pub(super) mod tests {
         row.options.zones =
             ZoneOptions { replicas: vec![("eu".to_owned(), 3)], reads_locally: true, is_resident: false };
         let tail = golden(
-            "u64:10 1  1 u32:4 u32:3 u64:5 u64:6 u64:7 u32:8 u32:9  0  1 u32:1  1  u32:1 u32:1 u64:6 u64:2 \
+            "u64:10 1  1 u32:4 u32:3 u64:5 u64:6 u64:7 u32:8 u32:9 u32:1 u64:2 u64:3 \
+             0  1 u32:1  1  u32:1 u32:1 u64:6 u64:2 \
              1 u32:3 1 text:why u64:4  u32:1 text:eu u32:3 1 0",
         );
         let expected = [&[12][..], &format_11[1..], &tail[..]].concat();

@@ -765,6 +765,7 @@ mod tests {
             (ConvertCommand::Cancel { first_target: target, why: "why".to_owned() }, "6 u32:2 text:why"),
             (ConvertCommand::Forget { predecessor: source }, "7 u32:1"),
             (ConvertCommand::SetReadOnly { name: "k".to_owned(), is_read_only: true }, "8 text:k 1"),
+            (ConvertCommand::Claim { target, node: NodeId(3), boot_nonce: 4 }, "9 u32:2 u64:3 u64:4"),
         ] {
             assert_command_bytes(MetadataCommand::Convert(command), &format!("34 {words}"));
         }

@@ -222,7 +222,7 @@ impl Node {
                 Arc::clone(&hard_state),
             )),
             snapshots: Snapshots::new(transactions.coordinator.clone()),
-            conversions: Conversions::new(&replicas, &metadata, &transactions),
+            conversions: Conversions::new(&replicas, &metadata, &transactions, config.boot_nonce),
             transactions,
             consumers: Consumers::new(&replicas, &metadata),
             server_calls: ServerCalls::new(&context, &metadata),

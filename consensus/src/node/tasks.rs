@@ -148,7 +148,6 @@ fn start_integrity_tasks(node: &Arc<Node>) {
     });
     start(node, "rebuild", 250, |node| async move {
         let Some(damage) = &node.damage else { return Ok(()) };
-        node.conversions.cancel_if_damaged().await;
         damage.rebuild(&node).await
     });
     start(node, "scrub", 1_000, |node| async move {

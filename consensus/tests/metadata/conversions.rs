@@ -17,7 +17,13 @@ use kvorum_consensus::{
     net::peers::MessageKind,
     txn::{Action, CollectionPut, Lease, Request},
 };
-use kvorum_storage::{Condition, Entry, Operation, WriteCommand, changelog::ChangeSource, cp_shard::ScanRange};
+use kvorum_storage::{
+    ColumnFamily, Condition, Engine as _, Entry, Operation, WriteCommand,
+    changelog::ChangeSource,
+    cp_shard::ScanRange,
+    engine::Batch,
+    keys::{MetaKind, data_key, meta_key},
+};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
@@ -343,6 +349,85 @@ async fn copier_continues_after_a_power_loss() {
         fixture.write_until_done().await;
         assert_eq!(fixture.row().id, target);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_checkpoint_brings_back_no_deleted_key() {
+    for mode in [Mode::Cp, Mode::Ap] {
+        let mut fixture = Fixture::with_rows(hashed(mode, 1)).await;
+        fixture.begin(hashed(mode, 2), SLOW).await;
+        let first_target = fixture.row().conversion_step().unwrap().target;
+        let (shard, worker) = fixture.first_shard();
+        sleep(Duration::from_secs(1)).await;
+        wait_until("a copied row", || !fixture.contents(worker, first_target).is_empty()).await;
+        let mut batch = Batch::new();
+        batch.delete(ColumnFamily::Meta, meta_key(MetaKind::CopyCheckpoint, shard));
+        fixture.cluster.engines[&worker].write(&batch).unwrap();
+        fixture.cluster.engines[&worker].flush().unwrap();
+        fixture.cluster.crash(worker).await;
+        for key in std::mem::take(&mut fixture.expected).into_keys() {
+            fixture.write(delete(std::str::from_utf8(&key).unwrap())).await;
+        }
+        fixture.write_rounds(3).await;
+        fixture.cluster.start(worker).await;
+        assert_eq!(fixture.end().await, None);
+        fixture.assert_rows().await;
+        assert!(fixture.row().id > first_target);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn conversion_outlasts_the_rebuild_of_the_copied_replica() {
+    for mode in [Mode::Cp, Mode::Ap] {
+        let mut fixture = Fixture::with_rows(hashed(mode, 1)).await;
+        fixture.begin(hashed(mode, 2), SLOW).await;
+        fixture.write_rounds(40).await;
+        let source = fixture.row().id;
+        let (_, worker) = fixture.first_shard();
+        let [start, end] = [0x40, 0xc0].map(|byte| data_key(source, &[byte]));
+        fixture.cluster.machines[&worker].engine.damage(ColumnFamily::Data, &start, &end);
+        fixture.write_rounds(10).await;
+        fixture.begin(hashed(mode, 2), 100 * SLOW).await;
+        assert_eq!(fixture.end().await, None);
+        fixture.assert_rows().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_reply_to_any_call_of_the_driver_is_a_short_delay() {
+    // The driver calls the two other nodes at once.
+    for calls in (2..100).step_by(2) {
+        let fixture = Fixture::empty(hashed(Mode::Cp, 1)).await;
+        let network = &fixture.cluster.network;
+        network.delay_replies(MessageKind::Conversion, STEP_DELAY);
+        fixture.begin(hashed(Mode::Cp, 2), UNLIMITED).await;
+        let has_ended = || !fixture.row().is_converting();
+        wait_until("the call", || has_ended() || network.departed(MessageKind::Conversion) >= calls).await;
+        if has_ended() {
+            return;
+        }
+        network.lose_replies(MessageKind::Conversion, 1);
+        let lost_at = Instant::now();
+        assert_eq!(fixture.end().await, None);
+        assert!(lost_at.elapsed() < TIMEOUT, "after {calls} calls");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn running_conversion_takes_a_new_rate_and_a_new_pause_limit() {
+    let fixture = Fixture::empty(hashed(Mode::Cp, 1)).await;
+    // At the first rate, this row is followed by a wait of ten minutes.
+    fixture.write(put("large", &"v".repeat(600 * SLOW as usize), None)).await;
+    fixture.cluster.network.delay_replies(MessageKind::Conversion, STEP_DELAY);
+    let source = fixture.row().id;
+    let spec = Box::new(hashed(Mode::Cp, 2));
+    let begin = |rate, pause_ms_max| ConvertCommand::Begin { source, spec: spec.clone(), rate, pause_ms_max };
+    fixture.command(begin(SLOW, 150)).await;
+    sleep(TIMEOUT).await;
+    fixture.command(begin(1 << 20, 0)).await;
+    wait_until("a failed pause", || fixture.row().options.convert.conversion.unwrap().pauses > 1).await;
+    fixture.command(begin(0, 5_000)).await;
+    assert_eq!(fixture.end().await, None);
 }
 
 #[tokio::test(start_paused = true)]

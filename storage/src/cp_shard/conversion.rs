@@ -16,6 +16,12 @@ impl CpShard {
         Fence(self.fence.load(Ordering::SeqCst))
     }
 
+    /// Changes when a snapshot install begins or ends. An install may replace the rows with older ones.
+    #[must_use]
+    pub fn install_count(&self) -> u64 {
+        self.installs.count()
+    }
+
     /// What a retry of the request would be answered with: its stored outcome, or `RequestIdExpired`. `None` if it was
     /// never applied here. Changes nothing. May block on disk I/O.
     ///

@@ -19,6 +19,7 @@ use kvorum_storage::{
     fence::{Fence, FenceLevel},
     record, tagged,
 };
+use std::collections::BTreeMap;
 
 /// What a keyspace's row records of conversions, and whether it takes writes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -57,6 +58,8 @@ pub struct Conversion {
     /// The pauses begun, including a current one.
     pub pauses: u32,
     pub restarts: u32,
+    /// For each node that may have sent rows to the current target, the boot nonce of the first process to do so.
+    pub claims: BTreeMap<NodeId, u64>,
 }
 
 /// A converted CP keyspace whose shards still answer for the outcomes of their writes. It is not purged.
@@ -108,10 +111,12 @@ pub enum ConvertCommand {
     Forget { predecessor: KeyspaceId },
     /// Stops or allows writes.
     SetReadOnly { name: String, is_read_only: bool },
+    /// Adds to [`Conversion::claims`], unless the node has a claim or that attempt has ended.
+    Claim { target: KeyspaceId, node: NodeId, boot_nonce: u64 },
 }
 
 record!(ConvertState { fence, is_read_only, conversion, converts, origin, was_cp, predecessors, last });
-record!(Conversion { target, first_target, rate, pause_ms_max, started_ms, pauses, restarts });
+record!(Conversion { target, first_target, rate, pause_ms_max, started_ms, pauses, restarts, claims });
 record!(Predecessor { keyspace, fence, floor });
 record!(ConversionEnd { first_target, cancelled, pause_ms });
 record!(ConversionStep { source, target, fence });
@@ -124,6 +129,7 @@ tagged!(ConvertCommand {
     6 => Cancel { first_target, why },
     7 => Forget { predecessor },
     8 => SetReadOnly { name, is_read_only },
+    9 => Claim { target, node, boot_nonce },
 });
 
 impl Conversion {

@@ -13,7 +13,7 @@ use crate::{
 };
 use kvorum_api::{AdminError, Feature, KeyspaceId, Mode, NodeId, ShardId, Stamp};
 use kvorum_storage::{fence::FenceLevel, planted};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The longest pause that may be allowed.
 const PAUSE_MINUTES_MAX: u64 = 10;
@@ -111,6 +111,7 @@ impl PlanBuilder<'_> {
                     self.put(Row::Keyspace(row));
                 }
             }
+            ConvertCommand::Claim { target, node, boot_nonce } => self.claim_target(*target, *node, *boot_nonce),
             ConvertCommand::SetReadOnly { name, is_read_only } => {
                 let mut row = self.existing(name)?.clone();
                 self.keyspace = Some(row.id);
@@ -155,6 +156,7 @@ impl PlanBuilder<'_> {
             started_ms: now_ms,
             pauses: 0,
             restarts: 0,
+            claims: BTreeMap::new(),
         })
     }
 
@@ -187,6 +189,16 @@ impl PlanBuilder<'_> {
         Ok(())
     }
 
+    fn claim_target(&mut self, target: KeyspaceId, node: NodeId, boot_nonce: u64) {
+        let is_source = |row: &&KeyspaceRow| row.conversion_step().is_some_and(|step| step.target == target);
+        let Some(mut row) = self.map.keyspaces.values().find(is_source).cloned() else { return };
+        if let Some(conversion) = &mut row.options.convert.conversion
+            && conversion.claims.insert(node, boot_nonce).is_none()
+        {
+            self.put(Row::Keyspace(row));
+        }
+    }
+
     /// Copies of the source's row and of its conversion, if that is at this step.
     fn source_at(&self, step: ConversionStep) -> Result<(KeyspaceRow, Conversion), AdminError> {
         if let Some(row) = self.map.keyspaces.get(&step.source)
@@ -214,7 +226,8 @@ impl PlanBuilder<'_> {
         self.purge(old.id, now_ms);
         self.add_keyspace(NewKeyspace { row, ranges: map.ranges_of(old.id) }, placed, epoch);
         let state = &mut source.options.convert;
-        state.conversion = Some(Conversion { target, restarts: conversion.restarts + 1, ..conversion });
+        state.conversion =
+            Some(Conversion { target, restarts: conversion.restarts + 1, claims: BTreeMap::new(), ..conversion });
         state.reopen();
         self.put(Row::Keyspace(source));
         Ok(())

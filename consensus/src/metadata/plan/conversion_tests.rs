@@ -194,6 +194,21 @@ fn target_inherits_what_its_mode_can_have() {
 }
 
 #[test]
+fn first_claim_of_a_node_stays_until_the_target_is_replaced() {
+    let mut map = plain();
+    let node = NodeId(1);
+    let claim = |boot_nonce| MetadataCommand::Convert(ConvertCommand::Claim { target: TARGET, node, boot_nonce });
+    let claimed = |map: &ClusterMap| named(map).options.convert.conversion.as_ref().unwrap().claims.get(&node).copied();
+    run(&mut map, &begin(KEYSPACE, hashed(2)));
+    run_twice(&mut map, &claim(7));
+    assert_eq!(plan(&map, &claim(8), 2, &BTreeSet::new()).unwrap().edits, []);
+    assert_eq!(claimed(&map), Some(7));
+    take(&mut map, ConvertCommand::Restart);
+    assert_eq!(plan(&map, &claim(7), 2, &BTreeSet::new()).unwrap().edits, []);
+    assert_eq!(claimed(&map), None);
+}
+
+#[test]
 fn source_that_reopened_is_not_swapped() {
     let mut map = plain();
     pause(&mut map, hashed(2));

@@ -37,6 +37,7 @@ fn converting(level: FenceLevel) -> ClusterMap {
         started_ms: NOW_MS,
         pauses: 0,
         restarts: 0,
+        claims: [].into(),
     });
     let target = &mut map.keyspaces.get_mut(&TARGET).unwrap().options.convert;
     target.converts = Some(SOURCE);

@@ -55,15 +55,7 @@ impl CpShard {
         {
             kept.push(RangePart { range: range.clone(), shard: Some(kept_rows::placeholder(self.spec.shard)) });
         }
-        let mut batch = self.removal(staged.range.as_ref(), &kept)?;
-        // Without its checkpoint a conversion's copier would begin anew, and not notice the deletes that it has missed.
-        let checkpoint_key = keys::meta_key(MetaKind::CopyCheckpoint, self.spec.shard);
-        match self.engine.get(ColumnFamily::Meta, &checkpoint_key) {
-            Ok(Some(checkpoint)) => batch.put(ColumnFamily::Meta, checkpoint_key, checkpoint),
-            Ok(None) | Err(StorageError::Damaged(_)) => {}
-            Err(error) => return Err(error),
-        }
-        self.engine.write(&batch)?;
+        self.remove_rows(staged.range.as_ref(), &kept)?;
         self.engine.ingest(&staged.manifest)?;
         self.write_local_records(staged)?;
         dedup.clear();
@@ -77,11 +69,6 @@ impl CpShard {
     /// Deletes all of the shard's data but the rows that `parts` keep, and the rows in `range`. One batch, so that the
     /// rows go together with the settings that name their range. Durable with the next flush or ingest.
     pub(crate) fn remove_rows(&self, range: Option<&PlacementRange>, parts: &[RangePart]) -> Result<(), StorageError> {
-        self.engine.write(&self.removal(range, parts)?)
-    }
-
-    /// The batch of [`CpShard::remove_rows`].
-    fn removal(&self, range: Option<&PlacementRange>, parts: &[RangePart]) -> Result<Batch, StorageError> {
         let view = self.engine.view();
         let mut batch = Batch::new();
         kept_rows::pass_on(&*view, &mut batch, self.spec, parts)?;
@@ -90,7 +77,7 @@ impl CpShard {
         {
             claims::delete_ranges(&*view, &mut batch, keys::placed_ranges(self.spec.keyspace, range))?;
         }
-        Ok(batch)
+        self.engine.write(&batch)
     }
 
     /// Writes the replica-local records that a snapshot does not carry. The position is written last, so its presence

@@ -168,7 +168,6 @@ fn checkpoint_stays_with_its_replica(fixture: &mut dyn Fixture) {
     replica.engine.write(&batch).unwrap();
     let other = CpShard::open(MemEngine::fresh(), SPEC).unwrap();
     transfer(&replica.shard, &other);
-    transfer(&other, &replica.shard);
     assert_eq!((checkpoint(&replica.shard), checkpoint(&other)), (Some(bytes("checkpoint")), None));
     replica.shard.remove(None, &[]).unwrap();
     assert_eq!(checkpoint(&replica.shard), None);
