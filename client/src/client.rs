@@ -4,7 +4,10 @@ use crate::{
     admin::status::{NodeReport, cluster_status},
     error::ClientError,
     failure::Failure,
-    kv::keyspace::{Cp, Keyspace},
+    kv::{
+        keyspace::{Cp, Keyspace},
+        scan_position::ScanStops,
+    },
     options::{Options, Routing},
     retry::{hedge::HedgeBudget, inflight::InflightWrites, request_id::CLIENT_BYTES},
     routing::refresh::Refreshes,
@@ -181,6 +184,7 @@ pub(crate) struct Inner {
     pub(crate) inflight: Arc<InflightWrites>,
     pub(crate) hedge_budget: HedgeBudget,
     pub(crate) refreshes: Refreshes,
+    pub(crate) scan_stops: ScanStops,
     pub(crate) txn_ids: ClientIdPool,
     /// For jitter, and for the client ids of transactions.
     pub(crate) rng: Mutex<SmallRng>,
@@ -200,6 +204,7 @@ impl Inner {
             inflight,
             hedge_budget: HedgeBudget::default(),
             refreshes: Refreshes::default(),
+            scan_stops: ScanStops::default(),
             txn_ids: ClientIdPool::default(),
             rng: Mutex::new(seed),
         })

@@ -193,6 +193,15 @@ impl Failure {
         Failure { message, node: None, limit: Some(limit.into()), ..Self::overloaded(limit, max, "") }
     }
 
+    /// A scan cannot go on, because its position is of another order of the keys.
+    pub(crate) fn reordered_scan(keyspace: &str) -> Self {
+        let message = format!(
+            "keyspace {keyspace} was converted or re-created since the scan began, and may order its keys \
+             differently: start the scan again, without `after`"
+        );
+        Failure { kind: FailureKind::Request, retry: Retry::Never, ..Self::not_sent(MALFORMED, message, None) }
+    }
+
     /// The session belongs to a different keyspace; nothing was sent.
     pub(crate) fn foreign_session(message: String, node: &str) -> Self {
         Failure {

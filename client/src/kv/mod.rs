@@ -9,5 +9,6 @@ mod multi;
 pub(crate) mod operation;
 pub(crate) mod reply;
 pub(crate) mod scan;
+pub(crate) mod scan_position;
 pub(crate) mod session;
 pub(crate) mod write;

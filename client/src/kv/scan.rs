@@ -7,7 +7,7 @@
 //!
 //! **Invariant.** Each shard is read at one log position, and is retried only until its first message. A later retry
 //! would mix positions, so the error goes to the caller, who can resume from [`ScanStream::position`]. A scan at a
-//! snapshot resumes by itself, on any replica. A scan fails if its keyspace is dropped and re-created.
+//! snapshot resumes by itself, on any replica. A scan fails if its keyspace is converted or re-created.
 //!
 //! Shards are not read in parallel, because placement order is what makes a scan resumable. The only read-ahead is the
 //! connection's flow-control window.
@@ -16,6 +16,7 @@ use super::{
     get::{Origin, ReadContext},
     into_bytes::IntoBytes,
     reply::{Entry, entry_from, level_to_proto, meta_from},
+    scan_position::ScanPosition,
 };
 use crate::{
     client::{Client, Inner},
@@ -78,6 +79,9 @@ impl Scan {
 
     /// Resumes after `key`, where an earlier scan with the same bounds and direction stopped
     /// ([`ScanStream::position`]). The key need not still exist.
+    ///
+    /// After a conversion between range and hash sharding, the scan fails with `MALFORMED` and must start again. That
+    /// is detected only for a key at which one of this client's last 2,000 scans stopped.
     pub fn after(mut self, key: impl IntoBytes) -> Self {
         self.request.after = key.into_bytes();
         self
@@ -178,7 +182,7 @@ impl Scan {
             open: None,
             ready: VecDeque::new(),
             receipts: Vec::new(),
-            position: None,
+            position: ScanPosition::new(&self.context, self.request.after.clone()),
             skips_leased,
             may_have_leased: false,
             moment,
@@ -301,7 +305,7 @@ pub struct ScanStream {
     open: Option<OpenShard>,
     ready: VecDeque<proto::Entry>,
     receipts: Vec<Receipt>,
-    position: Option<Bytes>,
+    position: ScanPosition,
     skips_leased: bool,
     may_have_leased: bool,
     moment: ReadMoment,
@@ -330,7 +334,7 @@ impl ScanStream {
             }
             if let Some(entry) = self.ready.pop_front() {
                 self.remaining = self.remaining.map(|remaining| remaining - 1);
-                self.position = Some(entry.key.clone());
+                self.position.advance(entry.key.clone());
                 self.moment.record_progress();
                 return Ok(Some(entry_from(entry)));
             }
@@ -381,7 +385,8 @@ impl ScanStream {
     /// The last key returned. Pass it to [`Scan::after`] to resume.
     #[must_use]
     pub fn position(&self) -> Option<&Bytes> {
-        self.position.as_ref()
+        self.position.remember();
+        self.position.key()
     }
 
     /// Whether a shard so far was read with its leased keys. After [`Scan::without_leased`] that means an older node.
@@ -405,7 +410,7 @@ impl ScanStream {
     /// so no entry is repeated even if the map has gone back to before a split.
     async fn open_shard(&mut self, shard: u64, target: Target, broken: Option<Address>) -> Result<(), ClientError> {
         let mut request = proto::ScanRequest { shard, limit: self.remaining.unwrap_or(0), ..self.request.clone() };
-        if let Some(position) = &self.position {
+        if let Some(position) = self.position.key() {
             request.after = position.clone();
         }
         let call = ShardScan {
@@ -479,6 +484,10 @@ impl ScanStream {
         if message.receipt.is_some() {
             match meta_from(message.receipt, &open.node) {
                 Ok(mut meta) => {
+                    if let Err(failure) = self.position.check(meta.keyspace, Some(self.sharding)) {
+                        self.stop();
+                        return Err(failure.into());
+                    }
                     if *self.keyspace.get_or_insert(meta.keyspace.unwrap_or_default())
                         != meta.keyspace.unwrap_or_default()
                     {
@@ -502,6 +511,7 @@ impl ScanStream {
     }
 
     fn stop(&mut self) {
+        self.position.remember();
         self.open = None;
         self.cursor = Cursor::End;
         self.ready.clear();

@@ -10,8 +10,9 @@ use crate::{
     failure::Failure,
     kv::{
         get::ReadContext,
-        reply::{Entry, entry_from},
+        reply::{Entry, entry_from, meta_from},
         scan::Scan,
+        scan_position::ScanPosition,
     },
     retry::Attempt,
     snapshot::{ReadScope, messages::Messages, scope::ReadMoment},
@@ -87,6 +88,8 @@ impl IntoFuture for FilteredScan {
         Box::pin(async move {
             let FilteredScan { reading, request, parameters, at } = self;
             reading.check()?;
+            let after = request.scan.as_ref().map(|scan| scan.after.clone()).unwrap_or_default();
+            let position = ScanPosition::new(&reading, after);
             let mut stream = FilteredStream {
                 reading: if at.is_some() { reading.for_moment() } else { reading },
                 request,
@@ -98,7 +101,7 @@ impl IntoFuture for FilteredScan {
                 skipped: Skipped::default(),
                 warnings: Vec::new(),
                 shards: Vec::new(),
-                position: None,
+                position,
                 is_at_limit: false,
             };
             stream.open().await.map_err(Failure::without_effect)?;
@@ -124,7 +127,7 @@ pub struct FilteredStream {
     skipped: Skipped,
     warnings: Vec<Warning>,
     shards: Vec<ShardReport>,
-    position: Option<Bytes>,
+    position: ScanPosition,
     is_at_limit: bool,
 }
 
@@ -140,10 +143,11 @@ impl FilteredStream {
             }
         }
         let Some(entry) = self.ready.pop_front().map(entry_from) else {
+            self.position.remember();
             self.moment.end();
             return Ok(None);
         };
-        self.position = Some(entry.key.clone());
+        self.position.advance(entry.key.clone());
         self.moment.record_progress();
         let scan = self.request.scan.get_or_insert_default();
         scan.after = entry.key.clone();
@@ -169,6 +173,7 @@ impl FilteredStream {
     async fn resume(&mut self, failure: Failure) -> Result<(), Failure> {
         let broken = self.replies.take();
         if !self.moment.may_resume(&failure) {
+            self.position.remember();
             self.moment.end();
             return Err(failure);
         }
@@ -192,6 +197,7 @@ impl FilteredStream {
         self.warnings.extend(message.warnings.into_iter().map(Warning::read));
         let message = message.filter.unwrap_or_default();
         for receipt in message.receipts {
+            self.position.check(meta_from(Some(receipt.clone()), &replies.node)?.keyspace, None)?;
             self.receipts.push(note_receipt(Some(receipt), &self.reading, &replies.node)?);
         }
         if let Some(mut summary) = message.summary {
@@ -239,7 +245,8 @@ impl FilteredStream {
     /// The last key that was returned: a scan [`Scan::after`] it continues from here.
     #[must_use]
     pub fn position(&self) -> Option<&Bytes> {
-        self.position.as_ref()
+        self.position.remember();
+        self.position.key()
     }
 
     /// The entries as a [`Stream`].

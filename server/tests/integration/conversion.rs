@@ -105,6 +105,35 @@ async fn carts_go_to_ap_and_back_with_every_acknowledged_write() {
 }
 
 #[tokio::test]
+async fn scan_resumes_across_a_conversion_only_in_the_same_order() {
+    let cluster = Cluster::start(1).await;
+    run(&cluster, "keyspace create pages --shard-by range").await.ok();
+    let pages = connect(&cluster).keyspace("pages");
+    for key in ["a", "b", "c", "d"] {
+        pages.put(key, r#"{"n":1}"#).await.unwrap();
+    }
+    for (sharding, keeps_order) in [("hash:2", false), ("hash:3", true), ("range", false)] {
+        let mut scan = pages.scan().limit(2).await.unwrap();
+        let first = scan.next().await.unwrap().unwrap().key;
+        let second = scan.next().await.unwrap().unwrap().key;
+        drop(scan);
+        convert_now(&cluster, &format!("pages --shard-by {sharding}")).await;
+        if keeps_order {
+            assert_eq!(pages.scan().after(first).await.unwrap().next().await.unwrap().unwrap().key, second);
+            continue;
+        }
+        // With the old map, and then with the new one.
+        for key in [second, first] {
+            let plain = pages.scan().after(key.clone()).await.unwrap_err();
+            let filtered = pages.scan().after(key).filter("n = 1").await.unwrap().next().await.unwrap_err();
+            for error in [plain, filtered] {
+                assert!(error.to_string().contains("start the scan again"), "{error}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
 async fn conversion_outlives_kvctl_excludes_another_and_can_be_cancelled() {
     let cluster = Cluster::start(1).await;
     let client = connect(&cluster);

@@ -131,6 +131,8 @@ impl<'a> Source<'a> {
     /// Starts a scan after the last key.
     async fn open(&mut self) -> Result<(), ClientError> {
         self.has_progressed = false;
+        // Once a scan has ended, the client refuses to resume it in another order of the keys.
+        self.stream = None;
         let stream = loop {
             match Box::pin(self.scan().without_leased()).await {
                 Ok(stream) => break stream,
