@@ -6,8 +6,8 @@ use super::{
     stream::tests as stream,
 };
 use kvorum_api::{
-    KeyspaceId, PlacementRange, ShardId, Sharding, Stamp, WriteError,
-    frame::{Body, CALLS_MAX, Call, Outcome, RequestIdSuffix},
+    KeyspaceId, PlacementRange, SessionToken, ShardId, Sharding, Stamp, WriteError,
+    frame::{Body, CALLS_MAX, Call, Outcome, Request, RequestIdSuffix},
     live::{self as proto, read_level::Kind},
 };
 use kvorum_consensus::metadata::{ClusterMap, Conversion};
@@ -128,4 +128,44 @@ async fn endless_pause_fails_requests_without_effect_and_delays_no_other_keyspac
         assert_eq!((failure.reason.as_str(), failure.metadata["effect"].as_str()), ("STOPPED", "none"));
     }
     assert!(fixture.shard(1).write_calls.lock().is_empty());
+}
+
+/// The map may also lag behind the pause, and then the client must not use up its first attempt.
+#[tokio::test(start_paused = true)]
+async fn framed_write_is_repeated_while_only_its_shard_is_closed() {
+    let fixture = Fixture::new(converting(FenceLevel::Open), "");
+    fixture.shard(1).errors.lock().extend(vec![WriteError::paused(ShardId(1)); 3]);
+    let mut client = stream::open(&fixture);
+    client.send(stream::request_frame("carts", vec![put_with_id(1), put_with_id(2)])).await;
+    let (responses, _) = client.responses(2).await;
+    assert!(responses.values().all(|outcome| matches!(outcome, Outcome::Written { .. })), "{responses:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn session_token_is_malformed_only_if_neither_map_is_behind() {
+    for (has_swapped, token, epoch, reason) in
+        [(false, TARGET, 3, "STOPPED"), (true, SOURCE, 2, "STALE_EPOCH"), (true, SOURCE, 3, "MALFORMED")]
+    {
+        let fixture = before_swap(FenceLevel::Closed);
+        if has_swapped {
+            fixture.frontend.refresh_routes();
+        }
+        let get = Call { id: 1, deadline_ms: 0, epoch, ack: None, body: Body::Get { key: "k".into(), level: None } };
+        let session_token = SessionToken::new(token).encode();
+        let mut client = stream::open(&fixture);
+        client.send(Request { session_token, ..stream::request_frame("carts", vec![get]) }).await;
+        let (responses, _) = client.responses(1).await;
+        assert_eq!(stream::failure(&responses[&1]).reason, reason);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeated_handshake_for_another_keyspace_also_lists_the_one_that_became_ap() {
+    let fixture = before_swap(FenceLevel::Closed);
+    for (stamp, expected) in [(0, vec!["other"]), (Stamp::from_ms(NOW_MS).0, vec!["other", "carts"])] {
+        let request = kvorum_api::proto::HandshakeRequest { stamp, keyspaces: vec!["other".to_owned()] };
+        let reply = kv::handshake(&call(&fixture), request).await.unwrap();
+        let names: Vec<&str> = reply.keyspaces.iter().map(|keyspace| keyspace.name.as_str()).collect();
+        assert_eq!(names, expected);
+    }
 }

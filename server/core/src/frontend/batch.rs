@@ -8,7 +8,8 @@ use super::{
     Cost, Deadline, Frontend, Intent, Locality, Pass, ReadOptions, RequestHeader, ResolvedRequest,
     convert::{from_proto, response, routing},
     dispatch::{Mutations, Write, WriteCall},
-    pause, recall, request,
+    pause::{self, PauseEnd},
+    recall, request,
     router::{Keyspace, ShardRoute},
     telemetry::{RequestGroup, counts_lookups, within},
     zone,
@@ -154,6 +155,7 @@ pub fn start_calls(
         let header = RequestHeader {
             keyspace: request.keyspace,
             stamp: request.stamp,
+            epoch: request.calls.first().map_or(0, |call| call.epoch),
             trace: request.traceparent,
             session: from_proto::session(&request.session_token)?,
             locality: Locality { zone, is_local_quorum: false },
@@ -235,11 +237,10 @@ impl Frame<'_> {
         if !self.stamps_valid {
             self.frontend.advance_clock(first_sent(&call))?;
         }
-        if pause::must_wait(&self.resolved.keyspace, call.epoch) {
-            return Ok(Some(self.hold(admitted, &call.body)));
-        }
+        let must_wait = pause::must_wait(&self.resolved.keyspace, call.epoch);
         let table = &*self.resolved.table;
         let (parts, mutations) = match call.body {
+            Body::Get { key, .. } if must_wait => return Ok(Some(self.hold(admitted, &key, None, true))),
             Body::Get { key, level } => {
                 let routed = self.frontend.prepare_get(&self.resolved, &key, level, call.epoch);
                 let routed = routed.map_err(|error| routing::read_error(error, table))?;
@@ -263,6 +264,12 @@ impl Frame<'_> {
             Body::Batch { request, operations } => (request, Mutations::Batch(operations)),
         };
         let id = parts.map(|parts| self.request_id(parts, mutations.as_slice()));
+        // An id is refused before any redirect, after which a released client would keep it.
+        if must_wait || (id.is_some() && recall::refuses_ids(&self.resolved.keyspace.row)) {
+            let operations = mutations.as_slice();
+            let key = operations.first().map(Operation::key).cloned().unwrap_or_default();
+            return Ok(Some(self.hold(admitted, &key, id.map(|id| (id, operations.to_vec())), must_wait)));
+        }
         let author = self.authorizer.author();
         let write_call = WriteCall { id, mutations, author, epoch: call.epoch, ack: call.ack };
         let write = self.frontend.prepare_write(&self.resolved, write_call);
@@ -348,21 +355,33 @@ impl Frame<'_> {
         Work { origin, calls, future: Box::pin(future) }
     }
 
-    /// Refuses a call once its keyspace's pause is over.
+    /// Answers a call that a conversion keeps from running, after the pause if it `must_wait`. A `write` whose id is
+    /// no longer taken gets its stored outcome, if there is one. Every other call is refused.
     #[cold]
-    fn hold(&self, call: AdmittedCall, body: &Body) -> Work {
-        let (key, has_id) = match body {
-            Body::Get { key, .. } => (Some(key), false),
-            Body::Single { request, operation } => (Some(operation.key()), request.is_some()),
-            Body::Batch { request, operations } => (operations.first().map(Operation::key), request.is_some()),
-        };
+    fn hold(
+        &self,
+        call: AdmittedCall,
+        key: &Bytes,
+        write: Option<(RequestId, Vec<Operation>)>,
+        must_wait: bool,
+    ) -> Work {
         let keyspace = self.resolved.keyspace.clone();
-        let shard = keyspace.shard_of_key(&key.cloned().unwrap_or_default());
+        let shard = keyspace.shard_of_key(key);
         let frontend = self.frontend.clone();
-        let expires_at = call.deadline.expires_at;
+        let deadline = call.deadline;
         let future = async move {
-            let error = frontend.wait_out_pause(&keyspace, expires_at).await.error(shard, has_id);
-            (Outcomes::Each(Box::new(std::iter::once(Err(Error::from(error))))), None)
+            let end = if must_wait {
+                frontend.wait_out_pause(&keyspace, deadline.expires_at).await
+            } else {
+                PauseEnd::Replaced(keyspace)
+            };
+            let outcome = match (&end, write) {
+                (PauseEnd::Replaced(successor), Some((id, operations))) if recall::refuses_ids(&successor.row) => {
+                    recall::settle(&frontend, &successor.row, id, operations, deadline).await
+                }
+                _ => Err(Error::from(end.error(shard, false))),
+            };
+            (Outcomes::Each(Box::new(std::iter::once(outcome))), None)
         };
         Work {
             origin: Origin { resolved: self.resolved.clone(), shard, span: Span::default() },
@@ -446,24 +465,37 @@ struct ConversionWrites {
 }
 
 impl ConversionWrites {
+    /// Repeats what the shard refuses while this node's map shows no pause. That map may lag, and a released client
+    /// that resent a write would keep its id after the swap.
     async fn run(
         self,
         keyspace: &Keyspace,
         replicator: &dyn Replicator,
         commands: Vec<WriteCommand>,
-        context: RequestContext,
+        mut context: RequestContext,
     ) -> Vec<Result<WriteResult, WriteError>> {
-        let have_ids: Vec<bool> = commands.iter().map(|command| command.request.is_some()).collect();
-        let mut results = recall::write_many(&self.frontend.node, &keyspace.row, replicator, commands, context).await;
-        if results.iter().any(is_paused) {
+        let node = &self.frontend.node;
+        let shard_deadline = Instant::now() + context.timeout;
+        let mut results = recall::write_many(node, &keyspace.row, replicator, commands.clone(), context.clone()).await;
+        loop {
+            let paused: Vec<usize> = (0..results.len()).filter(|index| is_paused(&results[*index])).collect();
+            if paused.is_empty() {
+                return results;
+            }
             let end = self.frontend.wait_out_pause(keyspace, self.expires_at).await;
-            for (result, has_id) in results.iter_mut().zip(have_ids) {
-                if is_paused(result) {
-                    *result = Err(end.error(self.shard, has_id));
+            if !matches!(end, PauseEnd::Reopened) {
+                for index in paused {
+                    results[index] = Err(end.error(self.shard, commands[index].request.is_some()));
                 }
+                return results;
+            }
+            context.timeout = shard_deadline.saturating_duration_since(Instant::now());
+            let again: Vec<WriteCommand> = paused.iter().map(|index| commands[*index].clone()).collect();
+            let repeated = recall::write_many(node, &keyspace.row, replicator, again, context.clone()).await;
+            for (index, result) in paused.into_iter().zip(repeated) {
+                results[index] = result;
             }
         }
-        results
     }
 }
 

@@ -127,10 +127,6 @@ impl Frontend {
         {
             return Err(WriteError::paused(resolved.keyspace.shard_of_key(first.key())));
         }
-        // Before any redirect, after which a released client would keep its id.
-        if id.is_some() && recall::refuses_ids(row) {
-            return Err(recall::id_refused());
-        }
         let ack = validate::write_ack(ack, row)?;
         for operation in mutations.as_slice() {
             if let Operation::Put { value, .. } = operation {

@@ -22,7 +22,7 @@ mod get;
 pub mod keyspace_stats;
 pub mod pause;
 mod read_options;
-mod recall;
+pub(crate) mod recall;
 mod request;
 mod resolve;
 mod retry;

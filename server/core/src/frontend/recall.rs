@@ -3,7 +3,7 @@
 //! **Invariant.** Such a write runs only once the old shards have answered that they did not apply it.
 
 use super::{
-    Deadline, Frontend, ResolvedRequest,
+    Deadline, Frontend,
     convert::{response, validate},
 };
 use crate::error::{Error, Reason};
@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 /// Whether clients may send ids because they take the keyspace for CP, which it no longer is.
 #[inline]
-pub(super) fn refuses_ids(keyspace: &KeyspaceRow) -> bool {
+pub(crate) fn refuses_ids(keyspace: &KeyspaceRow) -> bool {
     keyspace.mode == Mode::Ap && keyspace.options.convert.was_cp
 }
 
@@ -78,12 +78,11 @@ pub(super) async fn write_many(
 /// effect if the write is known not to have been applied.
 pub(super) async fn settle(
     frontend: &Frontend,
-    resolved: &ResolvedRequest,
+    row: &KeyspaceRow,
     id: RequestId,
     operations: Vec<Operation>,
     deadline: Deadline,
 ) -> Result<Outcome, Error> {
-    let row = &resolved.keyspace.row;
     let command = validate::batch(Some(id), operations, row)?;
     // An older id may have been applied by a predecessor that is no longer listed.
     let is_recent = frontend.node.stamp().ms().saturating_sub(id.first_sent.ms()) < Predecessor::KEEP_MS / 2;

@@ -114,7 +114,7 @@ impl Frontend {
         };
         let keyspace = table.keyspace(&header.keyspace)?.clone();
         if let Some(token) = &header.session {
-            check_session(token, &table, &keyspace)?;
+            check_session(token, header.epoch, &table, &keyspace)?;
         }
         Ok(ResolvedRequest {
             table,
@@ -209,14 +209,23 @@ impl ResolvedRequest {
     }
 }
 
-/// Checks that a session token belongs to this keyspace.
-fn check_session(token: &SessionToken, table: &RoutingTable, keyspace: &Keyspace) -> Result<(), Refused> {
+/// Checks that a session token belongs to this keyspace. A client retries only one refusal of its token, and can meet
+/// several nodes on the other side of a swap. So if its map or this node's is merely behind, the error says that.
+fn check_session(token: &SessionToken, epoch: u64, table: &RoutingTable, keyspace: &Keyspace) -> Result<(), ReadError> {
     let requested = &keyspace.row;
     if token.keyspace == requested.id {
         return Ok(());
     }
     let fix = "begin a new session, or pass a token from a response of this keyspace";
     let origin = table.map.keyspaces.get(&token.keyspace).map_or(token.keyspace, |row| row.origin());
+    let first = &keyspace.shards()[0].row;
+    if requested.options.convert.conversion.as_ref().is_some_and(|conversion| conversion.target == token.keyspace) {
+        return Err(ReadError::paused(first.shard));
+    }
+    if origin == requested.origin() && epoch > 0 && keyspace.shards().iter().all(|route| epoch < route.row.epoch) {
+        let why = "its keyspace was converted: a handshake lists the new shards".to_owned();
+        return Err(ReadError::StaleEpoch { shard: first.shard, epoch: first.epoch, why });
+    }
     let problem = match table.map.keyspaces.get(&token.keyspace).filter(|row| !row.is_dropped()) {
         // With access control, not every caller may see every name.
         Some(_) if !table.map.access.is_empty() => format!("is of another keyspace than {}: {fix}", requested.name),
@@ -232,5 +241,5 @@ fn check_session(token: &SessionToken, table: &RoutingTable, keyspace: &Keyspace
             token.keyspace, requested.name, requested.id
         ),
     };
-    Err(malformed("session_token", problem))
+    Err(malformed("session_token", problem).into())
 }

@@ -52,7 +52,8 @@ impl Frontend {
                 && recall::refuses_ids(&resolved.keyspace.row)
                 && !pause::must_wait(&resolved.keyspace, header.epoch)
             {
-                let settling: BoxFuture<'_, _> = Box::pin(recall::settle(self, &resolved, id, operations, deadline));
+                let settling: BoxFuture<'_, _> =
+                    Box::pin(recall::settle(self, &resolved.keyspace.row, id, operations, deadline));
                 break settling.await.map(Reply::Framed);
             }
             let mutations = Mutations::Batch(operations.clone());

@@ -8,6 +8,7 @@ use crate::{
         Frontend,
         convert::routing,
         pause::is_paused_in,
+        recall::refuses_ids,
         router::{Keyspace, RoutingTable},
     },
 };
@@ -64,12 +65,22 @@ pub async fn handshake(
     if names_cp && !has_later_stamp {
         frontend.check_time()?;
     }
-    let visible = describe::selected(&table, &request.keyspaces).filter(|it| authorizer.sees(&it.row.name));
+    let mut visible: Vec<_> =
+        describe::selected(&table, &request.keyspaces).filter(|it| authorizer.sees(&it.row.name)).collect();
+    // A client whose request id was refused repeats one handshake with each node, for whichever keyspace it uses
+    // first, and then the write, once. So it must learn the new mode from a handshake for any keyspace.
+    if request.stamp != 0 && !request.keyspaces.is_empty() && !visible.is_empty() {
+        for other in table.keyspaces() {
+            if refuses_ids(&other.row) && !names.contains(&&other.row.name) && authorizer.sees(&other.row.name) {
+                visible.push(other);
+            }
+        }
+    }
     Ok(proto::HandshakeReply {
         cluster: frontend.cluster.to_string(),
         node: frontend.id.0,
         stamp: node.stamp().0,
-        keyspaces: visible.map(|it| keyspace(&table, it)).collect(),
+        keyspaces: visible.into_iter().map(|it| keyspace(&table, it)).collect(),
         build: crate::build::name(),
         nodes: nodes(&table),
         map_revision: table.routing_revision(),
