@@ -10,7 +10,7 @@ compat() {
     [[ "$part" =~ ^(api|kvctl|upgrade)$ ]] || die "compat has no part $part: api, kvctl or upgrade"
   done
   prepare
-  for release in "${RELEASES[@]}"; do
+  for release in ${KVORUM_TEST_RELEASE:-"${RELEASES[@]}"}; do
     released="$CARGO_TARGET_DIR/released-$release"
     if [[ ! -e "$released/Cargo.toml" ]]; then
       git cat-file -e "$release" || die "this clone lacks commit $release: run git fetch --unshallow"
@@ -22,14 +22,18 @@ compat() {
 }
 
 # The released programs are not optimized, and share their dependencies, which keeps their builds short.
+released_cargo_build() {
+  # Cargo tells sources apart by their times, and would take another release's crates for these.
+  find "$released" -type f -exec touch {} +
+  (cd "$released" && CARGO_TARGET_DIR="$CARGO_TARGET_DIR/released-target" CARGO_PROFILE_DEV_OPT_LEVEL=0 \
+    CARGO_PROFILE_DEV_DEBUG=false CARGO_INCREMENTAL=0 cargo build --locked -q "$@")
+}
+
 compat_build() {
   if [[ ! -x "$released/bin/kvctl" ]]; then
     say "building release $release"
     local target="$CARGO_TARGET_DIR/released-target"
-    # Cargo tells sources apart by their times, and would take another release's crates for these.
-    find "$released" -type f -exec touch {} +
-    (cd "$released" && CARGO_TARGET_DIR=$target CARGO_PROFILE_DEV_OPT_LEVEL=0 CARGO_PROFILE_DEV_DEBUG=false \
-      CARGO_INCREMENTAL=0 cargo build --locked -q --bin kvd --bin kvctl)
+    released_cargo_build --bin kvd --bin kvctl
     mkdir -p "$released/bin" && cp "$target/debug/kvd" "$target/debug/kvctl" "$released/bin"
   fi
   cargo build --locked -q "${BUILD[@]}" --bins --test integration
@@ -48,6 +52,15 @@ compat_kvctl() {
   compat_build
   say "the released kvctl against this server"
   KVORUM_TEST_KVCTL="$released/bin/kvctl" run_tests --filter compatibility::released_command -- "${BUILD[@]}" --test integration
+  say "gets and puts of the released client through conversions"
+  local program=server/tests/released/carts.rs
+  if ! cmp -s "$program" "$released/bin/carts.rs"; then
+    mkdir -p "$released/client/src/bin" && cp "$program" "$released/client/src/bin"
+    released_cargo_build -p kvorum-client --no-default-features --bin carts
+    cp "$CARGO_TARGET_DIR/released-target/debug/carts" "$program" "$released/bin"
+  fi
+  KVORUM_TEST_RELEASED_CARTS="$released/bin/carts" \
+    run_tests --filter compatibility::gets_and_puts -- "${BUILD[@]}" --test integration
 }
 
 compat_upgrade() {

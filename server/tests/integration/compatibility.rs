@@ -5,14 +5,19 @@
 #[allow(dead_code, reason = "its `main` is not run")]
 mod released_program;
 
+#[path = "../released/carts.rs"]
+#[allow(dead_code, reason = "its `main` is not run")]
+mod carts_program;
+
 use crate::cluster::{
     CLUSTER, Cluster, Kvd, http, kvd,
     program::{self, Run, kvctl},
     wait_until,
 };
 use crate::resp::{Redis, strings};
+use crate::{backup::connect, conversion::convert_now};
 use kvorum_api::proto;
-use kvorum_client::{FailureKind, Options, Transport};
+use kvorum_client::{Client, FailureKind, Options, Transport};
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
 use serde_json::{Value, json};
@@ -102,6 +107,46 @@ async fn released_command_lines_work() {
         let run = kvctl(&cluster, &words[1..]).await;
         assert!(run.code.to_string() == words[0] && run.out.contains(expected), "{line}: {run:?}");
     }
+}
+
+/// `./dev compat` names a build of the program with a released client. Otherwise it runs with this build's.
+#[tokio::test]
+async fn gets_and_puts_go_on_through_conversions() {
+    let cluster = Cluster::start(3).await;
+    kvctl(&cluster, &["keyspace", "create", "carts", "--shard-by", "range"]).await.ok();
+    let client = connect(&cluster);
+    let load = async {
+        if let Some(path) = std::env::var_os("KVORUM_TEST_RELEASED_CARTS") {
+            let mut command = Command::new(path);
+            command.args(cluster.endpoints());
+            let status = tokio::task::spawn_blocking(move || command.status()).await.unwrap().unwrap();
+            assert!(status.success(), "the released client failed: see its output");
+        } else {
+            Box::pin(carts_program::run(cluster.endpoints())).await;
+        }
+    };
+    let convert = async {
+        wait_for_more_rounds(&client).await;
+        for change in ["--shard-by hash:2", "--mode ap", "--shard-by hash:3", "--mode cp"] {
+            println!("converting with {change}");
+            convert_now(&cluster, &format!("carts {change}")).await;
+            wait_for_more_rounds(&client).await;
+        }
+        client.keyspace("default").put("stop", "now").await.unwrap();
+    };
+    tokio::join!(Box::pin(load), Box::pin(convert));
+}
+
+async fn wait_for_more_rounds(client: &Client) {
+    for worker in 0..carts_program::WORKERS {
+        let before = rounds_of(client, worker).await;
+        wait_until("more rounds", || async { (rounds_of(client, worker).await > before + 2).then_some(()) }).await;
+    }
+}
+
+async fn rounds_of(client: &Client, worker: usize) -> u64 {
+    let reply = client.keyspace("carts").get(worker.to_string()).await.unwrap();
+    reply.entry.map_or(0, |entry| String::from_utf8_lossy(&entry.value).parse().unwrap())
 }
 
 /// Generated Rust types are public and exhaustive, so a released message cannot even gain a field.
