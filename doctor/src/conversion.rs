@@ -10,15 +10,17 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A larger AP shard is slow to move and to repair.
 const AP_SHARD_BYTES_MAX: u64 = 4 << 30;
 const AP_SHARD_BYTES_ADVISED: u64 = 1 << 30;
+/// Fewer say too little: they may be all that the probing node has of a keyspace.
+const EMPTY_SHARDS_MIN: usize = 3;
 /// A younger conversion may still wait for its new shards.
 const STARTING_MS: u64 = 60_000;
 
 /// What the nodes found in their replicas, and the running conversions.
 #[derive(Debug, Default)]
 pub struct ConversionFacts {
-    /// The probed shards in which some replica has no live row.
+    /// The probed shards in which some replica has no live row any more.
     pub empty: BTreeSet<u64>,
-    /// Those in which some replica has one.
+    /// Those in which some replica has one, or was never written to.
     pub filled: BTreeSet<u64>,
     /// By keyspace.
     pub running: BTreeMap<String, RunningConversion>,
@@ -61,7 +63,7 @@ fn check_empty_shards(
 ) {
     let filled = shards.iter().filter(|it| facts.filled.contains(&it.id)).count();
     let empty = shards.iter().filter(|it| facts.empty.contains(&it.id) && !facts.filled.contains(&it.id)).count();
-    if empty > filled {
+    if empty > filled && empty >= EMPTY_SHARDS_MIN {
         let message =
             format!("most of the {} shards of keyspace {name} are empty, which slows its scans", shards.len());
         let fix = format!("unless they will be filled, merge them: `kvctl keyspace convert {name} --shard-by range`");
@@ -101,6 +103,7 @@ mod tests {
             |filled: [u64; 2]| ConversionFacts { empty: [1, 2, 3].into(), filled: filled.into(), ..Default::default() };
         assert_eq!(reported("cp", 0, facts([4, 5])), ["empty_shards"]);
         assert!(reported("cp", 0, facts([3, 4])).is_empty());
+        assert!(reported("cp", 0, ConversionFacts { empty: [1].into(), ..Default::default() }).is_empty());
     }
 
     #[test]

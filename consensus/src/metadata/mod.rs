@@ -38,7 +38,7 @@ pub use options::{
     HistoryOptions, KeyspaceOptions, OptionsSpec, check_feature_version, check_history, check_indexable,
 };
 pub use plan::access::AccessChange;
-pub use plan::conversion::preview_conversion;
+pub use plan::conversion::{ConversionPreview, preview_conversion};
 pub use plan::keyspace_spec::check_name;
 pub(crate) use plan::node::unknown_node;
 pub use plan::node::{build_too_old, common_feature_version, upgrade_blockers};

@@ -191,6 +191,7 @@ async fn bad_conversions_are_refused_by_name_before_anything_is_copied() {
         ("default --mode ap", "pass --yes"),
         ("default --shard-by hash --yes", "hash:8"),
         ("default --mode ap --replicas mars=3 --yes", "mars"),
+        ("default --mode ap --pause-max 11m --dry-run", "a shorter --pause-max"),
         ("tags --mode cp --yes", "set"),
     ] {
         run(&cluster, &format!("keyspace convert {arguments}")).await.refused(&[cause]);
@@ -209,6 +210,25 @@ async fn bad_conversions_are_refused_by_name_before_anything_is_copied() {
     cluster.node(3).kill();
     run(&cluster, real).await.refused(&["node 3"]);
     assert_eq!(json(&cluster, "keyspace convert default --status").await["stage"], "none");
+}
+
+#[tokio::test]
+async fn old_shards_are_undropped_only_while_every_node_is_up() {
+    let mut cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
+    run(&cluster, "keyspace create carts --mode ap --shard-by hash:1").await.ok();
+    run(&cluster, "-k carts put k apples --ack all").await.ok();
+    convert_now(&cluster, "carts --mode cp").await;
+    run(&cluster, "-k carts put k pears").await.ok();
+
+    let undrop = "keyspace undrop carts --as earlier";
+    cluster.node(3).kill();
+    until_printed(&cluster, undrop, "node 3 may not know that carts was converted").await;
+    cluster.node(3).start();
+    cluster.node(3).ready().await;
+    until_printed(&cluster, undrop, "undropped earlier").await;
+    until_printed(&cluster, "-k earlier get k --level all", "apples").await;
+    run(&cluster, "-k earlier put k plums").await.ok();
+    assert_eq!(run(&cluster, "-k carts get k").await.ok().out, "pears\n");
 }
 
 #[tokio::test]
@@ -237,7 +257,10 @@ async fn read_only_keyspace_refuses_writes_across_a_restart_and_a_conversion() {
 #[tokio::test]
 async fn doctor_names_the_conversion_that_merges_expired_ranges() {
     let cluster = Cluster::start(1).await;
-    run(&cluster, "keyspace create events --split-at b --split-at c --split-at d --split-at e").await.ok();
+    let ranges = "--shard-by range --split-at b --split-at c --split-at d --split-at e";
+    run(&cluster, &format!("keyspace create events {ranges}")).await.ok();
+    run(&cluster, &format!("keyspace create unused --mode ap {ranges}")).await.ok();
+    assert!(!run(&cluster, "doctor").await.out.contains("keyspace convert"), "they have yet to be filled");
     for key in ["a", "b", "c", "d", "e"] {
         run(&cluster, &format!("-k events put {key} live")).await.ok();
     }

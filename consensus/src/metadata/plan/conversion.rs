@@ -21,7 +21,18 @@ const PAUSE_MINUTES_MAX: u64 = 10;
 /// Maximum length of the cause of a cancellation.
 const CAUSE_BYTES_MAX: usize = 512;
 
-/// The target and its shards that [`ConvertCommand::Begin`] would create or join, if all nodes are up.
+/// What [`ConvertCommand::Begin`] would do.
+#[derive(Debug)]
+pub struct ConversionPreview {
+    /// The target that it creates or joins.
+    pub target: KeyspaceRow,
+    /// The target's shards.
+    pub shards: Vec<ShardRow>,
+    /// How many dropped keyspaces it purges to stay within the cluster's shard limit.
+    pub purged: usize,
+}
+
+/// Plans [`ConvertCommand::Begin`] as if all nodes were up.
 ///
 /// # Errors
 /// The reason why the keyspace cannot be converted, and what to do.
@@ -29,12 +40,20 @@ pub fn preview_conversion(
     map: &ClusterMap,
     source: KeyspaceId,
     spec: &KeyspaceSpec,
-) -> Result<(KeyspaceRow, Vec<ShardRow>), AdminError> {
+    pause_ms_max: u64,
+) -> Result<ConversionPreview, AdminError> {
     map.require(Feature::Conversions).map_err(|it| it.invalid("request"))?;
     let mut builder = PlanBuilder::new(map);
-    let target = builder.find_or_add_target(live_source(map, source)?, spec, 0, &BTreeSet::new())?.target;
+    let source = live_source(map, source)?;
+    let conversion = builder.find_or_add_target(source, spec, 0, &BTreeSet::new())?;
+    let target = conversion.target;
+    builder.begin_conversion(source, conversion, 0, pause_ms_max)?;
     let planned = builder.planned_map();
-    Ok((planned.keyspaces[&target].clone(), planned.shards_of(target).into_iter().cloned().collect()))
+    Ok(ConversionPreview {
+        target: planned.keyspaces[&target].clone(),
+        shards: planned.shards_of(target).into_iter().cloned().collect(),
+        purged: map.keyspaces.keys().filter(|id| !planned.keyspaces.contains_key(*id)).count(),
+    })
 }
 
 /// Refuses a change to the source or the target of a running conversion.

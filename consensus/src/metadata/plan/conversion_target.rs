@@ -111,7 +111,7 @@ pub(super) fn check(
     check_source(map, source)?;
     check_contents(source, target)?;
     let row = &target.row;
-    if (row.mode, row.sharding, row.interval_ms) == (source.mode, source.sharding, source.interval_ms)
+    if (row.mode, row.sharding) == (source.mode, source.sharding)
         && (row.replicas, &row.options.zones.replicas) == (source.replicas, &source.options.zones.replicas)
         && target.ranges == map.ranges_of(source.id)
     {
@@ -187,6 +187,9 @@ fn check_contents(source: &KeyspaceRow, target: &NewKeyspace) -> Result<(), Admi
     }
     if target.row.merge != rule {
         return Err(invalid("merge", format!("a conversion keeps the merge rule, {rule}: leave it out")));
+    }
+    if target.row.interval_ms != source.interval_ms {
+        return Err(invalid("durability", "a conversion keeps the durability: leave it out"));
     }
     if let Some(index) = options.indexes.first() {
         let problem = format!(

@@ -10,9 +10,9 @@ use super::{
     zones::tests::by_zone,
 };
 use crate::metadata::{
-    ClusterMap, ClusterVersion, ConsumerChange, ConsumerRequest, ConversionEnd, ConversionStep, ConvertCommand,
-    DropCommand, KeyspaceRow, KeyspaceSpec, LayoutSpec, LostSplit, MetadataCommand, NodeState, OperatorSpec,
-    Predecessor, Recovery, Region, Row, ShardRow, SinkRef, SplitCommand, SplitMode,
+    ClusterMap, ClusterVersion, ConsumerChange, ConsumerRequest, ConversionEnd, ConversionPreview, ConversionStep,
+    ConvertCommand, DropCommand, KeyspaceRow, KeyspaceSpec, LayoutSpec, LostSplit, MetadataCommand, NodeState,
+    OperatorSpec, Predecessor, Recovery, Region, Row, ShardRow, SinkRef, SplitCommand, SplitMode,
     model::settings_of,
     preview_conversion,
     scheduler::{
@@ -102,7 +102,7 @@ fn with_other() -> ClusterMap {
 #[track_caller]
 fn assert_not_convertible(map: &ClusterMap, spec: KeyspaceSpec, words: &str) {
     let source = named(map).id;
-    let error = preview_conversion(map, source, &spec).unwrap_err().to_string();
+    let error = preview_conversion(map, source, &spec, 0).unwrap_err().to_string();
     assert!(error.contains(words), "{error:?} lacks {words:?}");
     assert_refused(map, &begin(source, spec), words);
 }
@@ -147,7 +147,9 @@ fn swap_gives_the_target_the_name_and_the_settings() {
     run(&mut map, &MetadataCommand::Batch(vec![index(), bound(), protect]));
     run_twice(&mut map, &read_only(true));
     assert_eq!(fence(&map, KEYSPACE), Fence::new(1, FenceLevel::ReadOnly));
-    let (hidden, shards) = preview_conversion(&map, KEYSPACE, &hashed(2)).unwrap();
+    let ConversionPreview { target: hidden, shards, purged } =
+        preview_conversion(&map, KEYSPACE, &hashed(2), 0).unwrap();
+    assert_eq!(purged, 0);
     assert_eq!((hidden.options.bound.bytes_max, hidden.options.bound.default_ttl_ms), (0, 60_000));
     assert!(shards.iter().all(|row| row.epoch == 2));
 
@@ -249,6 +251,7 @@ fn keyspace_that_cannot_be_converted_is_refused() {
         (read_only(false), to(Mode::Cp), "nothing to convert"),
         (read_only(false), by_zone(&[("z0", 5)]), "ask for z0=4"),
         (read_only(false), KeyspaceSpec { merge: Some(MergeRule::Counter), ..to(Mode::Ap) }, "keeps the merge rule"),
+        (read_only(false), KeyspaceSpec { interval_ms: Some(10), ..to(Mode::Ap) }, "keeps the durability"),
     ] {
         let mut map = plain();
         add_node(&mut map, 4, 0);
@@ -308,6 +311,7 @@ fn source_and_predecessor_count_towards_the_shard_limit() {
     assert_not_convertible(&map, hashed(1), "ask for at most 0");
 
     run(&mut map, &MetadataCommand::Convert(ConvertCommand::Forget { predecessor: KEYSPACE }));
+    assert_eq!(preview_conversion(&map, successor, &hashed(1), 0).unwrap().purged, 1);
     run(&mut map, &begin(successor, hashed(1)));
     assert_eq!(map.shards.len(), CLUSTER_SHARDS_MAX);
     assert!(!map.keyspaces.contains_key(&KEYSPACE));

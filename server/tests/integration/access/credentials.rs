@@ -92,6 +92,7 @@ async fn policy_that_names_a_released_call_also_covers_its_replacements() {
     use kvorum_api::live;
     let file = tempfile::NamedTempFile::new().unwrap();
     let policy = r#"package kvorum
+        deny if { input.user == "limited"; input.call == "Keyspaces/Alter" }
         deny if input.call in {"Drops/DropWith", "Bounds/ConfigureBound", "Splits/AlterPlaced", "SnapshotReads/GetAt"}"#;
     std::fs::write(file.path(), policy).unwrap();
     let secured = Secured::start(1, &format!("[auth]\npolicy_file = {:?}", file.path())).await;
@@ -108,7 +109,10 @@ async fn policy_that_names_a_released_call_also_covers_its_replacements() {
         live::GetRequest { at: Some((&kvorum_api::ReadAt::NewSnapshot).into()), ..live::convert(&get_from(SHOP, KEY)) };
     let read = secured.call::<()>(&owner, "Kv/Get", get).await;
     secured.call::<()>(&owner, "Kv/Get", get_from(SHOP, KEY)).await.unwrap();
-    for refused in [dropped, bounded, placed, read] {
+    let limited = Who::token(&secured.user("limited", vec![grant(Action::Admin, SHOP, "")]).await);
+    let convert = live::ConvertRequest { name: SHOP.to_owned(), ..Default::default() };
+    let converted = secured.call::<()>(&limited, "Keyspaces/Convert", convert).await;
+    for refused in [dropped, bounded, placed, read, converted] {
         assert!(refused.unwrap_err().message().contains("auth.policy_file"));
     }
     let protect = live::ChangeKeyspaceRequest { bound: None, protect: Some(true), ..alter };

@@ -1,12 +1,43 @@
-//! What an HTTP client holds across a conversion, read-only keyspaces, and requests by zone.
+//! Conversions over HTTP, what a client holds across one, read-only keyspaces, and requests by zone.
 
 use super::{Curl, KEYS};
 use crate::{
+    backup::{connect, fill},
     cluster::{Cluster, program::kvctl, wait_until},
     conversion::convert_now,
     splits::admin::start_in_zones,
 };
 use serde_json::json;
+
+#[tokio::test]
+async fn conversion_is_planned_begun_cancelled_and_followed() {
+    const CONVERSION: &str = "/v1/keyspaces/default/conversion";
+    let cluster = Cluster::start_with(1, |_| "[limits]\nrequest_timeout_default = \"30s\"\n".to_owned()).await;
+    fill(&connect(&cluster), "default", 0..200, 20_000).await;
+    let curl = Curl::of(&cluster.nodes[0]);
+    let spec = json!({ "mode": "ap" });
+    let plan = wait_until("a dry run to pass", || async {
+        let reply = curl.json("POST", CONVERSION, json!({ "spec": spec, "dry_run": true }));
+        if reply.status == 200 { Some(reply.json()) } else { None }
+    })
+    .await;
+    assert_eq!(plan["changes"][0], "mode: cp becomes ap");
+    let refusal = |body: serde_json::Value| curl.json("POST", CONVERSION, body).fails(400, "INVALID");
+    assert_eq!(refusal(json!({ "spec": { "mode": "ap", "interval_ms": 10 } }))["field"], "durability");
+    assert_eq!(refusal(json!({ "spec": spec, "source": 99 }))["field"], "source");
+    assert_eq!(curl.get(CONVERSION).json()["stage"], "none");
+
+    let slow = curl.json("POST", CONVERSION, json!({ "spec": spec, "rate": 1024 })).json();
+    let cancel = || curl.json("POST", &format!("{CONVERSION}/cancel"), json!({ "id": slow["id"] }));
+    assert_eq!(cancel().json()["stage"], "cancelled");
+    let second = curl.json("POST", CONVERSION, json!({ "spec": spec, "rate": 1024 })).json();
+    // A late repeat leaves the second conversion running.
+    assert_eq!(cancel().json()["id"], slow["id"]);
+    let faster = json!({ "spec": spec, "rate": 1 << 30, "pause_ms_max": 10_000 });
+    assert_eq!(curl.json("POST", CONVERSION, faster).json()["id"], second["id"]);
+    let status = format!("{CONVERSION}?id={}", second["id"]);
+    wait_until("the conversion", || async { (curl.get(&status).json()["stage"] == "done").then_some(()) }).await;
+}
 
 #[tokio::test]
 async fn idempotency_key_outlasts_conversions_and_cursors_and_watchers_are_told() {
@@ -55,6 +86,8 @@ async fn local_quorum_is_served_and_forwarded_only_within_its_zone() {
     us.put(&format!("{key}?zone=eu"), "1").fails(503, "STOPPED");
     us.get(&format!("{read}&zone=moon")).refuses("zone");
     us.get(&format!("{KEYS}/k?level=local_quorum")).fails(400, "LEVEL_NOT_OFFERED");
+
+    assert!(us.get("/v1/zone-lag").json()["lag_ms"].is_object());
 
     // One of the two has no replica.
     cluster.node(3).kill();

@@ -13,7 +13,7 @@ use kvorum_api::{
     AdminError, Effect, Feature, KeyspaceId, MergeRule, Mode, Sharding, capabilities::CAPABILITIES, live as proto, text,
 };
 use kvorum_consensus::metadata::{
-    ClusterMap, ConvertCommand, KeyspaceRow, MetadataCommand, ShardRow, preview_conversion,
+    ClusterMap, ConversionPreview, ConvertCommand, KeyspaceRow, MetadataCommand, ShardRow, preview_conversion,
 };
 use std::time::Duration;
 
@@ -25,6 +25,8 @@ const STATUS_TIME_MAX: Duration = Duration::from_secs(1);
 const DISK_FACTOR: u64 = 2;
 
 pub async fn convert(call: &AdminCall, request: proto::ConvertRequest) -> Result<proto::ConvertReply, Error> {
+    // It takes the same settings, so a policy against altering must hold here too.
+    call.caller.include_call("Keyspaces/Alter");
     call.authorize(&request, &request.name).await?;
     let frontend = call.frontend();
     let deadline = call.deadline();
@@ -41,11 +43,12 @@ pub async fn convert(call: &AdminCall, request: proto::ConvertRequest) -> Result
         return Err(AdminError::Invalid { field: "read_only", problem }.into());
     }
     let spec = keyspaces::parsed_for(call, &request.name, request.spec.clone(), request.options.clone())?;
-    let (target, shards) = {
+    let proto::ConvertRequest { rate, pause_ms_max, dry_run, .. } = request;
+    let ConversionPreview { target, shards, purged } = {
         let map = map.clone();
         let spec = spec.clone();
         let id = source.id;
-        call.context.blocking.run(move || preview_conversion(&map, id, &spec)).await?
+        call.context.blocking.run(move || preview_conversion(&map, id, &spec, pause_ms_max)).await?
     };
     let shards_before = map.shards_of(source.id).len();
     let mut reply = proto::ConvertReply {
@@ -55,6 +58,11 @@ pub async fn convert(call: &AdminCall, request: proto::ConvertRequest) -> Result
         shards: shards.len() as u32,
         ..Default::default()
     };
+    if purged > 0 {
+        // Without their names, which the caller may have no right to see.
+        let dropped = text::plural(purged, "dropped keyspace");
+        reply.changes.push(format!("{dropped} will be purged, oldest first, to stay within the cluster's shard limit"));
+    }
     if let Some(running) = &source.options.convert.conversion {
         reply.id = running.first_target.0;
     } else {
@@ -63,7 +71,6 @@ pub async fn convert(call: &AdminCall, request: proto::ConvertRequest) -> Result
         Box::pin(check_disks(&call.context, &shards, bytes)).await?;
         reply.disk_bytes = bytes.saturating_mul(target.replicas.into());
     }
-    let proto::ConvertRequest { rate, pause_ms_max, dry_run, .. } = request;
     // A running conversion takes a new rate or pause.
     if !dry_run && (reply.id == 0 || rate > 0 || pause_ms_max > 0) {
         let begin = ConvertCommand::Begin { source: source.id, spec: Box::new(spec), rate, pause_ms_max };
@@ -233,7 +240,7 @@ fn changes(source: &KeyspaceRow, shards_before: usize, target: &KeyspaceRow, sha
     lines
 }
 
-fn settings(row: &KeyspaceRow, shards: usize) -> [(&'static str, String); 7] {
+fn settings(row: &KeyspaceRow, shards: usize) -> [(&'static str, String); 8] {
     let is_cp = row.mode == Mode::Cp;
     let zones = &row.options.zones;
     [
@@ -242,6 +249,7 @@ fn settings(row: &KeyspaceRow, shards: usize) -> [(&'static str, String); 7] {
         ("replicas", if zones.replicas.is_empty() { row.replicas.to_string() } else { zones.replicas_text() }),
         ("read level", describe::level_name(row).to_owned()),
         ("write acknowledgement", if is_cp { "majority".to_owned() } else { row.write_ack.to_string() }),
+        ("durability", if row.interval_ms == 0 { "synced" } else { "interval" }.to_owned()),
         ("changelog", if is_cp || row.options.ap_changelog { "on" } else { "off" }.to_owned()),
         ("split", row.options.layout.split.to_string()),
     ]

@@ -1,16 +1,17 @@
-//! Finds out which local replicas have no live row, for `doctor`. A size cannot tell, because it lags behind expiry.
+//! Finds out which local replicas have lost all their rows, for `doctor`. A size cannot tell: it lags behind expiry.
 //!
 //! **Invariant.** It reads a bounded sample from the engine, and wakes no hibernated shard.
 
 use super::AdminCall;
 use crate::{error::Error, frontend::router::RoutingTable};
-use kvorum_api::{Sharding, live as proto};
+use kvorum_api::{ShardId, Sharding, live as proto};
+use kvorum_consensus::Node;
 use kvorum_storage::{
     ColumnFamily, Engine, Entry, StorageError,
     engine::{Direction, KeyRange},
     keys,
 };
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 use tokio::time::Instant;
 
 /// So few shards, besides those that regions need, are not worth merging.
@@ -25,10 +26,33 @@ pub async fn probe(call: &AdminCall, _: proto::ProbeShardsRequest) -> Result<pro
     let table = call.frontend().router.table();
     let now_ms = call.frontend().access.now_ms();
     let engine = call.context.engine.clone();
-    Ok(call.context.blocking.run(move || probe_all(&*engine, &table, now_ms)).await)
+    let written = written_shards(&call.frontend().node);
+    Ok(call.context.blocking.run(move || probe_all(&*engine, &table, &written, now_ms)).await)
 }
 
-fn probe_all(engine: &dyn Engine, table: &RoutingTable, now_ms: u64) -> proto::ProbeShardsReply {
+/// The local shards that have ever been written to, or whose parents have.
+fn written_shards(node: &Node) -> BTreeSet<ShardId> {
+    let mut written = BTreeSet::new();
+    for replica in node.replicas().all() {
+        // Changes are numbered from 1.
+        if replica.shard().state().change_next_seq > 1 {
+            written.insert(replica.shard().spec().shard);
+        }
+    }
+    for replica in node.replicas().ap_replicas() {
+        if replica.shard().highest() > replica.shard().marks().floor {
+            written.insert(replica.shard().spec().shard);
+        }
+    }
+    written
+}
+
+fn probe_all(
+    engine: &dyn Engine,
+    table: &RoutingTable,
+    written: &BTreeSet<ShardId>,
+    now_ms: u64,
+) -> proto::ProbeShardsReply {
     let deadline = Instant::now() + TIME_MAX;
     let mut reply = proto::ProbeShardsReply::default();
     for keyspace in table.keyspaces() {
@@ -48,9 +72,9 @@ fn probe_all(engine: &dyn Engine, table: &RoutingTable, now_ms: u64) -> proto::P
                 break;
             }
             match has_live_row(engine, &keys::data_range(row.id, &route.row.range), now_ms) {
-                Ok(false) => reply.empty.push(route.row.shard.0),
-                // Damage has a check of its own.
-                Ok(true) | Err(_) => reply.filled.push(route.row.shard.0),
+                Ok(false) if written.contains(&route.row.shard) => reply.empty.push(route.row.shard.0),
+                // A shard that was cut in advance is yet to be filled, and damage has a check of its own.
+                Ok(_) | Err(_) => reply.filled.push(route.row.shard.0),
             }
         }
     }
