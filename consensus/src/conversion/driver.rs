@@ -201,15 +201,16 @@ impl Driver<'_> {
             written.join(drained);
         }
         let stamp = written.stamp;
+        let floor = stamp.max(Stamp::from_ms(written.first_sent_ms));
         if planted!("target-not-sealed") {
-            return Ok(stamp);
+            return Ok(floor);
         }
         let targets = self.attempt.map.nodes_of(step.target);
         let loaded = self.ask(&targets, Call::Seal(step, Frontier { stamp, ..Frontier::default() }), deadline).await?;
         if self.attempt.target.mode == Mode::Ap {
             self.ask(&targets, Call::Seal(step, Frontier { stamp, ..loaded }), deadline).await?;
         }
-        Ok(stamp)
+        Ok(floor)
     }
 
     /// Returns the union of the frontiers that the nodes answer with, or the first failure.

@@ -66,7 +66,7 @@ impl LocalReplica {
                 let Some(vector) = replica.complete_vector() else {
                     return Err(Failure::Retry(format!("replica {} of shard {shard} is being repaired", replica.id())));
                 };
-                Ok(Frontier { stamp: replica.shard().highest(), vectors: [(shard, vector)].into() })
+                Ok(Frontier { stamp: replica.shard().highest(), first_sent_ms: 0, vectors: [(shard, vector)].into() })
             }
         }
     }

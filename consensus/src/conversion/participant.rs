@@ -118,6 +118,17 @@ impl Participant {
         Ok(frontier)
     }
 
+    /// The highest `first_sent` in the CP shards that this node copies.
+    async fn first_sent_ms(&self, attempt: &Attempt) -> Result<u64, Failure> {
+        let mut highest_ms: u64 = 0;
+        for shard in attempt.copiers.keys() {
+            let LocalReplica::Cp(replica) = self.replica(*shard)? else { continue };
+            let store = replica.shard().clone();
+            highest_ms = highest_ms.max(self.context.env.blocking.run(move || store.first_sent_ms_max()).await?);
+        }
+        Ok(highest_ms)
+    }
+
     /// The size of the local replica's rows and pages.
     pub(super) async fn estimate_bytes(&self, map: &ClusterMap, shard: ShardId) -> u64 {
         let Some(row) = map.shards.get(&shard).cloned() else { return 0 };
@@ -173,6 +184,8 @@ impl Participant {
         self.check_clock()?;
         self.frontier(&shards)?;
         self.catch_up(&shards, deadline).await?;
+        // So that the drain need not scan for it.
+        self.first_sent_ms(&attempt).await?;
         self.context.flush().await?;
         Ok(Answer::Done)
     }
@@ -235,7 +248,9 @@ impl Participant {
         }
         try_join_all(drains).await?;
         wait_for(deadline, || self.check_retired_settled(step.source)).await?;
-        self.frontier(&self.held(&attempt.map, &[step.source])).map(Answer::Frontier)
+        let first_sent_ms = self.first_sent_ms(&attempt).await?;
+        let frontier = self.frontier(&self.held(&attempt.map, &[step.source]))?;
+        Ok(Answer::Frontier(Frontier { first_sent_ms, ..frontier }))
     }
 
     async fn drain_shard(

@@ -88,6 +88,8 @@ pub(super) type Response = Result<Answer, Failure>;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Frontier {
     pub(super) stamp: Stamp,
+    /// Of the request ids in drained CP shards. Apart from `stamp`, so that a fast clock raises no version.
+    pub(super) first_sent_ms: u64,
     /// Of AP shards.
     pub(super) vectors: BTreeMap<ShardId, VersionVector>,
 }
@@ -115,7 +117,7 @@ pub(super) struct Report {
 }
 
 record!(Request { timeout_ms, call });
-record!(Frontier { stamp, vectors });
+record!(Frontier { stamp, first_sent_ms, vectors });
 record!(Report {
     copying,
     comparing,
@@ -154,6 +156,7 @@ message!(Response, FORMAT, "conversion answer", encode_response, decode_response
 impl Frontier {
     pub(super) fn join(&mut self, other: Frontier) {
         self.stamp = self.stamp.max(other.stamp);
+        self.first_sent_ms = self.first_sent_ms.max(other.first_sent_ms);
         for (shard, vector) in other.vectors {
             self.vectors.entry(shard).or_default().join(&vector);
         }
@@ -216,14 +219,14 @@ mod tests {
     fn requests() -> Vec<(Request, Bytes)> {
         let shard = ShardId(7);
         let step = ConversionStep { source: KeyspaceId(2), target: KeyspaceId(3), fence: Fence(10) };
-        let frontier = Frontier { stamp: Stamp(5), vectors: BTreeMap::new() };
+        let frontier = Frontier { stamp: Stamp(5), first_sent_ms: 6, vectors: BTreeMap::new() };
         let batch = CopyBatch { source: ShardId(4), epoch: 5, sequence: 6, rows: Vec::new(), pages: Vec::new() };
         let calls = [
             (Call::Status { target: step.target, scanners: 4 }, "1 u32:3 u32:4"),
             (Call::Prepare(step), "2 u32:2 u32:3 u64:10"),
             (Call::Close(step), "3 u32:2 u32:3 u64:10"),
-            (Call::Drain(step, frontier.clone()), "4 u32:2 u32:3 u64:10 u64:5 u32:0"),
-            (Call::Seal(step, frontier), "5 u32:2 u32:3 u64:10 u64:5 u32:0"),
+            (Call::Drain(step, frontier.clone()), "4 u32:2 u32:3 u64:10 u64:5 u64:6 u32:0"),
+            (Call::Seal(step, frontier), "5 u32:2 u32:3 u64:10 u64:5 u64:6 u32:0"),
             (Call::Load { shard, start: 2, batch }, "6 u64:7 u64:2 u64:4 u64:5 u64:6 u32:0 u32:0"),
             (Call::Digests { shard, keys: vec!["k".into()] }, "7 u64:7 u32:1 text:k"),
             (Call::Check { source: step.source, revision: 4, refuses_collections: true }, "8 u32:2 u64:4 1"),
@@ -248,7 +251,7 @@ mod tests {
         let responses = [
             (Ok(Answer::Done), "1 0 1"),
             (Ok(Answer::Status(report)), "1 0 2 u32:1 u32:2 u64:3 u64:4 u64:5 u64:6 u64:7 1 1 1 text:x 0"),
-            (Ok(Answer::Frontier(Frontier::default())), "1 0 3 u64:0 u32:0"),
+            (Ok(Answer::Frontier(Frontier::default())), "1 0 3 u64:0 u64:0 u32:0"),
             (Ok(Answer::WrongStart(2)), "1 0 4 u64:2"),
             (Ok(Answer::Digests { digests: vec![2], time_ms: 3 }), "1 0 5 u32:1 u64:2 u64:3"),
             (Ok(Answer::Size(2)), "1 0 6 u64:2"),

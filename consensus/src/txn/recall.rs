@@ -35,19 +35,14 @@ use kvorum_storage::{
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::time::Instant;
 
-/// How far a stamp that a leader has accepted may be ahead of its clock, which stops at its persisted bound.
-const FLOOR_MARGIN_MS: u64 = 1_000;
-
-/// Whether a predecessor of the keyspace may have the outcome of a write to one shard, or of a note.
+/// Whether a predecessor of the keyspace may have the outcome of a request.
 ///
-/// Its leader has seen its `first_sent`, so the floor covers that. An id without a watermark may come from
-/// an idempotency key, which gets a new `first_sent` with each attempt. Transactions are always recalled: only their
-/// coordinator checks `first_sent`, and its clock may be far ahead.
+/// An id without a watermark may come from an idempotency key, which gets a new `first_sent` with each attempt.
 #[must_use]
 pub fn needs_recall(row: &KeyspaceRow, id: Option<&RequestId>) -> bool {
     let Some(id) = id else { return false };
     let predecessors = &row.options.convert.predecessors;
-    predecessors.iter().any(|it| id.first_sent.ms() <= it.floor.ms() + FLOOR_MARGIN_MS || id.lowest_unanswered <= 1)
+    predecessors.iter().any(|it| id.first_sent.ms() <= it.floor.ms() || id.lowest_unanswered <= 1)
 }
 
 /// Answers [`Call::Recall`] from the rows of the local replica, which need not lead or be awake.
@@ -102,14 +97,11 @@ impl Recall<'_> {
             let actions = request.actions.iter().filter(|(other, _)| *other == keyspace);
             shards.last_used_by(actions.map(|(_, action)| action))
         });
-        self.ask(homes, id).await?.map(finished_of).transpose()
+        self.ask(keyspace, homes, id).await?.map(finished_of).transpose()
     }
 
     /// What the step of a note would find in the old shard, if that has the id or has let it expire.
     pub(super) async fn note(&self, keyspace: KeyspaceId, note: &Note) -> Result<Option<Previous>, TxnError> {
-        if !self.map.keyspaces.get(&keyspace).is_some_and(|row| needs_recall(row, Some(&note.request))) {
-            return Ok(None);
-        }
         let Some(stored) = self.by_key(keyspace, &note.key, note.request).await? else { return Ok(None) };
         if let Stored::Txn(outcome) = stored
             && let TxnOutcome::Noted(body) = *outcome
@@ -179,7 +171,7 @@ impl Recall<'_> {
 
     async fn by_key(&self, keyspace: KeyspaceId, key: &Bytes, id: RequestId) -> Result<Option<Stored>, TxnError> {
         let homes = self.homes(keyspace, |shards| Some(shards.place(key).0));
-        self.ask(homes, id).await
+        self.ask(keyspace, homes, id).await
     }
 
     /// The shard that `home` selects in each predecessor, with that predecessor's fence.
@@ -198,7 +190,15 @@ impl Recall<'_> {
     }
 
     /// An outcome in any of the shards goes before an expiry of the id in another.
-    async fn ask(&self, homes: Vec<(ShardId, Fence)>, id: RequestId) -> Result<Option<Stored>, TxnError> {
+    async fn ask(
+        &self,
+        keyspace: KeyspaceId,
+        homes: Vec<(ShardId, Fence)>,
+        id: RequestId,
+    ) -> Result<Option<Stored>, TxnError> {
+        if !self.map.keyspaces.get(&keyspace).is_some_and(|row| needs_recall(row, Some(&id))) {
+            return Ok(None);
+        }
         let mut expired = None;
         for (shard, fence) in homes {
             let answer = self.router().call(shard, &Call::Recall(id, fence), self.deadline).await.result;

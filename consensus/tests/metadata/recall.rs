@@ -9,7 +9,7 @@ use kvorum_api::{KeyspaceId, Mode, PlacementRange, Sharding, Stamp, WriteError};
 use kvorum_consensus::{
     Replicator as _,
     metadata::{ConvertCommand, KeyspaceSpec, MetadataCommand, ShardStage},
-    txn::{Action, Cause, Note, Reply, Request, Transactions, TxnError},
+    txn::{Action, Cause, Note, Reply, Request, Transactions, TxnError, needs_recall},
 };
 use kvorum_storage::{Operation, Outcome, RequestId, WriteCommand, command::Previous};
 use std::{sync::Arc, time::Duration};
@@ -86,6 +86,12 @@ fn increment(key: Bytes) -> Operation {
     Operation::Increment { key, delta: 1, return_previous: false }
 }
 
+/// Increments a key on each side of `m`.
+fn batch(id: RequestId, sharding: Sharding) -> WriteCommand {
+    let operations = ["a", "z"].map(|key| increment(sharding.placement_key(&Bytes::from(key))));
+    WriteCommand { request: Some(id), principal: None, operations: operations.into() }
+}
+
 fn count(key: &'static str) -> Action {
     Action::Write(increment(key.into()), None)
 }
@@ -118,6 +124,22 @@ async fn transaction_that_a_fast_clock_has_stamped_commits_once() {
         fixture.convert("first", mode, 2).await;
     }
     assert_eq!(fixture.transact(Some(id), vec![("first", count("a"))]).await.results, first.results);
+}
+
+#[tokio::test(start_paused = true)]
+async fn batch_that_a_fast_clock_has_stamped_is_recalled_by_one_shard() {
+    let fixture = Fixture::new().await;
+    let mut id = fixture.request_id(1, 5);
+    id.first_sent = Stamp::from_ms(id.first_sent.ms() + 300_000);
+    fixture.service().write_batch(fixture.id("first"), batch(id, Sharding::Range), context(20_000)).await.unwrap();
+    fixture.convert("first", Mode::Cp, 1).await;
+
+    let map = fixture.0.nodes[&1].metadata().routing_map();
+    let row = map.keyspace("first").unwrap();
+    let later = RequestId { first_sent: Stamp::from_ms(id.first_sent.ms() + 1), ..id };
+    assert!(needs_recall(row, Some(&id)) && !needs_recall(row, Some(&later)));
+    assert!(fixture.service().recall_write(row.id, &batch(id, Sharding::Hash), TIMEOUT).await.unwrap().is_some());
+    assert!(fixture.transact(None, vec![("first", count("a"))]).await.version.unwrap().stamp < id.first_sent);
 }
 
 #[tokio::test(start_paused = true)]

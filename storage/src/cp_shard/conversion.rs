@@ -36,6 +36,24 @@ impl CpShard {
         })
     }
 
+    /// No request id with a later `first_sent` was executed here. Only the first call after an open or an install reads
+    /// rows, and writes go on meanwhile.
+    ///
+    /// # Errors
+    /// An engine error, or `Installing`.
+    pub fn first_sent_ms_max(&self) -> Result<u64, StorageError> {
+        self.unless_installing(|| {
+            let installs = Some(self.install_count());
+            let is_scanned = self.writer.lock().scanned_at == installs;
+            let stored_ms = if is_scanned { 0 } else { dedup::scan_first_sent_ms(&*self.engine, self.spec.shard)? };
+            let mut table = self.writer.lock();
+            table.scanned_at = installs;
+            table.first_sent_ms_max = table.first_sent_ms_max.max(stored_ms);
+            // The ids of evicted clients are below the horizon.
+            Ok(table.first_sent_ms_max.max(self.state().request_horizon_ms))
+        })
+    }
+
     /// What the shard has that a copy would lose, as a plural noun and how to remove it. No I/O.
     #[must_use]
     pub fn conversion_blocker(&self) -> Option<&'static str> {

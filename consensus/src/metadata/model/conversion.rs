@@ -68,7 +68,7 @@ pub struct Predecessor {
     pub keyspace: KeyspaceId,
     /// A replica with this fence has applied all of the keyspace's writes.
     pub fence: Fence,
-    /// No write to it has a higher stamp.
+    /// It has executed no request id whose `first_sent` is in a later millisecond.
     pub floor: Stamp,
 }
 

@@ -24,7 +24,7 @@ use crate::{
     },
     command::{OperationResult, Outcome, Previous, RequestExpiry, RequestId},
     cp_shard::state::ShardState,
-    engine::{ColumnFamily, Engine},
+    engine::{ColumnFamily, Direction, Engine},
     error::StorageError,
     keys, planted,
     txn::{FinalOutcome, TxnOutcome, without_large_values},
@@ -72,6 +72,10 @@ pub(crate) struct DedupTable {
     changed: BTreeSet<u128>,
     /// A lower bound of the times in the index by age.
     oldest_indexed_ms: u64,
+    /// The highest `first_sent` that was admitted since the shard was opened, or that a scan of the rows has found.
+    pub(crate) first_sent_ms_max: u64,
+    /// The shard's count of installs at that scan.
+    pub(crate) scanned_at: Option<u64>,
 }
 
 impl DedupTable {
@@ -83,12 +87,14 @@ impl DedupTable {
             recent_weight: 0,
             changed: BTreeSet::new(),
             oldest_indexed_ms: 0,
+            first_sent_ms_max: 0,
+            scanned_at: None,
         }
     }
 
     /// Drops the cache. Required after a failed batch and after a snapshot install.
     pub(crate) fn clear(&mut self) {
-        *self = DedupTable::new(self.shard);
+        *self = DedupTable { first_sent_ms_max: self.first_sent_ms_max, ..DedupTable::new(self.shard) };
     }
 
     pub(crate) fn is_cached(&self, id: u128) -> bool {
@@ -107,6 +113,7 @@ impl DedupTable {
         }
         let shard = self.shard;
         self.changed.insert(request.client);
+        self.first_sent_ms_max = self.first_sent_ms_max.max(request.first_sent.ms());
         let client = self.client(overlay, request.client)?;
         client.seen_ms = client.seen_ms.max(state.logged_time_ms).max(request.first_sent.ms());
         if request.lowest_unanswered > client.ack_watermark {
@@ -259,6 +266,18 @@ pub(crate) fn recall(
     }
     let key = keys::outcome_key(shard, request.client, request.sequence);
     engine.get(ColumnFamily::Meta, &key)?.map(decode_outcome).transpose()
+}
+
+/// An upper bound on the `first_sent` of the stored clients' requests.
+pub(crate) fn scan_first_sent_ms(engine: &dyn Engine, shard: ShardId) -> Result<u64, StorageError> {
+    let view = engine.view();
+    let mut clients =
+        view.cursor(ColumnFamily::Meta, keys::meta_range(keys::MetaKind::Client, shard), Direction::Forward);
+    let mut highest_ms = 0;
+    while let Some((_, client)) = clients.next()? {
+        highest_ms = decode_client(client)?.seen_ms.max(highest_ms);
+    }
+    Ok(highest_ms)
 }
 
 fn load(overlay: &mut BatchOverlay<'_>, shard: ShardId, id: u128) -> Result<ClientState, StorageError> {

@@ -32,6 +32,7 @@ pub(super) const CASES: &[Case] = &[
     ("checkpoint_stays_with_its_replica", checkpoint_stays_with_its_replica),
     ("copied_pages_follow_their_root", copied_pages_follow_their_root),
     ("recall_answers_as_a_retry_would", recall_answers_as_a_retry_would),
+    ("highest_first_sent_survives_a_crash_and_a_snapshot", highest_first_sent_survives_a_crash_and_a_snapshot),
     ("leases_and_named_holds_block_a_conversion", leases_and_named_holds_block_a_conversion),
 ];
 
@@ -216,6 +217,22 @@ fn recall_answers_as_a_retry_would(fixture: &mut dyn Fixture) {
     assert_eq!(replica.shard.recall(&replica.id(1, 3, 3)).unwrap(), expired(RequestExpiry::BelowWatermark));
     pass(&mut replica, HOUR_MS);
     assert_eq!(replica.shard.recall(&request).unwrap(), expired(RequestExpiry::TooOld));
+}
+
+fn highest_first_sent_survives_a_crash_and_a_snapshot(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::new(fixture);
+    let other = CpShard::open(MemEngine::fresh(), SPEC).unwrap();
+    let ahead_ms = BEGIN_MS + HOUR_MS;
+    assert!(replica.shard.first_sent_ms_max().unwrap() < ahead_ms && other.first_sent_ms_max().unwrap() < ahead_ms);
+    let mut request = replica.id(1, 5, 5);
+    request.first_sent = Stamp::from_ms(ahead_ms);
+    replica.request(request, vec![increment("n", 1)]);
+    assert_eq!(replica.shard.first_sent_ms_max().unwrap(), ahead_ms);
+    replica.engine.flush().unwrap();
+    replica.lose_power();
+    assert_eq!(replica.shard.first_sent_ms_max().unwrap(), ahead_ms);
+    transfer(&replica.shard, &other);
+    assert_eq!(other.first_sent_ms_max().unwrap(), ahead_ms);
 }
 
 fn leases_and_named_holds_block_a_conversion(fixture: &mut dyn Fixture) {
