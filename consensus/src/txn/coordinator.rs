@@ -15,7 +15,7 @@ use super::{
     Reservation, TxnError,
     parts::Parts,
     plan::is_converted,
-    recall::Recall,
+    recall::{Recall, stored_of},
     residency::{PinnedOperations, request_id_of},
     router::{Delivery, Router},
     wire::{Answer, Call, ShardError, Wait},
@@ -27,6 +27,7 @@ use kvorum_storage::{
     Condition, Operation, RequestId,
     codec::decode_outcomes,
     command::Previous,
+    fence::Fence,
     planted,
     txn::{
         Cause, Commit, Failure, FinalOutcome, Footprint, Hold, Part, Step, StepResult, TxnCommand, TxnId, TxnOutcome,
@@ -303,7 +304,13 @@ impl Coordinator {
             };
         }
         let work = async {
-            let (after, verdict) = self.prepare(attempt, others, is_parallel).await?;
+            let (after, verdict) = match self.prepare(attempt, others, is_parallel).await {
+                Err(refusal @ Interruption::Shard(_, ShardError::ReadOnly)) => {
+                    let stored = Box::pin(self.stored_outcome(attempt)).await;
+                    return stored.map_err(|error| Interruption::Shard(primary, error))?.ok_or(refusal);
+                }
+                prepared => prepared?,
+            };
             // A repeated request may fail a condition just because it has committed. Only the primary knows.
             if let Err(failure) = &verdict
                 && (attempt.request.is_none() || planted!("repeat-skips-primary"))
@@ -314,6 +321,34 @@ impl Coordinator {
             self.commit(attempt, after, verdict).await
         };
         self.while_renewing(id, others, work).await
+    }
+
+    /// The outcome of an earlier attempt with the same request id. A read-only participant refuses only once that
+    /// attempt holds no lock there, so it is decided by now, or cannot commit.
+    async fn stored_outcome(&self, attempt: &mut Attempt<'_>) -> Result<Option<FinalOutcome>, ShardError> {
+        let Attempt { id, parts, primary, request: Some(request), deadline, .. } = *attempt else { return Ok(None) };
+        let recall = Call::Recall(request, Fence::default());
+        let finished = match stored_of(self.router.call(primary, &recall, deadline).await.result)? {
+            None => return Ok(None),
+            Some(kvorum_storage::Outcome::Txn(outcome)) if let TxnOutcome::Finished(finished) = &*outcome => {
+                finished.clone()
+            }
+            Some(stored @ kvorum_storage::Outcome::Written { .. }) if parts.is_batch() => {
+                attempt.stored_batch = Some(stored);
+                FinalOutcome { id, version: None, repeated: true, verdict: Ok(Vec::new()) }
+            }
+            Some(_) => {
+                let why = "its outcome is no longer stored, or it was used for another kind of request";
+                return Err(ShardError::RequestIdExpired(why.to_owned()));
+            }
+        };
+        // From here on, an error must not claim that the request had no effect.
+        attempt.is_in_doubt = true;
+        let barrier = Call::Read(Arc::default());
+        if let Answer::Outcome(_, position) = self.router.call(primary, &barrier, deadline).await.result? {
+            attempt.positions.insert(primary, position);
+        }
+        Ok(Some(finished))
     }
 
     async fn read(&self, attempt: &mut Attempt<'_>) -> Result<FinalOutcome, Interruption> {

@@ -240,7 +240,7 @@ fn keyspace_of_primary(map: &ClusterMap, request: &Request) -> Option<KeyspaceId
     rows.max_by(|left, right| left.lock_rank().cmp(&right.lock_rank())).map(|row| row.id)
 }
 
-fn stored_of(answer: Result<Answer, ShardError>) -> Result<Option<Stored>, ShardError> {
+pub(super) fn stored_of(answer: Result<Answer, ShardError>) -> Result<Option<Stored>, ShardError> {
     let outcomes = match answer {
         Ok(Answer::Recalled(encoded)) => decode_outcomes(encoded).ok(),
         Ok(_) => None,

@@ -1,11 +1,11 @@
-//! Requests that are repeated after their keyspace was converted.
+//! Requests that are repeated after their keyspace was converted, or became read-only.
 
 use crate::{
     metadata::commands::run_command,
     support::{Setup, TestCluster, context, wait_until},
 };
 use bytes::Bytes;
-use kvorum_api::{KeyspaceId, Mode, PlacementRange, Sharding, Stamp, WriteError};
+use kvorum_api::{KeyspaceId, Mode, PlacementRange, Refused, Sharding, Stamp, WriteError};
 use kvorum_consensus::{
     Replicator as _,
     metadata::{ConvertCommand, KeyspaceSpec, MetadataCommand, ShardStage},
@@ -205,4 +205,24 @@ async fn old_keyspace_id_is_a_pause_and_an_old_range_check_a_conflict() {
     assert!(matches!(&error, TxnError::Write(error) if error.is_paused()), "{error}");
     let checked = fixture.transact(None, vec![("first", Action::CheckRange(check)), ("first", count("a"))]).await;
     assert_eq!(checked.results.unwrap_err().cause, Cause::Condition);
+}
+
+#[tokio::test(start_paused = true)]
+async fn read_only_participant_hides_no_outcome() {
+    let fixture = Fixture::new().await;
+    let keyspace = fixture.id("first");
+    let actions = || vec![("first", count("a")), ("second", count("a"))];
+    let write = |id| fixture.service().write_batch(keyspace, batch(id, Sharding::Range), context(20_000));
+    let [transaction, sent, unsent] = [1, 2, 3].map(|client| fixture.request_id(client, 5));
+    let first = fixture.transact(Some(transaction), actions()).await;
+    let written = write(sent).await.unwrap();
+    let set = ConvertCommand::SetReadOnly { name: "first".to_owned(), is_read_only: true };
+    let node = &fixture.0.nodes[&1];
+    fixture.0.wait_for_revision(run_command(node, MetadataCommand::Convert(set)).await.unwrap().revision).await;
+    node.conversions().wait_for_fence(keyspace, TIMEOUT).await.unwrap();
+
+    let again = fixture.transact(Some(transaction), actions()).await;
+    assert_eq!((again.repeated, again.version, &again.results), (true, first.version, &first.results));
+    assert_eq!(write(sent).await.unwrap().receipt.version, written.receipt.version);
+    assert_eq!(write(unsent).await.err(), Some(WriteError::from(Refused::read_only())));
 }

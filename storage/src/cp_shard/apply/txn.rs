@@ -87,7 +87,8 @@ impl TxnApply<'_, '_> {
             return Ok(Outcome::from(TxnOutcome::Aborted));
         }
         if let Some(fenced) = self.fence_refusal(part) {
-            return Ok(fenced);
+            // A lock may be that of an earlier attempt of the same request, which can still commit.
+            return Ok(self.refusal(part, || Footprint::of_steps(&part.steps, Hold::Locks)).unwrap_or(fenced));
         }
         if self.context.state.is_frozen() {
             return Ok(Outcome::from(TxnOutcome::Frozen));

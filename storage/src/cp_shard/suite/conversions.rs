@@ -102,6 +102,12 @@ fn closed_shard_only_answers_retries_and_resolves(fixture: &mut dyn Fixture) {
         Command::History(HistoryCommand::Keep { at: None, keep_ms: 1_000, name: None }),
     ];
     assert_eq!(replica.apply(commands), vec![Outcome::Fenced(CLOSED); 5]);
+    let repeat = TxnCommand::Prepare {
+        id: id(&replica, 102),
+        primary: ShardId(99),
+        part: part(vec![write(put("k", "intent"))]),
+    };
+    assert_eq!(run(&mut replica, repeat), TxnOutcome::Locked);
     run(&mut replica, TxnCommand::Resolve { id: prepared, commit: Some(prepared.0) });
     assert_eq!(replica.value("k").as_deref(), Some("intent"));
 
