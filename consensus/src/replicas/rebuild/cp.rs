@@ -56,7 +56,11 @@ async fn replace_rows(replica: &CpReplica, sources: &[ReplicaRow], token: &Fence
         return Ok(store.install(StagedSnapshot::decode(&record)?, token).await?);
     }
     let mut result = Ok(());
-    let positions = [replica.shard.state().applied.position, log_start(&store)];
+    let mut positions = vec![replica.shard.state().applied.position];
+    // An older snapshot may lack the fence, and a conversion relies on this replica to serve no more reads.
+    if !replica.shard.fence().is_closed() {
+        positions.push(log_start(&store));
+    }
     for (applied_min, source) in positions.into_iter().flat_map(|position| repeat(position).zip(sources)) {
         let stage = store.next_stage();
         match fetch(replica, source, applied_min, stage).await {
