@@ -104,7 +104,14 @@ impl<'a> Copier<'a> {
         }
         match &replica {
             // After a crash or a rebuild the replica may be older than what was sent from it.
-            LocalReplica::Cp(_) => replica.catch_up(BARRIER_TIMEOUT).await?,
+            LocalReplica::Cp(cp) => {
+                replica.catch_up(BARRIER_TIMEOUT).await?;
+                // The bound decides which rows are protected, and both passes must agree on that.
+                let has_bound = attempt.source.options.bound.bytes_max > 0;
+                if cp.shard().state().usage.is_some() != has_bound {
+                    return Err(Failure::Retry(format!("shard {shard} has not applied the change of its bound yet")));
+                }
+            }
             LocalReplica::Ap(ap) if ap.config().ap.changes.is_none() => {
                 return Err(Failure::Retry(format!("shard {shard} keeps no changelog yet")));
             }
@@ -282,7 +289,10 @@ impl<'a> Copier<'a> {
         Ok(())
     }
 
-    fn convert(&self, entry: Entry) -> Result<Entry, Failure> {
+    fn convert(&self, mut entry: Entry) -> Result<Entry, Failure> {
+        if let LocalReplica::Cp(replica) = &self.replica {
+            entry.is_protected = replica.shard().is_lock(&entry);
+        }
         rows::convert(entry, self.sender.attempt.source.mode, self.sender.attempt.target.mode)
     }
 

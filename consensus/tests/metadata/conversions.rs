@@ -333,6 +333,30 @@ async fn evictions_and_implied_expiries_are_copied() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn resharded_cache_evicts_short_lived_strings_but_no_lock() {
+    let fixture = Fixture::empty(hashed(Mode::Cp, 2)).await;
+    let ttl_ms = Some(240_000);
+    fixture.write(put("old-lock", "token", ttl_ms)).await;
+    configure(&fixture.cluster, bound(LIMIT)).await;
+    let mut lock = put("new-lock", "token", ttl_ms);
+    if let Operation::Put { condition, .. } = &mut lock.operations[0] {
+        *condition = Condition::Absent;
+    }
+    fixture.write(lock).await;
+    for number in 0..400 {
+        if number == 150 {
+            fixture.begin(hashed(Mode::Cp, 1), UNLIMITED).await;
+            assert_eq!(fixture.end().await, None);
+        }
+        fixture.write(put(&format!("key{number}"), &"v".repeat(VALUE_BYTES), ttl_ms)).await;
+        sleep(WRITE_INTERVAL).await;
+    }
+    let has = |key: &str| fixture.contents(1, fixture.row().id).contains_key(key.as_bytes());
+    wait_until("the last write", || has("key399")).await;
+    assert!(has("old-lock") && has("new-lock") && !has("key149"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn copier_continues_after_a_power_loss() {
     for (from, to) in [(Mode::Cp, Mode::Ap), (Mode::Ap, Mode::Cp)] {
         let mut fixture = Fixture::with_rows(hashed(from, 1)).await;

@@ -3,6 +3,7 @@
 use super::{CpShard, apply::dedup};
 use crate::{
     command::{Outcome, RequestId},
+    entry::Entry,
     error::StorageError,
     fence::Fence,
 };
@@ -52,6 +53,12 @@ impl CpShard {
             // The ids of evicted clients are below the horizon.
             Ok(table.first_sent_ms_max.max(self.state().request_horizon_ms))
         })
+    }
+
+    /// Whether a row is protected from eviction as a lock: by its flag, or as a string from before the bound. No I/O.
+    #[must_use]
+    pub fn is_lock(&self, entry: &Entry) -> bool {
+        self.state.read().usage.as_ref().map_or(entry.is_protected, |usage| usage.locks.is_lock(entry))
     }
 
     /// What the shard has that a copy would lose, as a plural noun and how to remove it. No I/O.

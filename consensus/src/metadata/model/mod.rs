@@ -483,10 +483,18 @@ impl ClusterMap {
     }
 }
 
+/// The share of a conversion's target whose source has a bound. It evicts nothing, but is there before the rows are: a
+/// bound that is added later takes every string that expires soon for a lock.
+const UNREACHABLE_SHARE_BYTES: u64 = 1 << 50;
+
 /// The desired settings of a shard.
 #[must_use]
 pub fn settings_of(map: &ClusterMap, keyspace: &KeyspaceRow, shard: &ShardRow) -> Settings {
     let share = |limit| SharedLimit::of(map, keyspace, limit).share_of(shard);
+    let bound_share = match keyspace.options.convert.converts.and_then(|source| map.keyspaces.get(&source)) {
+        Some(source) if source.options.bound.bytes_max > 0 => UNREACHABLE_SHARE_BYTES,
+        Some(_) | None => share(Limit::Bound),
+    };
     Settings {
         feature_version: map.feature_version.0,
         images: keyspace.images,
@@ -496,7 +504,7 @@ pub fn settings_of(map: &ClusterMap, keyspace: &KeyspaceRow, shard: &ShardRow) -
         epoch: shard.epoch,
         has_leases: keyspace.has_leases,
         history: keyspace.options.history.shard_settings(share(Limit::History)),
-        bounds: keyspace.options.bound.shard_settings(map, share(Limit::Bound)),
+        bounds: keyspace.options.bound.shard_settings(map, bound_share),
         fence: keyspace.options.convert.fence,
     }
 }

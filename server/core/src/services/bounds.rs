@@ -171,7 +171,7 @@ pub fn render_metrics(node: &Node) -> String {
         marks += state.pages.marks;
         let usage = ShardUsage::of(&state);
         let row = map.keyspaces.get(&replica.shard().spec().keyspace);
-        if let Some(row) = row.filter(|row| usage.share > 0 && !row.is_dropped()) {
+        if let Some(row) = row.filter(|row| usage.share > 0 && !row.is_dropped() && !row.is_conversion_target()) {
             let labels = format!("keyspace=\"{}\",shard=\"{}\"", row.name, replica.shard_id());
             shares.add("", &labels, usage.share);
             used.add("", &labels, usage.used);
