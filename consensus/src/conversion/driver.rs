@@ -192,7 +192,7 @@ impl Driver<'_> {
         prepared.map(drop)
     }
 
-    /// Makes the target equal to the closed source, and final. Returns a stamp that no write to the source exceeds.
+    /// Makes the target equal to the closed source, and final. Returns the source's floor as a predecessor.
     async fn cut_over(&self, step: ConversionStep, deadline: Instant) -> Result<Stamp, Failure> {
         let sources = self.attempt.map.nodes_of(step.source);
         let mut written = self.ask(&sources, Call::Close(step), deadline).await?;

@@ -429,7 +429,10 @@ impl Transactions {
     }
 
     /// Raises a shard's fence, and makes its later versions exceed `floor`.
-    pub(crate) async fn fence(
+    ///
+    /// # Errors
+    /// The shard did not answer in time.
+    pub async fn fence(
         &self,
         shard: ShardId,
         fence: Fence,

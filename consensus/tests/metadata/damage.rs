@@ -6,7 +6,7 @@ use super::{
 };
 use crate::support::{Setup, TestCluster, context, put, text_of, wait_until};
 use bytes::Bytes;
-use kvorum_api::{GroupId, KeyspaceId, NodeId, ReadLevel, ShardId, WriteAck};
+use kvorum_api::{GroupId, KeyspaceId, NodeId, ReadLevel, ShardId, Stamp, WriteAck};
 use kvorum_consensus::{
     Replicator as _, RequestContext,
     ap::ApReplica,
@@ -17,6 +17,7 @@ use kvorum_storage::{
     ColumnFamily, Condition, Engine as _, Journal as _, Operation, StorageError, WriteCommand,
     ap_shard::{ApRecord, ApWrite},
     engine::Batch,
+    fence::{Fence, FenceLevel},
     journal::{Completion, JournalOptions, LogRecord, MemJournal},
     keys::data_key,
 };
@@ -363,4 +364,29 @@ async fn readable_row_that_peers_acknowledged_and_lost_is_not_given_up() {
     sleep(REPAIR_TIME).await;
     assert!(fixture.cluster.network.arrived(MessageKind::FetchRows) >= 2);
     assert!(engine.get(ColumnFamily::Data, &key).unwrap().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn rebuild_from_a_lagging_member_does_not_reopen_a_closed_replica() {
+    let mut fixture = Fixture::new(hash(1)).await;
+    fixture.cluster.network.cut(&[3]);
+    let closed = Fence::new(1, FenceLevel::Closed);
+    fixture.cluster.nodes[&1].transactions().fence(fixture.shard, closed, Stamp::default(), REPAIR_TIME).await.unwrap();
+    let shard = fixture.cluster.replica(2, fixture.shard).shard().clone();
+    wait_until("the fence is applied", || shard.fence() == closed).await;
+    fixture.cluster.crash(1).await;
+    fixture.cluster.network.lose_requests(MessageKind::Append, u32::MAX);
+    fixture.cluster.network.heal();
+    fixture.damage(2, "m");
+    wait_until("a snapshot is requested", || fixture.cluster.network.arrived(MessageKind::FetchRows) > 0).await;
+    let until = Instant::now() + REPAIR_TIME;
+    while Instant::now() < until {
+        assert_eq!(fixture.has(2, "a").await, None);
+        sleep(Duration::from_millis(50)).await;
+    }
+
+    fixture.cluster.network.lose_requests(MessageKind::Append, 0);
+    fixture.cluster.start(1).await;
+    wait_until("it is repaired", || !fixture.is_damaged(2)).await;
+    assert_eq!(shard.fence(), closed);
 }

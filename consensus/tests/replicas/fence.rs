@@ -3,15 +3,11 @@
 use super::context;
 use crate::support::{SHARD, Setup, TestCluster, wait_until};
 use kvorum_api::{ReadLevel, Refused, WriteError};
-use kvorum_consensus::{Replicator as _, metadata::ClusterVersion, net::peers::MessageKind};
+use kvorum_consensus::{Replicator as _, metadata::ClusterVersion};
 use kvorum_storage::{
-    ColumnFamily,
     cp_shard::{FEATURE_VERSION, ScanRange},
     fence::{Fence, FenceLevel},
-    keys::data_key,
 };
-use std::time::Duration;
-use tokio::time::sleep;
 
 async fn cluster_with_row() -> TestCluster {
     let cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
@@ -63,33 +59,4 @@ async fn hibernated_shard_becomes_read_only() {
     let leader = cluster.wait_for_leader(SHARD).await;
     assert_eq!(cluster.put(leader, SHARD, "k", "lost").await.err(), Some(WriteError::from(Refused::read_only())));
     assert_eq!(cluster.get(leader, SHARD, "k", ReadLevel::Linearizable).await.unwrap().as_deref(), Some("v"));
-}
-
-#[tokio::test(start_paused = true)]
-async fn rebuild_from_a_lagging_member_does_not_reopen_a_replica() {
-    let mut cluster = cluster_with_row().await;
-    set_fence(&cluster, 1, FenceLevel::Open).await;
-    let leader = cluster.wait_for_leader(SHARD).await;
-    let damaged = leader % 3 + 1;
-    let lagging = damaged % 3 + 1;
-    cluster.network.cut(&[lagging]);
-    let closed = Fence::new(2, FenceLevel::Closed);
-    cluster.change(|map| map.keyspaces.values_mut().for_each(|row| row.options.convert.fence = closed)).await;
-    let shard = cluster.replica(damaged, SHARD).shard().clone();
-    wait_until("the fence is applied", || shard.fence() == closed).await;
-    cluster.crash(leader).await;
-    cluster.network.heal();
-    cluster.network.lose_requests(MessageKind::Append, u32::MAX);
-    let [start, end] = [b"k", b"l"].map(|key| data_key(shard.spec().keyspace, key));
-    cluster.machines[&damaged].engine.damage(ColumnFamily::Data, &start, &end);
-    wait_until("a snapshot is requested", || cluster.network.arrived(MessageKind::FetchRows) > 0).await;
-    for _ in 0..100 {
-        sleep(Duration::from_millis(50)).await;
-        assert_eq!(shard.fence(), closed);
-    }
-
-    cluster.network.lose_requests(MessageKind::Append, 0);
-    cluster.start(leader).await;
-    wait_until("the rebuild", || !cluster.machines[&damaged].engine.is_damaged()).await;
-    assert_eq!(shard.fence(), closed);
 }
