@@ -330,7 +330,7 @@ impl Coordinator {
         let recall = Call::Recall(request, Fence::default());
         let finished = match stored_of(self.router.call(primary, &recall, deadline).await.result)? {
             None => return Ok(None),
-            Some(kvorum_storage::Outcome::Txn(outcome)) if let TxnOutcome::Finished(finished) = &*outcome => {
+            Some(kvorum_storage::Outcome::Txn(ref outcome)) if let TxnOutcome::Finished(finished) = &**outcome => {
                 finished.clone()
             }
             Some(stored @ kvorum_storage::Outcome::Written { .. }) if parts.is_batch() => {
