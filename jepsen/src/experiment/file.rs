@@ -215,7 +215,7 @@ mod tests {
             ("  - {workload: set, rate: fast}\n", 6, "write a number"),
             ("  - {workload: set, rate: 1e-300}\n", 6, "write 0.001 to 100000"),
             ("  - {workload: set}\n  - {workload: register}\n", 7, "named twice"),
-            ("joiners: 18446744073709551615\n", 6, "at most 5 fit"),
+            ("joiners: 18446744073709551615\n", 6, "at most 6 fit"),
             ("faults:\n- {fault: kill, every: 1s, hold: 1s}\n- fault: kil\n  every: 1s\n  hold: 1s\n", 8, "mean kill"),
             ("hypothesis:\n- {probe: p99_ms, below: 5}\n- {probe: p50_ms}\n", 8, "below or above"),
         ] {
