@@ -9,19 +9,19 @@ use crate::{access::Access, config::Config};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::{
-    ClusterId, LogPosition, Mode, ReadError, ReadLevel, Receipt, ShardId, Stamp, StartCount, Version, VersionVector,
-    WriteAck, WriteError,
+    ClusterId, LogPosition, Mode, ReadError, ReadLevel, Receipt, ReplicaId, ShardId, Stamp, StartCount, Version,
+    VersionVector, WriteAck, WriteError,
 };
 use kvorum_consensus::{
     Clock, Env, IdleProbe, Lane, Node, NodeConfig, Replicator, RequestContext, Transport, TransportError, WriteResult,
     metadata::{BootstrapConfig, ClusterMap},
     node::{SizeLimits, Timing},
-    replicator::{ReadResult, ReplicaStatus, Rows},
+    replicator::{ReadResult, ReplicaStatus, Role, Rows},
 };
 use kvorum_storage::{
     Blocking, Entry, Operation, OperationResult, Outcome, WriteCommand,
     command::{OperationStatus, Previous},
-    cp_shard::ScanRange,
+    cp_shard::{ScanRange, ShardState},
     engine,
     journal::{self, JournalOptions, MemJournal},
 };
@@ -137,7 +137,24 @@ impl Replicator for FakeShard {
     }
 
     fn status(&self) -> ReplicaStatus {
-        unreachable!("frontend tests do not read replica status")
+        let index = self.index.load(Ordering::Relaxed);
+        let is_cp = self.mode == Mode::Cp;
+        ReplicaStatus {
+            shard: self.shard,
+            replica: ReplicaId(1),
+            role: if is_cp { Role::Leader } else { Role::Replica },
+            term: 1,
+            leader: is_cp.then_some(LOCAL_NODE),
+            blocked_reason: None,
+            differs: None,
+            last_log_index: index,
+            committed_index: index,
+            flushed_index: index,
+            purged_index: 0,
+            staleness: None,
+            state: ShardState::default(),
+            repair: None,
+        }
     }
 }
 
