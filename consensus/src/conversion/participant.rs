@@ -155,7 +155,7 @@ impl Participant {
         let me = self.context.me();
         let causes = self.context.health.causes();
         if causes.disk_full.is_some() {
-            return Err(Failure::Cancel(format!("the disk of node {me} is full: make room, and convert again")));
+            return Err(Failure::Cancel(format!("the disk of node {me} is full: add space, and convert again")));
         }
         if causes.poisoned.is_some() || causes.damaged.is_some() {
             return Err(Failure::Retry(format!("node {me} has a storage fault: see `kvctl doctor`")));

@@ -201,7 +201,7 @@ async fn bad_conversions_are_refused_by_name_before_anything_is_copied() {
 
     let dry_run = "keyspace convert default --mode ap --dry-run";
     let real = "keyspace convert default --mode ap --yes";
-    // Just above storage.low_water.
+    // Just above storage.low_water: too little for the copy, and full if the engine needs the rest for a flush.
     fs::write(&free, ((1 << 20) + 1_000).to_string()).unwrap();
     until_printed(&cluster, dry_run, "add space").await;
     run(&cluster, real).await.refused(&["disk"]);
