@@ -59,6 +59,8 @@ const UNVERIFIED_REJECTION_TTL: Duration = Duration::from_secs(2);
 /// that an old copy of the data directory lacks.
 const ALL_PEERS_WAIT: Duration = Duration::from_secs(1);
 
+const NOT_ADMITTED: &str = "this node has not met a majority of its cluster since it started";
+
 /// A request whose sender passed all checks.
 #[derive(Clone, Debug)]
 pub struct VerifiedRequest {
@@ -181,6 +183,12 @@ impl Peers {
         self.is_admitted.store(true, Ordering::Release);
     }
 
+    /// Why a request at `local_quorum` must go to another node of the zone, if so. A zone cannot admit a node by
+    /// itself: only the other zones may have seen the boot that an old copy of its data directory lacks.
+    pub(crate) fn local_quorum_refusal(&self) -> Option<String> {
+        if self.is_admitted.load(Ordering::Acquire) { None } else { Some(format!("{NOT_ADMITTED}: ask another node")) }
+    }
+
     /// Lets the replicas take part once a majority has confirmed this node's identity.
     pub(crate) fn admit_if_known(&self) {
         let voting_peers = self.quorum_nodes();
@@ -284,7 +292,7 @@ impl Peers {
         // there is no majority.
         let needs_no_majority = matches!(kind, MessageKind::MetadataSync | MessageKind::Recover);
         if !self.is_admitted.load(Ordering::Acquire) && !needs_no_majority {
-            return Some("this node has not met a majority of its cluster since it started".to_owned());
+            return Some(NOT_ADMITTED.to_owned());
         }
         if matches!(kind, MessageKind::Vote | MessageKind::PreVote)
             && !self.has_met_all.load(Ordering::Acquire)

@@ -1,8 +1,8 @@
 //! Tests of `local_quorum` beside a real metadata group: zones that are cut apart, and replaced replicas.
 
 use super::{ap_membership::carts, commands::run_command};
-use crate::support::{Setup, TestCluster, context, wait_until};
-use kvorum_api::{NodeId, ReadError, ReadLevel, ShardId, WriteAck};
+use crate::support::{Setup, TestCluster, context, put, wait_until};
+use kvorum_api::{Effect, NodeId, ReadError, ReadLevel, Retry, ShardId, WriteAck};
 use kvorum_consensus::{
     Replicator as _, RequestContext,
     metadata::{MetadataCommand, NodeState, OperatorSpec, OperatorState, Origin},
@@ -43,13 +43,15 @@ async fn has_in_zone(cluster: &TestCluster, id: u64, shard: ShardId, key: &str) 
     Ok(found.entry.is_some())
 }
 
-/// The cut outlasts `replace_after`, and a node restarts on each side.
+/// The cut outlasts `replace_after`, and a node restarts on each side. No majority can confirm its data directory, so
+/// it sends its callers to the rest of its zone until the cut heals.
 #[tokio::test(start_paused = true)]
 async fn both_halves_of_a_long_cut_serve_without_waiting() {
     let (mut cluster, shard) = start(6, true).await;
     cluster.network.split(&EU);
     for round in 0..12 {
-        for (writer, reader) in [(1, 2), (2, 3), (4, 5), (5, 6)] {
+        let pairs = if round <= 7 { [(1, 2), (2, 3), (4, 5), (5, 6)] } else { [(1, 3), (3, 1), (4, 6), (6, 4)] };
+        for (writer, reader) in pairs {
             let key = format!("{round} at {writer}");
             let began = Instant::now();
             assert!(cluster.put_through(writer, shard, &key, WriteAck::LocalQuorum).await, "{key}");
@@ -63,6 +65,20 @@ async fn both_halves_of_a_long_cut_serve_without_waiting() {
             }
         }
         sleep(SILENCE).await;
+    }
+    for id in [2, 5] {
+        let read = has_in_zone(&cluster, id, shard, "first").await.unwrap_err();
+        assert_eq!(read.retry(), Retry::Elsewhere, "{read}");
+        assert!(read.to_string().contains("has not met a majority"), "{read}");
+        let replica = cluster.ap_replica(id, shard).unwrap();
+        let in_zone = RequestContext { ack: WriteAck::LocalQuorum, ..context(5_000) };
+        let write = replica.write(put("refused", "v", None), in_zone).await.unwrap_err();
+        assert_eq!((write.effect(), write.retry()), (Effect::None, Retry::Elsewhere), "{write}");
+    }
+    cluster.network.heal();
+    for (id, missed) in [(2, "11 at 1"), (5, "11 at 4")] {
+        cluster.put_with_retry(id, shard, "healed", WriteAck::LocalQuorum).await;
+        assert!(has_in_zone(&cluster, id, shard, missed).await.unwrap(), "{missed}");
     }
 }
 

@@ -388,7 +388,10 @@ impl ReadCoordinator {
                 let why = format!("{why}; together they do not cover the session's writes");
                 ReadError::SessionNotCovered { shard, why }
             }
-            ReadLevel::Quorum if self.is_zonal => ReadError::NoQuorum { shard, why: format!("in this zone, {why}") },
+            ReadLevel::Quorum if self.is_zonal => match self.core.node.peers.local_quorum_refusal() {
+                Some(why) => ReadError::Stopped { shard, why },
+                None => ReadError::NoQuorum { shard, why: format!("in this zone, {why}") },
+            },
             ReadLevel::Quorum | ReadLevel::All | ReadLevel::One | ReadLevel::Linearizable | ReadLevel::Local => {
                 ReadError::NoQuorum { shard, why }
             }

@@ -270,6 +270,12 @@ impl WriteCoordinator {
         let ack = context.ack;
         let quorum = JointQuorum::of(&config, self.core.id);
         let quorum = quorum.for_ack(ack);
+        if ack == WriteAck::LocalQuorum
+            && quorum.len() > 1
+            && let Some(why) = self.core.node.peers.local_quorum_refusal()
+        {
+            return Err(WriteError::Stopped { shard, why, effect: Effect::None });
+        }
         if !quorum.is_quorum(&live, |replicas| ack.needs(replicas), false) {
             let live = quorum.count(&live);
             return Err(WriteError::TooFewReplicas { shard, ack, living: live, replicas: quorum.len() });
