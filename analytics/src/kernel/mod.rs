@@ -1,4 +1,4 @@
-//! The `Kernel` trait: runs a query over chunks and returns partial aggregates.
+//! The `Kernel` trait: runs a query over chunks and returns partial aggregates or selected rows.
 //!
 //! - `scalar`: row at a time; the reference implementation.
 //! - `cpu`: vectorized and multi-threaded, over cache-sized batches.
@@ -15,6 +15,7 @@ pub mod cuda;
 mod hostile_tests;
 mod magnitudes;
 pub mod offload;
+mod row_scan;
 #[cfg(any(test, feature = "gpu", feature = "suite"))]
 mod sample;
 pub mod scalar;
@@ -22,11 +23,12 @@ pub mod scalar;
 pub mod suite;
 
 pub use cpu::Cpu;
+pub use row_scan::{RowScan, TopN};
 pub use scalar::Scalar;
 
 use crate::{
     aggregate::Partial,
-    chunk::Chunk,
+    chunk::{Chunk, Selection},
     limits::Limits,
     query::{PruneResult, Query, QueryError, verdict},
 };
@@ -58,7 +60,7 @@ pub enum ScanError {
     Unable(String),
 }
 
-/// Filters, groups and aggregates chunks.
+/// Filters, ranks, groups and aggregates chunks.
 pub trait Kernel: Send + Sync {
     /// Its name, as in `--executor`.
     fn name(&self) -> &'static str;
@@ -79,6 +81,16 @@ pub trait Kernel: Send + Sync {
     /// [`ScanError::Query`] if the query fails on these rows; [`ScanError::Unable`] if the caller should fall back to
     /// another kernel.
     fn scan(&self, query: &Query, chunks: &[Arc<Chunk>], limits: &Limits) -> Result<(Partial, Cost), ScanError>;
+
+    /// For each of `chunks`, the rows that are not deleted and pass the filter.
+    ///
+    /// With a [`TopN`] it selects at least the top rows of all chunks together, and at most those of each chunk alone.
+    ///
+    /// # Errors
+    /// As [`Kernel::scan`]. A filter that fails in any live row fails the scan, whatever the rank of that row.
+    fn select_rows(&self, _scan: &RowScan, _chunks: &[Arc<Chunk>]) -> Result<(Vec<Selection>, Cost), ScanError> {
+        Err(ScanError::Unable("no kernel for selecting rows".to_owned()))
+    }
 }
 
 /// Zone map pruning: returns the chunks to scan, each with whether all its rows pass the filter, and the cost of the

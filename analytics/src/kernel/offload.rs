@@ -1,5 +1,6 @@
 //! Offload: what a kernel with its own memory reports to the executor, for the cost model and for metrics.
 
+use super::RowScan;
 use crate::{chunk::Chunk, query::Query};
 use std::sync::Arc;
 
@@ -44,6 +45,14 @@ pub trait Offload {
     /// # Errors
     /// Why the device cannot run this query.
     fn forecast(&self, query: &Query, chunks: &[Arc<Chunk>]) -> Result<Forecast, Unsupported>;
+
+    /// As [`Offload::forecast`], for selecting rows.
+    ///
+    /// # Errors
+    /// Why the device cannot run this scan.
+    fn forecast_rows(&self, _scan: &RowScan, _chunks: &[Arc<Chunk>]) -> Result<Forecast, Unsupported> {
+        Err(Unsupported::Feature("selecting rows".to_owned()))
+    }
 
     /// Records that the CPU ran this scan instead, so that later forecasts know which columns are reused.
     fn record_cpu_scan(&self, query: &Query, chunks: &[Arc<Chunk>]);
