@@ -76,6 +76,7 @@ pub struct Column {
     pub(super) zone: ZoneMap,
     /// The bits of [`Column::magnitude_min`].
     magnitude_min: u64,
+    identity: Arc<()>,
 }
 
 impl Column {
@@ -95,7 +96,13 @@ impl Column {
             }
             Encoding::Packed { .. } | Encoding::Text { .. } => 0,
         };
-        Column { kind, rows, encoding, present, zone, magnitude_min }
+        Column { kind, rows, encoding, present, zone, magnitude_min, identity: Arc::new(()) }
+    }
+
+    /// An allocation that exactly the clones of this column share. A GPU finds its copy of the column by it.
+    #[cfg(feature = "gpu")]
+    pub(crate) fn identity(&self) -> &Arc<()> {
+        &self.identity
     }
 
     /// A lower bound on the magnitude of the numbers other than zero.

@@ -72,10 +72,10 @@ impl Chunk {
         &self.columns
     }
 
-    /// A weak reference to the columns, which every version of this chunk shares.
+    /// The allocation of the delete bitmap. A GPU finds its copy of the bitmap by it.
     #[cfg(feature = "gpu")]
-    pub(crate) fn downgrade_columns(&self) -> std::sync::Weak<[Column]> {
-        Arc::downgrade(&self.columns)
+    pub(crate) fn shared_deleted(&self) -> Option<&Arc<Selection>> {
+        self.deleted.as_ref()
     }
 
     /// Which rows are deleted; `None` = none.

@@ -72,6 +72,8 @@ pub struct Forecast {
     pub upload_bytes: u64,
     /// The same, amortized. Bytes that would not stay resident count in full.
     pub upload_bytes_amortized: u64,
+    /// Bytes of output to read back.
+    pub download_bytes: u64,
     /// Kernels to compile.
     pub compilations: u32,
     /// The same, amortized.

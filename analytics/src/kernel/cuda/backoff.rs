@@ -36,6 +36,6 @@ impl Backoff {
 
 /// The first chunk identifies a growing table. The filter is left out, because a time range differs in every query.
 fn key(query: &Query, chunks: &[Arc<Chunk>]) -> u64 {
-    let table = chunks.first().map(|chunk| column_id(chunk, 0));
+    let table = chunks.first().filter(|chunk| !chunk.columns().is_empty()).map(|chunk| column_id(chunk, 0));
     text_hash(&format!("{table:?} {:?} {:?}", query.groups, query.aggregates))
 }

@@ -13,7 +13,7 @@ use super::{
     image::{Batch, Image},
     plan::{Output, Pass, Plan},
     products::products,
-    residency::{Buffer, ColumnId, Residency, column_id},
+    residency::{Buffer, ChunkBuffers, ColumnId, Input, Residency},
 };
 use crate::chunk::Chunk;
 use std::{
@@ -25,9 +25,6 @@ use std::{
     },
     time::Duration,
 };
-
-/// The most chunks per launch.
-const BATCH_CHUNKS_MAX: usize = 256;
 
 /// The most bytes per batch, which is assembled in host memory first.
 const BATCH_BYTES_MAX: u64 = 32 << 20;
@@ -209,10 +206,8 @@ impl Engine {
             self.pooled_free().max(scratch_reserve(self.budget) / 2).min(self.scratch_free).min(BATCH_BYTES_MAX);
         let mut batch = Batch::default();
         for chunk in &pass.chunks {
-            let buffers = plan.columns.iter().map(|index| self.resident(chunk, *index, admitted));
-            let next = Batch::of_chunk(plan, pass, chunk, &buffers.collect::<Result<Vec<_>, _>>()?);
-            if batch.chunks == BATCH_CHUNKS_MAX || (batch.chunks > 0 && batch.bytes() + next.bytes() > batch_bytes_max)
-            {
+            let next = Batch::of_chunk(plan, pass, chunk, &self.buffers(chunk, &plan.columns, admitted)?);
+            if batch.chunks > 0 && batch.bytes() + next.bytes() > batch_bytes_max {
                 self.launch_batch(std::mem::take(&mut batch), &pass.code, call, kept)?;
             }
             batch.append(next);
@@ -240,27 +235,38 @@ impl Engine {
         self.launch(code, &Call { table, chunks, ..call })
     }
 
-    /// The resident buffer of a column, uploaded now if it was just admitted; `None` if the column is uploaded with its
-    /// batch.
-    fn resident(
+    /// Finds the resident inputs of a chunk, and uploads those that were just admitted.
+    fn buffers(
         &mut self,
         chunk: &Chunk,
-        index: usize,
+        columns: &[usize],
         admitted: &BTreeSet<ColumnId>,
-    ) -> Result<Option<Buffer>, DeviceError> {
-        let id = column_id(chunk, index);
+    ) -> Result<ChunkBuffers, DeviceError> {
+        let mut buffers = ChunkBuffers { deleted: None, columns: Vec::new() };
+        for index in columns {
+            buffers.columns.push(self.resident(Input::Column(&chunk.columns()[*index]), admitted)?);
+        }
+        if let Some(bitmap) = chunk.shared_deleted() {
+            buffers.deleted = self.resident(Input::Deleted(bitmap), admitted)?;
+        }
+        Ok(buffers)
+    }
+
+    fn resident(&mut self, input: Input<'_>, admitted: &BTreeSet<ColumnId>) -> Result<Option<Buffer>, DeviceError> {
+        let id = input.id();
+        let is_column = matches!(input, Input::Column(_));
         let mut state = self.shared.lock();
         if let Some(buffer) = state.residency.get(id) {
-            state.stats.hits += 1;
+            state.stats.hits += u64::from(is_column);
             return Ok(Some(buffer));
         }
-        state.stats.uploads += 1;
+        state.stats.uploads += u64::from(is_column);
         drop(state);
         if !admitted.contains(&id) {
             return Ok(None);
         }
         let mut image = Image::default();
-        let offsets = image.push_column(&chunk.columns()[index]);
+        let offsets = image.push_input(input);
         let address = self.device()?.allocate(image.words.len())?;
         self.write(address, &image.words).inspect_err(|_| self.free(address))?;
         let buffer = Buffer { address, bytes: image.words.len() as u64 * 8, offsets };
@@ -325,6 +331,7 @@ impl Engine {
     }
 
     pub fn write(&mut self, address: u64, words: &[u64]) -> Result<(), DeviceError> {
+        self.shared.progress.fetch_add(1, Ordering::Relaxed);
         self.device()?.write(address, words)?;
         self.shared.lock().stats.uploaded_bytes += words.len() as u64 * 8;
         Ok(())

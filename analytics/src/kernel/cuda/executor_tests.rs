@@ -103,7 +103,8 @@ fn only_delete_bitmaps_and_the_open_chunk_move_and_dropped_chunks_are_freed() {
     assert_eq!(gpu.traffic(&store), (0, 0));
     let after = gpu.cuda.stats();
     assert!(after.uploaded_bytes - before.uploaded_bytes < COLUMN_BYTES / 8, "{before:?} {after:?}");
-    assert_eq!((after.hits - before.hits, after.resident_bytes), (3, 3 * COLUMN_BYTES));
+    let bitmap_bytes = (ROWS.div_ceil(64) + 8) * 8;
+    assert_eq!((after.hits - before.hits, after.resident_bytes), (3, 3 * COLUMN_BYTES + bitmap_bytes));
     for _ in 0..3 {
         append(&mut store, 10);
         assert_eq!(gpu.traffic(&store), (1, 0));

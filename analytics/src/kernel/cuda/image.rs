@@ -6,7 +6,7 @@
 use super::{
     layout::table_words,
     plan::{Pass, Plan},
-    residency::Buffer,
+    residency::{ChunkBuffers, Input},
 };
 use crate::{
     chunk::{Chunk, Column, Encoding},
@@ -47,14 +47,25 @@ fn parts(column: &Column) -> [Option<&[u64]>; 3] {
 }
 
 impl Image {
-    /// Bytes that [`Image::push_column`] adds.
-    pub fn bytes(column: &Column) -> u64 {
+    /// Bytes that [`Image::push_input`] adds.
+    pub fn bytes(input: Input<'_>) -> u64 {
+        let column = match input {
+            Input::Column(column) => column,
+            Input::Deleted(bitmap) => return padded(bitmap.words().len()) as u64 * 8,
+        };
         let parts = parts(column);
         let expanded = if parts[0].is_none() { padded(column.rows()) } else { 0 };
         (expanded + parts.iter().flatten().map(|part| padded(part.len())).sum::<usize>()) as u64 * 8
     }
 
-    pub fn push_column(&mut self, column: &Column) -> Offsets {
+    pub fn push_input(&mut self, input: Input<'_>) -> Offsets {
+        match input {
+            Input::Column(column) => self.push_column(column),
+            Input::Deleted(bitmap) => Offsets { numbers: self.push(bitmap.words()), present: None, values: None },
+        }
+    }
+
+    fn push_column(&mut self, column: &Column) -> Offsets {
         let [numbers, present, values] = parts(column);
         let numbers = match numbers {
             Some(numbers) => self.push(numbers),
@@ -87,12 +98,15 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// A batch of one chunk. `resident` has the buffer of each of the plan's columns, or `None` to upload it here.
-    pub fn of_chunk(plan: &Plan, pass: &Pass, chunk: &Chunk, resident: &[Option<Buffer>]) -> Batch {
+    /// A batch of one chunk.
+    pub fn of_chunk(plan: &Plan, pass: &Pass, chunk: &Chunk, resident: &ChunkBuffers) -> Batch {
         let mut batch = Batch { table: vec![chunk.rows() as u64], chunks: 1, ..Batch::default() };
-        let deleted = chunk.deleted().map(|deleted| batch.data.push(deleted.words()));
-        batch.push_address(None, deleted);
-        for (index, buffer) in plan.columns.iter().zip(resident) {
+        let deleted = match resident.deleted {
+            Some(buffer) => Some(buffer.offsets.numbers),
+            None => chunk.deleted().map(|deleted| batch.data.push(deleted.words())),
+        };
+        batch.push_address(resident.deleted.map(|buffer| buffer.address), deleted);
+        for (index, buffer) in plan.columns.iter().zip(&resident.columns) {
             let column = &chunk.columns()[*index];
             let address = buffer.map(|buffer| buffer.address);
             let offsets = buffer.map_or_else(|| batch.data.push_column(column), |buffer| buffer.offsets);
@@ -160,4 +174,4 @@ fn pairs(mut codes: Vec<u32>) -> Vec<u64> {
     codes.chunks_exact(2).map(|pair| u64::from(pair[0]) | u64::from(pair[1]) << 32).collect()
 }
 
-const _: () = assert!(CHUNK_ROWS == 8 * 8_192, "the kernels cut chunks into eight slices");
+const _: () = assert!(CHUNK_ROWS == 32 * 2_048, "a chunk has KV_SLICES tiles of KV_SLICE rows");

@@ -85,9 +85,10 @@ extern "C" __global__ void __launch_bounds__(256, 4) interpret(const kv_call cal
     const u64* ops = program + 2 * steps;
     for (u32 w = threadIdx.x; w < kept_words; w += KV_THREADS) kept[w] = kv_nothing((int)__ldg(ops + w % words));
     __syncthreads();
-    for (u64 tile = blockIdx.x; tile < call.chunks * 8; tile += gridDim.x) {
-        const u64* chunk = call.table + tile / 8 * stride;
-        u64 first = tile % 8 * KV_SLICE, rows = __ldg(chunk), end = rows < first + KV_SLICE ? rows : first + KV_SLICE;
+    for (u64 tile = blockIdx.x; tile < call.chunks * KV_SLICES; tile += gridDim.x) {
+        const u64* chunk = call.table + tile / KV_SLICES * stride;
+        u64 first = tile % KV_SLICES * KV_SLICE, rows = __ldg(chunk);
+        u64 end = rows < first + KV_SLICE ? rows : first + KV_SLICE;
         // Whole warps go through, so that their lanes can join what they have.
         for (u64 from = first; from < end; from += KV_THREADS) {
             u64 row = from + threadIdx.x;

@@ -135,7 +135,7 @@ struct Shared {
     state: Mutex<State>,
     /// Requests that are running or waiting.
     pending: AtomicU32,
-    /// Advances with every compilation, launch and read.
+    /// Advances with every compilation, upload, launch and read.
     progress: AtomicU64,
 }
 
@@ -451,13 +451,11 @@ impl Offload for Cuda {
         }
         let (chunks, _) = chunks_to_read(query, chunks);
         let plan = self.plan(query, &chunks)?;
-        let bitmaps = chunks.iter().filter_map(|chunk| chunk.deleted());
-        let bitmap_bytes: u64 = bitmaps.map(|deleted| deleted.words().len() as u64 * 8).sum();
         let mut state = self.shared.lock();
         let admission = state.residency.admission(&plan.chunks(), &plan.columns);
         let mut forecast = Forecast {
-            upload_bytes: admission.upload_bytes + bitmap_bytes,
-            upload_bytes_amortized: admission.upload_bytes_amortized + bitmap_bytes,
+            upload_bytes: admission.upload_bytes,
+            upload_bytes_amortized: admission.upload_bytes_amortized,
             requests_ahead: self.shared.pending.load(Ordering::Relaxed),
             is_compiling: state.is_compiling,
             ..Forecast::default()

@@ -18,7 +18,9 @@ struct kv_call {
 #define KV_LANES 32u
 #define KV_WARP 0xFFFFFFFFu
 #define KV_THREADS 256u
-#define KV_SLICE 8192u
+// The rows of a tile, and the tiles of a chunk. A million rows give work to 512 blocks, about all that a device holds.
+#define KV_SLICE 2048u
+#define KV_SLICES 32u
 #define KV_ADD 0
 #define KV_MIN 1
 #define KV_MAX 2

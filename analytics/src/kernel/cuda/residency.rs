@@ -4,23 +4,58 @@
 //! idle since its own previous use. So a chunk seen for the first time evicts nothing, and a cycle of scans that
 //! exceeds the budget keeps a stable part resident, where plain LRU would miss every time.
 //!
-//! **Invariant.** Resident bytes never exceed the limit. An entry is identified by the allocation that holds a chunk's
-//! columns, which versions with different delete bitmaps share. The entry's weak reference lets the columns be dropped
-//! and keeps their address from being reused.
+//! A delete bitmap is treated as one more column.
+//!
+//! **Invariant.** Resident bytes never exceed the limit. An entry is identified by an allocation that all clones of its
+//! column share, in whichever chunk they are. The entry's weak reference lets the column be dropped and keeps the
+//! address from being reused. It also makes `Arc::make_mut` move a bitmap, so a changed bitmap is a new entry.
 
 use super::image::{Image, Offsets};
-use crate::chunk::{Chunk, Column};
+use crate::chunk::{Chunk, Column, Selection};
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Weak},
 };
 
-/// One column of one chunk: the address of the chunk's columns, and an index into them.
-pub type ColumnId = (usize, usize);
+/// The address of the allocation that identifies an [`Input`].
+pub type ColumnId = usize;
 
 pub fn column_id(chunk: &Chunk, index: usize) -> ColumnId {
-    (chunk.columns().as_ptr() as usize, index)
+    Input::Column(&chunk.columns()[index]).id()
+}
+
+/// A part of a chunk that can be resident.
+#[derive(Clone, Copy)]
+pub enum Input<'a> {
+    Column(&'a Column),
+    Deleted(&'a Arc<Selection>),
+}
+
+impl Input<'_> {
+    pub fn id(self) -> ColumnId {
+        match self {
+            Input::Column(column) => Arc::as_ptr(column.identity()).addr(),
+            Input::Deleted(bitmap) => Arc::as_ptr(bitmap).addr(),
+        }
+    }
+
+    fn owner(self) -> Weak<dyn Send + Sync> {
+        match self {
+            Input::Column(column) => Arc::<()>::downgrade(column.identity()),
+            Input::Deleted(bitmap) => Arc::<Selection>::downgrade(bitmap),
+        }
+    }
+}
+
+/// What a scan of these columns reads.
+fn inputs<'a>(chunks: &[&'a Arc<Chunk>], columns: &[usize]) -> Vec<Input<'a>> {
+    let mut inputs = Vec::new();
+    for &chunk in chunks {
+        inputs.extend(columns.iter().map(|index| Input::Column(&chunk.columns()[*index])));
+        inputs.extend(chunk.shared_deleted().map(Input::Deleted));
+    }
+    inputs
 }
 
 /// A column in device memory.
@@ -31,8 +66,14 @@ pub struct Buffer {
     pub offsets: Offsets,
 }
 
+/// The resident inputs of one chunk. An input without a buffer is uploaded with its batch.
+pub struct ChunkBuffers {
+    pub deleted: Option<Buffer>,
+    pub columns: Vec<Option<Buffer>>,
+}
+
 struct Entry {
-    columns: Weak<[Column]>,
+    owner: Weak<dyn Send + Sync>,
     /// The scan that last read the column.
     last_use: u64,
     /// Scans that read it since it was first seen or evicted.
@@ -74,11 +115,11 @@ impl Residency {
     pub fn admission(&self, chunks: &[&Arc<Chunk>], columns: &[usize]) -> Admission {
         let mut needed = BTreeSet::new();
         let mut missing = Vec::new();
-        for (chunk, index) in chunks.iter().flat_map(|chunk| columns.iter().map(move |index| (chunk, *index))) {
-            let id = column_id(chunk, index);
+        for input in inputs(chunks, columns) {
+            let id = input.id();
             if needed.insert(id) && self.get(id).is_none() {
                 let (last_use, uses) = self.entries.get(&id).map_or((0, 0), |entry| (entry.last_use, entry.uses));
-                missing.push((id, Image::bytes(&chunk.columns()[index]), last_use, uses));
+                missing.push((id, Image::bytes(input), last_use, uses));
             }
         }
         missing.sort_by_key(|(_, _, last_use, _)| Reverse(*last_use));
@@ -124,9 +165,9 @@ impl Residency {
     /// Records a scan of these columns, on the device or on the CPU.
     pub fn record_use(&mut self, chunks: &[&Arc<Chunk>], columns: &[usize]) {
         self.scans += 1;
-        for (chunk, index) in chunks.iter().flat_map(|chunk| columns.iter().map(move |index| (chunk, *index))) {
-            let unseen = || Entry { columns: chunk.downgrade_columns(), last_use: 0, uses: 0, buffer: None };
-            let entry = self.entries.entry(column_id(chunk, index)).or_insert_with(unseen);
+        for input in inputs(chunks, columns) {
+            let unseen = || Entry { owner: input.owner(), last_use: 0, uses: 0, buffer: None };
+            let entry = self.entries.entry(input.id()).or_insert_with(unseen);
             entry.last_use = self.scans;
             entry.uses += 1;
         }
@@ -154,9 +195,9 @@ impl Residency {
         idle.into_iter().map_while(|(_, id, _)| (self.bytes > bytes_max).then(|| self.evict(id))).collect()
     }
 
-    /// Forgets the columns of dropped chunks and returns the addresses to free.
+    /// Forgets the dropped columns and returns the addresses to free.
     pub fn remove_dropped(&mut self) -> Vec<u64> {
-        let dropped = self.entries.extract_if(.., |_, entry| entry.columns.strong_count() == 0);
+        let dropped = self.entries.extract_if(.., |_, entry| entry.owner.strong_count() == 0);
         let buffers: Vec<Buffer> = dropped.filter_map(|(_, entry)| entry.buffer).collect();
         self.bytes -= buffers.iter().map(|buffer| buffer.bytes).sum::<u64>();
         buffers.iter().map(|buffer| buffer.address).collect()

@@ -1,6 +1,6 @@
 //! CUDA code generation: a kernel specialized for one query and one column layout.
 //!
-//! Blocks take tiles of 8,192 rows round-robin. Each thread handles one, two or four rows at a time, as registers
+//! Blocks take tiles of 2,048 rows round-robin. Each thread handles one, two or four rows at a time, as registers
 //! allow: load, decode, filter (branch-free), compute the group, update its words. Group state is kept in registers
 //! (one small group), shared memory (as many as fit) or global memory.
 //!
@@ -381,9 +381,9 @@ impl<'a> KernelGenerator<'a> {
         let stride = table_words(columns, self.tests.len(), self.keys.len());
         let _ = writeln!(
             out,
-            "    for (u64 tile = blockIdx.x; tile < call.chunks * 8; tile += gridDim.x) {{\n\
-                const u64* chunk = call.table + tile / 8 * {stride};\n\
-                u64 first = tile % 8 * KV_SLICE, rows = __ldg(chunk);"
+            "    for (u64 tile = blockIdx.x; tile < call.chunks * KV_SLICES; tile += gridDim.x) {{\n\
+                const u64* chunk = call.table + tile / KV_SLICES * {stride};\n\
+                u64 first = tile % KV_SLICES * KV_SLICE, rows = __ldg(chunk);"
         );
         self.pointers(&mut out);
         out.push_str("        u64 end = rows < first + KV_SLICE ? rows : first + KV_SLICE;\n");
