@@ -28,7 +28,7 @@ mod dialect;
 mod documents;
 mod expr;
 mod functions;
-mod json;
+pub(crate) mod json;
 pub(crate) mod key_ranges;
 mod names;
 mod ordered;

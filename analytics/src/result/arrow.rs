@@ -1,22 +1,32 @@
-//! Writes a result set as an Arrow IPC stream.
+//! A result set as an Arrow record batch or IPC stream.
 //!
 //! **Invariant.** A column has the Arrow type of its logical type ([`arrow_type`]). Without one it follows the values:
 //! Int64, Decimal128 if a sum exceeds 64 bits, Float64, Boolean, Timestamp in microseconds UTC, or Utf8. Lists are JSON
-//! in Utf8, and so is a column with neither a type nor a value.
+//! in Utf8, except in a [nested batch](ResultSet::nested_batch). A column with neither a type nor a value is Utf8.
 
-use super::{ResultSet, text_of};
+use super::{
+    ResultSet,
+    nested::{DocumentType, SLOT_BYTES, field_of, list_array},
+    text_of,
+};
 use crate::{
     logical::{DAY_MICROS, LogicalType, PRECISION_MAX, unscaled},
     value::Value,
 };
 use arrow_array::{
     ArrayRef, BooleanArray, Date32Array, Decimal128Array, DurationMicrosecondArray, Float64Array, Int64Array,
-    RecordBatch, StringArray, Time64MicrosecondArray, TimestampMicrosecondArray,
+    RecordBatch, RecordBatchOptions, StringArray, StructArray, Time64MicrosecondArray, TimestampMicrosecondArray,
 };
 use arrow_ipc::writer::StreamWriter;
 use arrow_schema::{DataType, Field, Schema, TimeUnit};
 use std::{io::Write, sync::Arc};
 use thiserror::Error;
+
+/// Bytes that the lists and structs of a result may always take.
+const NESTED_BYTES_ALLOWED: usize = 64 << 20;
+
+/// Beyond that, a column stays text if it would grow by more than this factor, as sparse objects do.
+const GROWTH_MAX: usize = 16;
 
 /// Writing an Arrow stream failed.
 #[derive(Debug, Error)]
@@ -80,20 +90,61 @@ impl ResultSet {
     /// # Errors
     /// If writing fails.
     pub fn write_arrow(&self, out: impl Write) -> Result<(), ArrowError> {
-        let columns: Vec<ArrayRef> = (0..self.names.len()).map(|column| self.array(column)).collect();
-        let fields: Vec<Field> = self
-            .names
-            .iter()
-            .zip(&columns)
-            .map(|(name, array)| Field::new(name, array.data_type().clone(), true))
-            .collect();
-        let schema = Arc::new(Schema::new(fields));
-        let mut writer = StreamWriter::try_new(out, &schema)?;
-        if !columns.is_empty() {
-            writer.write(&RecordBatch::try_new(schema, columns)?)?;
+        let batch = self.batch();
+        let mut writer = StreamWriter::try_new(out, &batch.schema())?;
+        if batch.num_columns() > 0 {
+            writer.write(&batch)?;
         }
         writer.finish()?;
         Ok(())
+    }
+
+    /// All rows, with documents and lists as JSON text.
+    #[must_use]
+    pub fn batch(&self) -> RecordBatch {
+        self.batch_of(|column| self.array(column))
+    }
+
+    /// All rows, with documents and lists as Arrow lists and structs, whose types follow from the values.
+    #[must_use]
+    pub fn nested_batch(&self) -> RecordBatch {
+        self.batch_of(|column| self.nested_array(column).unwrap_or_else(|| self.array(column)))
+    }
+
+    fn batch_of(&self, array: impl Fn(usize) -> ArrayRef) -> RecordBatch {
+        let columns: Vec<ArrayRef> = (0..self.names.len()).map(array).collect();
+        let fields: Vec<Field> = self.names.iter().zip(&columns).map(|(name, array)| field_of(name, array)).collect();
+        let options = RecordBatchOptions::new().with_row_count(Some(self.rows.len()));
+        RecordBatch::try_new_with_options(Arc::new(Schema::new(fields)), columns, &options)
+            .expect("the schema follows the arrays")
+    }
+
+    /// `None` if the column has neither lists nor structs.
+    fn nested_array(&self, column: usize) -> Option<ArrayRef> {
+        let values: Vec<&Value> = self.rows.iter().map(|row| &row[column]).collect();
+        let lists = aggregate_lists(&values);
+        if lists.is_some() || self.types[column] != Some(LogicalType::Json) {
+            return lists;
+        }
+        let mut kind = DocumentType::default();
+        let mut documents: Vec<Option<&str>> = Vec::new();
+        let mut text_bytes = SLOT_BYTES * values.len();
+        for value in values {
+            match value {
+                Value::Text(text) => {
+                    kind.widen(text);
+                    text_bytes += text.len();
+                    documents.push(Some(text));
+                }
+                Value::Missing => documents.push(None),
+                _ => return None,
+            }
+        }
+        let mut room = (GROWTH_MAX * text_bytes).clamp(NESTED_BYTES_ALLOWED / self.names.len(), i32::MAX as usize);
+        for document in &documents {
+            room = room.checked_sub(kind.array_bytes(*document)?)?;
+        }
+        kind.is_nested().then(|| kind.array(&documents))
     }
 
     fn array(&self, column: usize) -> ArrayRef {
@@ -106,18 +157,65 @@ impl ResultSet {
                 return Arc::new(texts.collect::<StringArray>());
             }
             Some(logical) if !logical.is_physical() || present().next().is_none() => logical,
-            None if present().next().is_none() => LogicalType::Text,
-            _ if is_all(|value| matches!(value, Value::I64(_))) => LogicalType::I64,
-            _ if is_all(|value| matches!(value, Value::I64(_) | Value::Wide(_))) => {
-                LogicalType::Decimal { precision: PRECISION_MAX, scale: 0 }
-            }
-            _ if is_all(|value| matches!(value, Value::F64(_))) => LogicalType::F64,
-            _ if is_all(|value| matches!(value, Value::Bool(_))) => LogicalType::Bool,
-            _ if is_all(|value| matches!(value, Value::Timestamp(_))) => LogicalType::Timestamp,
-            _ => LogicalType::Text,
+            _ => common_type(values()),
         };
         arrow_array(logical, values())
     }
+}
+
+fn common_type<'a>(values: impl Iterator<Item = &'a Value> + Clone) -> LogicalType {
+    let is_all = |test: fn(&Value) -> bool| values.clone().all(|value| value.is_missing() || test(value));
+    match () {
+        () if is_all(Value::is_missing) => LogicalType::Text,
+        () if is_all(|value| matches!(value, Value::I64(_))) => LogicalType::I64,
+        () if is_all(|value| matches!(value, Value::I64(_) | Value::Wide(_))) => {
+            LogicalType::Decimal { precision: PRECISION_MAX, scale: 0 }
+        }
+        () if is_all(|value| matches!(value, Value::F64(_))) => LogicalType::F64,
+        () if is_all(|value| matches!(value, Value::Bool(_))) => LogicalType::Bool,
+        () if is_all(|value| matches!(value, Value::Timestamp(_))) => LogicalType::Timestamp,
+        () => LogicalType::Text,
+    }
+}
+
+/// The lists of `histogram`, `correlation` and `top_k`; `None` for other values.
+fn aggregate_lists(values: &[&Value]) -> Option<ArrayRef> {
+    let mut lengths = Vec::new();
+    let mut items: Vec<&Value> = Vec::new();
+    for value in values {
+        match value {
+            Value::List(list) => {
+                lengths.push(Some(list.len()));
+                items.extend(list);
+            }
+            Value::Missing => lengths.push(None),
+            _ => return None,
+        }
+    }
+    if lengths.iter().all(Option::is_none) {
+        return None;
+    }
+    let nested = counted_values(&items).or_else(|| aggregate_lists(&items));
+    Some(list_array(&lengths, nested.unwrap_or_else(|| scalars(&items))))
+}
+
+/// The pairs of `top_k` as structs, since a list has items of one type; `None` for other values.
+fn counted_values(pairs: &[&Value]) -> Option<ArrayRef> {
+    let mut values = Vec::new();
+    let mut counts = Vec::new();
+    for pair in pairs {
+        let Value::List(pair) = pair else { return None };
+        let [value, Value::I64(count)] = &pair[..] else { return None };
+        values.push(value);
+        counts.push(*count);
+    }
+    let arrays: Vec<ArrayRef> = vec![scalars(&values), Arc::new(Int64Array::from(counts))];
+    let fields = vec![field_of("value", &arrays[0]), field_of("count", &arrays[1])];
+    Some(Arc::new(StructArray::new(fields.into(), arrays, None)))
+}
+
+fn scalars(values: &[&Value]) -> ArrayRef {
+    arrow_array(common_type(values.iter().copied()), values.iter().copied())
 }
 
 #[cfg(test)]
@@ -125,6 +223,37 @@ mod tests {
     use super::*;
     use arrow_array::{Array as _, cast::AsArray as _, types::Int64Type};
     use arrow_ipc::reader::StreamReader;
+
+    #[test]
+    fn nested_batch_has_lists_and_structs() {
+        let row = vec![
+            Value::Text(r#"{"ids":[7]}"#.into()),
+            Value::Text("[7]".into()),
+            Value::List(vec![Value::I64(1), Value::I64(2)]),
+            Value::List(vec![Value::List(vec![Value::Text("JFK".into()), Value::I64(2)])]),
+            Value::List(vec![Value::List(vec![Value::F64(1.0), Value::Missing])]),
+        ];
+        let names = ["document", "text", "histogram", "top_k", "correlation"].map(str::to_owned).to_vec();
+        let types = vec![Some(LogicalType::Json), Some(LogicalType::Text), None, None, None];
+        let result = ResultSet::of_rows(names, vec![row, vec![Value::Missing; 5]]).with_types(types);
+        let batch = result.nested_batch();
+        let types: Vec<String> = batch.columns().iter().map(|array| array.data_type().to_string()).collect();
+        let top_k = r#"List(Struct("value": Utf8, "count": Int64))"#;
+        assert_eq!(types, [r#"Struct("ids": List(Int64))"#, "Utf8", "List(Int64)", top_k, "List(List(Float64))"]);
+        assert!(batch.columns().iter().all(|array| array.is_valid(0) && array.is_null(1)));
+        assert!(result.batch().columns().iter().all(|array| *array.data_type() == DataType::Utf8));
+    }
+
+    #[test]
+    fn sparse_objects_stay_text_if_structs_would_be_large() {
+        let is_nested = |rows: usize| {
+            let rows = (0..rows).map(|row| vec![Value::Text(format!(r#"{{"{}":1}}"#, row % 500).into())]);
+            let result = ResultSet::of_rows(vec!["map".to_owned()], rows.collect());
+            result.with_types(vec![Some(LogicalType::Json)]).nested_batch().column(0).data_type().is_nested()
+        };
+        assert!(is_nested(500));
+        assert!(!is_nested(20_000));
+    }
 
     #[test]
     fn arrow_stream_round_trips_with_types() {

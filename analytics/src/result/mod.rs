@@ -4,8 +4,10 @@
 //! in JSON and Arrow. Lists (`top_k`, `histogram`, `correlation`) are written as JSON in formats without lists.
 
 mod arrow;
+mod nested;
 
 pub use arrow::{ArrowError, arrow_array, arrow_type};
+pub use nested::DocumentType;
 
 use crate::{
     aggregate::Partial, keyspace::Warning, logical::LogicalType, query::Query, schema::Schema, timestamp, value::Value,
