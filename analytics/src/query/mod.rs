@@ -38,6 +38,7 @@ mod patterns;
 mod program;
 mod prune;
 pub(crate) mod references;
+mod refusal;
 #[cfg(test)]
 mod released_tests;
 mod select;

@@ -1,13 +1,14 @@
 //! Reads the text of a `SELECT` or of its clauses into syntax trees, and refuses the forms that are out of scope.
 
 use super::{
-    Bindings, QueryError, Rules, SourceLocation, Table,
+    Bindings, QueryError, Rules, Table,
     bind::{Binder, is_placeholder},
     parse::{parsed_tokens, source_location, tokens},
+    refusal::{not_supported, tables_in},
     statement::{Item, QUERY, Term},
     syntax::string_of,
 };
-use crate::{limits::Limits, text::escaped};
+use crate::limits::Limits;
 use sqlparser::{
     ast::{
         self, Distinct, Expr as Syntax, FunctionArg, FunctionArgExpr, GroupByExpr, Ident, LimitClause, SelectItem,
@@ -25,13 +26,15 @@ pub struct Reader<'a> {
     pub current: Option<(&'a Bindings, Binder<'a>)>,
     /// Where the parts of the dotted names of a `SELECT` start.
     pub qualified: BTreeSet<Location>,
+    /// Those of a `SELECT` and its subqueries, for a refusal.
+    pub tables: Vec<Table>,
     terms_max: usize,
 }
 
 impl<'a> Reader<'a> {
     pub fn new(bindings: Option<&'a Bindings>, terms_max: usize) -> Reader<'a> {
         let current = bindings.map(|bindings| (bindings, Binder::new(bindings)));
-        Reader { current, qualified: BTreeSet::new(), terms_max }
+        Reader { current, qualified: BTreeSet::new(), tables: Vec::new(), terms_max }
     }
 
     /// Whether names are resolved as from feature version 6.
@@ -120,16 +123,15 @@ impl<'a> Reader<'a> {
             })
         };
         let mut query = read(tokens.clone())?;
-        let first = first_table(&tokens);
-        let first = first.as_ref();
-        let (table, alias) = table_of(select_of(&query, rules, first)?, first)?;
+        self.tables = tables_in(&tokens);
+        let (table, alias) = table_of(select_of(&query, rules, &self.tables)?, &self.tables)?;
         if let Some(alias) = alias {
             query = read(without_qualifier(tokens, &alias))?;
         }
         if let Some((_, binder)) = &mut self.current {
             binder.table = table.as_ref().map(|table| table.short_name().to_owned());
         }
-        let select = select_of(&query, rules, first)?.clone();
+        let select = select_of(&query, rules, &self.tables)?.clone();
         Ok((query, select, table))
     }
 }
@@ -168,7 +170,7 @@ fn check_terms(tokens: &[TokenWithSpan], part: &'static str, terms_max: usize) -
                 return Err(not_supported(
                     "UNION, INTERSECT and EXCEPT",
                     source_location(part, token.span.start),
-                    first_table(tokens).as_ref(),
+                    &tables_in(tokens),
                 ));
             }
             Token::Word(word) if word.keyword == Keyword::SELECT => (depth, terms) = (depth + terms.min(1), terms + 1),
@@ -184,29 +186,8 @@ fn check_terms(tokens: &[TokenWithSpan], part: &'static str, terms_max: usize) -
     Ok(())
 }
 
-/// The refusal of a feature, with the Python that hands the rows to an engine that has it.
-pub fn not_supported(what: &str, place: SourceLocation, table: Option<&Table>) -> QueryError {
-    let load = |name: &str| {
-        let name = escaped(name, 60);
-        let variable = name.replace(|letter: char| !letter.is_alphanumeric(), "_");
-        format!(
-            "{variable} = kvorum.connect(\"HOST:PORT\").keyspace(\"{name}\").dataset()\n  duckdb.sql(\"SELECT … FROM {variable} …\")"
-        )
-    };
-    let lines = match table {
-        Some(Table::File(path)) => format!("import duckdb\n  duckdb.sql(\"SELECT … FROM '{}' …\")", escaped(path, 200)),
-        Some(Table::Keyspace(name)) => load(name),
-        None => load("orders"),
-    };
-    let message = format!(
-        "{what} are not supported: a query reads one keyspace or file, row by row or in groups. DuckDB does it from \
-         Python (for Polars, see docs/guide/queries.md):\n  {lines}"
-    );
-    QueryError::Syntax { message, place }
-}
-
-fn select_of<'q>(query: &'q ast::Query, rules: Rules, first: Option<&Table>) -> Result<&'q ast::Select, QueryError> {
-    let refuse = |what| Err(not_supported(what, source_location(QUERY, query.span().start), first));
+fn select_of<'q>(query: &'q ast::Query, rules: Rules, tables: &[Table]) -> Result<&'q ast::Select, QueryError> {
+    let refuse = |what| Err(not_supported(what, source_location(QUERY, query.span().start), tables));
     let select = match &*query.body {
         _ if query.with.is_some() => return refuse("WITH clauses and other subqueries"),
         SetExpr::Select(select) => select,
@@ -239,9 +220,9 @@ fn select_of<'q>(query: &'q ast::Query, rules: Rules, first: Option<&Table>) -> 
 }
 
 /// The table and its alias.
-fn table_of(select: &ast::Select, first: Option<&Table>) -> Result<(Option<Table>, Option<String>), QueryError> {
+fn table_of(select: &ast::Select, tables: &[Table]) -> Result<(Option<Table>, Option<String>), QueryError> {
     let Some(from) = select.from.first() else { return Ok((None, None)) };
-    let refuse = |what| Err(not_supported(what, source_location(QUERY, from.span().start), first));
+    let refuse = |what| Err(not_supported(what, source_location(QUERY, from.span().start), tables));
     let (table, alias) = match &from.relation {
         _ if select.from.len() > 1 || !from.joins.is_empty() => return refuse("joins"),
         TableFactor::NestedJoin { .. } => return refuse("joins"),
@@ -266,33 +247,6 @@ fn file_read_by(name: &ast::ObjectName, arguments: &[FunctionArg]) -> Option<Tab
     let name = name.to_string().to_lowercase();
     let is_reader = matches!(name.trim_end_matches("_auto"), "read_csv" | "read_json" | "read_ndjson" | "read_parquet");
     string_of(path).filter(|_| is_reader).map(|path| Table::File(path.to_owned()))
-}
-
-/// The first table that any `SELECT` of the text names, for the example in a refusal.
-fn first_table(tokens: &[TokenWithSpan]) -> Option<Table> {
-    // For each open parenthesis, whether it holds a `SELECT`; `extract(year from at)` does not.
-    let mut levels = vec![false];
-    let mut follows_from = false;
-    for token in tokens.iter().map(|token| &token.token).filter(|token| !matches!(token, Token::Whitespace(_))) {
-        match token {
-            Token::SingleQuotedString(path) if follows_from => return Some(Table::File(path.clone())),
-            // The path of `read_csv('rows.csv', …)` follows.
-            Token::Word(word) if follows_from && word.value.to_lowercase().starts_with("read_") => continue,
-            Token::LParen if follows_from => {
-                levels.push(false);
-                continue;
-            }
-            Token::Word(word) if follows_from && word.keyword != Keyword::SELECT => {
-                return Some(Table::Keyspace(word.value.clone()));
-            }
-            Token::Word(word) if word.keyword == Keyword::SELECT => *levels.last_mut()? = true,
-            Token::LParen => levels.push(false),
-            Token::RParen => drop(levels.pop()),
-            _ => {}
-        }
-        follows_from = matches!(token, Token::Word(word) if word.keyword == Keyword::FROM) && *levels.last()?;
-    }
-    None
 }
 
 fn table_named(name: &ast::ObjectName) -> Table {

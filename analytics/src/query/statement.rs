@@ -8,7 +8,8 @@ use super::{
     Bindings, QueryError, Rules, SourceLocation, aggregates,
     parse::source_location,
     references,
-    select::{Reader, not_supported},
+    refusal::not_supported,
+    select::Reader,
     syntax::{bare, call_of, column_name, digits_of, find, normalized, operands, unsupported},
 };
 use crate::{limits::Limits, schema::COLUMNS_MAX};
@@ -536,7 +537,7 @@ impl Statement {
     fn checked(mut self, reader: Reader<'_>) -> Result<Statement, QueryError> {
         for term in self.terms() {
             if let Some((what, node)) = find(&term.syntax, &|node| Some((unsupported(node, self.rules)?, node))) {
-                return Err(not_supported(what, source_location(term.part, node.span().start), self.table()));
+                return Err(not_supported(what, source_location(term.part, node.span().start), &reader.tables));
             }
         }
         if let Some((bindings, binder)) = reader.current {

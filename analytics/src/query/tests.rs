@@ -505,8 +505,14 @@ fn refusals_show_the_way_in_duckdb() {
     check_contains(&[
         (
             "select * from users join b using (id)",
-            "users = kvorum.connect(\"HOST:PORT\").keyspace(\"users\").dataset()\n",
+            r#"
+  import duckdb, kvorum
+  client = kvorum.connect("HOST:PORT")
+  duckdb.register("users", client.keyspace("users").dataset(nested=True))
+  duckdb.register("b", client.keyspace("b").dataset(nested=True))
+  duckdb.sql("SELECT … FROM users …").show()"#,
         ),
+        ("n in (select n from other)", "client.keyspace(\"other\")"),
         ("select extract(year from at) from (select at from 'a.csv')", "duckdb.sql(\"SELECT … FROM 'a.csv' …\")"),
         ("select 1 from read_csv('a.csv', header = true)", "FROM 'a.csv' …"),
         ("rank() over ()", "duckdb.sql(\"SELECT … FROM ks …\")"),
