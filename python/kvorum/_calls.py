@@ -86,6 +86,7 @@ class Selection(TypedDict, total=False):
     end: Data
     schema: str
     raw: bool
+    nested: bool
     at: Moment | None
 
 
@@ -598,6 +599,7 @@ class Keyspace(Resource[_native.Keyspace]):
 
         The nodes apply `where`, and `schema` declares types as in a query. With `raw` the columns are key, value,
         version and expires, whatever the values hold. In a CP keyspace all shards are read at one snapshot, or `at`.
+        With `nested`, arrays and objects are Arrow lists and structs instead of JSON text.
         """
         import_pyarrow()
         from .flight import plan

@@ -242,6 +242,7 @@ def plan(settings: Settings, command: Mapping[str, object]) -> Dataset:
     """Requests the schema and the shards of a read."""
     # Older nodes refuse these names, even with a null.
     command = {name: value for name, value in command.items() if name not in ("at", "parameters") or value is not None}
+    command = {name: value for name, value in command.items() if name != "nested" or value}
     command = _with_zone(settings, command)
 
     def request(connection: Connection) -> flight.FlightInfo:
@@ -257,7 +258,8 @@ def plan(settings: Settings, command: Mapping[str, object]) -> Dataset:
     read_id = uuid.uuid4().hex
     # The oldest supported pyarrow lacks the attribute; the streams then warn.
     has_warned = _warn_of_scope(json.loads(getattr(info, "app_metadata", None) or "{}"))
-    keys = {name: value for name, value in command.items() if name not in ("columns", "filter", "parameters", "schema")}
+    of_values = ("columns", "filter", "parameters", "schema", "nested")
+    keys = {name: value for name, value in command.items() if name not in of_values}
     shards = [shard(endpoint) for endpoint in info.endpoints]
     snapshot_command = None if "at" in command else {**keys, "raw": True}
     return Dataset(info.schema, shards, snapshot_command)

@@ -4,6 +4,7 @@
 
 use super::proto::FlightDescriptor;
 use bytes::Bytes;
+use kvorum_analytics::result::DocumentType;
 use kvorum_api::{
     ReadAt, Refused, live, prefix_end,
     proto::{self, read_level::Kind, shard_query_request::Job},
@@ -60,6 +61,9 @@ pub struct Read {
     parameters: Option<Parameters>,
     pub schema: String,
     pub raw: bool,
+    /// Whether arrays and objects are lists and structs instead of JSON text. A ticket has their types instead.
+    #[serde(skip_serializing)]
+    pub nested: bool,
     /// Whether a raw read accepts collections, and has columns that describe them.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub collections: bool,
@@ -88,6 +92,9 @@ pub struct Ticket {
     pub filter_types: Vec<String>,
     /// The name and type of each column of the output; empty for a raw read.
     pub columns: Vec<(String, String)>,
+    /// The columns that are lists or structs, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub nested: BTreeMap<String, DocumentType>,
     /// The snapshot that the plan took by default. Unlike `read.at`, the read goes on without it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<String>,

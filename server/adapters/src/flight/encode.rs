@@ -1,7 +1,7 @@
 //! Encodes the rows of a shard as Arrow record batches.
 //!
 //! **Invariant.** A value that its column cannot hold is reported in the stream's metadata if the column's type was
-//! declared, and is an error otherwise.
+//! declared, and is an error otherwise. The type within a list or struct is never declared.
 
 use super::{
     command::{Read, Ticket, malformed, scope_json, shown},
@@ -19,7 +19,7 @@ use kvorum_analytics::{
     chunk::{Chunk, Column},
     keyspace::{ColumnType, KEY_COLUMN, Plan, Profile, View, Warning, parse_schema},
     query::{Clauses, Rules, Statement},
-    result::{arrow_array, arrow_type},
+    result::{DocumentType, arrow_array, arrow_type},
     schema::{self, ColumnSource, Schema},
 };
 use kvorum_api::{Refused, proto};
@@ -37,11 +37,14 @@ use kvorum_server_core::{
 use serde_json::json;
 use std::{collections::BTreeMap, sync::Arc};
 
-/// In a ticket, the type of a column that holds objects or arrays, which are sent as JSON text.
+/// In a ticket, the type of a column that holds objects or arrays, which are JSON text unless they are nested.
 pub const JSON: &str = "json";
 
 /// A batch ends after this many bytes; well below the 4 MiB that gRPC clients accept by default.
 const BATCH_BYTES: usize = 2 << 20;
+
+/// A row of sparse objects is many times larger as structs than as text.
+const NESTED_ROW_BYTES_MAX: usize = 128 << 20;
 
 const UTC: &str = "UTC";
 
@@ -64,15 +67,31 @@ struct Output {
     index: usize,
     kind: ColumnType,
     is_declared: bool,
+    nested: Option<DocumentType>,
 }
 
 impl Output {
     fn field(&self) -> Field {
+        if let Some(nested) = &self.nested {
+            return Field::new(&self.name, nested.data_type(), true);
+        }
         let mut field = Field::new(&self.name, arrow_type(self.kind.logical), true);
         if self.is_declared && self.kind.logical == LogicalType::Json {
             field.metadata_mut().insert(TYPE_KEY.to_owned(), JSON.to_owned());
         }
         field
+    }
+
+    /// About how many bytes a value adds to a batch, beside its slot.
+    fn bytes(&self, text: Option<&str>) -> Result<usize, QueryFailure> {
+        let Some(nested) = &self.nested else { return Ok(text.map_or(0, str::len)) };
+        nested.array_bytes(text).ok_or_else(|| {
+            QueryFailure::Invalid(format!(
+                "`{}` has got new members or values of other types since the read was planned: plan it again, or \
+                 leave out `nested`",
+                shown(&self.name)
+            ))
+        })
     }
 
     /// Whether it holds values that have the type `found` by themselves.
@@ -93,6 +112,11 @@ pub struct Examined {
     pub filter: Profile,
     /// By the columns of the layout.
     pub output: Profile,
+}
+
+/// Whether a column's type in a ticket is [`JSON`], with any readings.
+pub fn is_json(word: &str) -> bool {
+    word.split(';').next() == Some(JSON)
 }
 
 pub fn declared(read: &Read) -> Result<Option<Schema>, QueryFailure> {
@@ -150,7 +174,11 @@ impl Layout {
             };
             let index = plan.names().position(|it| it == name)?;
             let is_declared = fields.iter().any(|it| it.name == *name) || indexes.iter().any(|it| it.field == *name);
-            Some(Output { name: name.clone(), index, kind, is_declared })
+            let nested = ticket.nested.get(name).cloned();
+            if nested.as_ref().is_some_and(|nested| !nested.is_nested() || !is_json(word) || name == KEY_COLUMN) {
+                return None;
+            }
+            Some(Output { name: name.clone(), index, kind, is_declared, nested })
         };
         let outputs: Option<Vec<Output>> = columns.iter().map(output).collect();
         let outputs = outputs.filter(|outputs| outputs.is_empty() == read.raw).ok_or_else(invalid)?;
@@ -189,7 +217,7 @@ impl Layout {
         let tracker = &mut DictionaryTracker::new(false);
         let options = IpcWriteOptions::default();
         let encoded = IpcDataGenerator::default().encode(&batch, tracker, &options, &mut Default::default());
-        let (_, encoded) = encoded.expect("flat arrays without compression always encode");
+        let (_, encoded) = encoded.expect("arrays without compression always encode");
         FlightData { header: encoded.ipc_message.into(), body: encoded.arrow_data.into(), ..FlightData::default() }
     }
 
@@ -335,15 +363,35 @@ impl Batches {
         self.sent == self.rows.len()
     }
 
+    /// The outputs without the key, each with its column.
+    fn columns(&self) -> impl Iterator<Item = (&Output, &Column)> {
+        self.layout.outputs.iter().filter(|output| output.name != KEY_COLUMN).zip(self.chunk.columns())
+    }
+
+    /// Widens the type of each column, by name, to hold its documents.
+    pub fn widen(&self, mut types: BTreeMap<String, DocumentType>) -> BTreeMap<String, DocumentType> {
+        for (output, column) in self.columns() {
+            let kind = types.entry(output.name.clone()).or_default();
+            for document in self.rows.iter().filter_map(|row| text(column, *row)) {
+                kind.widen(document);
+            }
+        }
+        types
+    }
+
     /// The next batch. Must not be called once it [is done](Batches::is_done).
-    pub fn next_message(&mut self) -> FlightData {
+    pub fn next_message(&mut self) -> Result<FlightData, QueryFailure> {
         let left = &self.rows[self.sent..];
-        let rows = &left[..self.fitting(left)];
+        let rows = &left[..self.fitting(left)?];
         let mut columns = self.chunk.columns().iter();
         let mut scratch = String::new();
         let arrays = self.layout.outputs.iter().map(|output| -> ArrayRef {
             if output.name != KEY_COLUMN {
-                return array(columns.next().expect("the chunk has every other column"), output.kind.logical, rows);
+                let column = columns.next().expect("the chunk has every other column");
+                return match &output.nested {
+                    Some(nested) => nested.array(&rows.iter().map(|row| text(column, *row)).collect::<Vec<_>>()),
+                    None => array(column, output.kind.logical, rows),
+                };
             }
             let mut keys = StringBuilder::with_capacity(rows.len(), 0);
             for row in rows {
@@ -353,12 +401,15 @@ impl Batches {
         });
         let message = self.layout.message(arrays.collect());
         self.sent += rows.len();
-        message
+        Ok(message)
     }
 
     /// How many of `rows` make a batch. A dictionary stores a long text once, so rows cannot just be counted.
-    fn fitting(&self, rows: &[usize]) -> usize {
-        let texts: Vec<&Column> = self.chunk.columns().iter().filter(|it| it.kind() == ValueType::Text).collect();
+    ///
+    /// # Errors
+    /// A list or struct cannot hold one of them.
+    fn fitting(&self, rows: &[usize]) -> Result<usize, QueryFailure> {
+        let texts: Vec<_> = self.columns().filter(|(_, column)| column.kind() == ValueType::Text).collect();
         let has_keys = self.layout.outputs.len() > self.chunk.columns().len();
         let mut bytes = 0;
         let mut scratch = String::new();
@@ -367,12 +418,23 @@ impl Batches {
             if has_keys {
                 bytes += self.view.key(0, *row, &mut scratch).len();
             }
-            bytes += texts.iter().filter_map(|column| text(column, *row)).map(str::len).sum::<usize>();
+            for (output, column) in &texts {
+                bytes += output.bytes(text(column, *row))?;
+                if bytes > NESTED_ROW_BYTES_MAX && output.nested.is_some() {
+                    return Err(QueryFailure::from(Refused::OverLimit {
+                        field: "a row of lists and structs",
+                        actual: bytes as u64,
+                        limit: "nested_row_bytes_max",
+                        max: NESTED_ROW_BYTES_MAX as u64,
+                        fix: "declare the column of sparse objects as text, or leave out `nested`",
+                    }));
+                }
+            }
             if bytes >= BATCH_BYTES {
-                return index + 1;
+                return Ok(index + 1);
             }
         }
-        rows.len()
+        Ok(rows.len())
     }
 }
 

@@ -1,20 +1,24 @@
 //! `DoGet`: streams shards, each from its mirror on this node, or else in pages of a filtered scan on any replica.
+//! A plan reads them the same way to find the types of lists and structs.
 //!
 //! **Invariant.** The stream ends with OK only after the last row, and has each key at most once. In a linearizable
 //! read, a warning comes before any row that is not of the snapshot.
 
 use super::{
     command::{GetRequest, Ticket, malformed},
-    encode::{Batches, Examined, Layout},
+    encode::{Batches, Examined, Layout, is_json},
     holds::TicketHolds,
     lookup,
     plan::{Purpose, ReadPlan, default_snapshot, plan},
     proto::FlightData,
 };
 use bytes::Bytes;
-use kvorum_analytics::keyspace::{Batch, Profile, View};
+use kvorum_analytics::{
+    keyspace::{Batch, Profile, View},
+    result::DocumentType,
+};
 use kvorum_api::{
-    ReadLevel, Receipt, ShardId,
+    ReadLevel, Receipt, ShardId, SnapshotId,
     proto::{self, QueryDistribution},
 };
 use kvorum_consensus::replicator::CommitAge;
@@ -30,7 +34,7 @@ use kvorum_server_core::services::{
     },
     snapshot::Moment,
 };
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 use tokio::sync::mpsc::Sender;
 
 /// What a replica reads from storage at once, so that a page discards none of it.
@@ -58,8 +62,7 @@ pub async fn get(
         }
     };
     let frontend = &queries.frontend;
-    let request = proto::ShardQueryRequest { types: ticket.filter_types.clone(), ..ticket.read.query()? };
-    let mut prepared = PreparedQuery::with_bindings(queries.clone(), request, ticket.query_bindings()).await?;
+    let mut prepared = prepare(&queries, &ticket).await?;
     let layout = Layout::of(&queries.runner, &ticket).await?;
     let mut looked_up = Vec::new();
     let mut _keep_alive = None;
@@ -103,11 +106,11 @@ pub async fn get(
         layout,
         is_raw: ticket.read.raw,
         examined: Examined::default(),
-        sender,
+        target: Target::Client(&sender),
     };
-    send(&stream.sender, stream.layout.schema_message()).await;
+    send(&sender, stream.layout.schema_message()).await;
     if matches!(scope, Scope::Fallback(_)) || ticket.lookup && scope == Scope::PerShard {
-        send(&stream.sender, stream.layout.scope_message(scope)).await;
+        send(&sender, stream.layout.scope_message(scope)).await;
     }
     for page in looked_up {
         stream.send_page(page).await?;
@@ -116,15 +119,53 @@ pub async fn get(
         let mut after = Bytes::new();
         match stream.send_shard(id, &shard, &mut after).await {
             Err(QueryFailure::Snapshot(error)) if ticket.read.at.is_none() => {
-                send(&stream.sender, stream.layout.scope_message(Scope::fallback(error))).await;
+                send(&sender, stream.layout.scope_message(Scope::fallback(error))).await;
                 stream.task.at = None;
                 stream.send_shard(id, &shard, &mut after).await?;
             }
             outcome => outcome?,
         }
     }
-    stream.finish().await;
+    stream.finish(&sender).await;
     Ok(())
+}
+
+async fn prepare(queries: &Arc<Queries>, ticket: &Ticket) -> Result<PreparedQuery, QueryFailure> {
+    let request = proto::ShardQueryRequest { types: ticket.filter_types.clone(), ..ticket.read.query()? };
+    PreparedQuery::with_bindings(queries.clone(), request, ticket.query_bindings()).await
+}
+
+/// The types of the columns that can be lists or structs. Takes a pass over all shards, if any column has documents.
+pub async fn document_types(
+    queries: &Arc<Queries>,
+    mut ticket: Ticket,
+    at: Option<SnapshotId>,
+) -> Result<BTreeMap<String, DocumentType>, QueryFailure> {
+    let mut types = BTreeMap::new();
+    ticket.columns.retain(|(_, word)| is_json(word));
+    if ticket.columns.is_empty() {
+        return Ok(types);
+    }
+    let prepared = prepare(queries, &ticket).await?;
+    let layout = Layout::of(&queries.runner, &ticket).await?;
+    let mut shards = Vec::new();
+    for route in prepared.shards(QueryDistribution::Affinity)?.routes() {
+        shards.extend(prepared.successors(route.row.shard));
+    }
+    let mut stream = Stream {
+        prepared: &prepared,
+        pool: queries.runner.pool(),
+        task: Task { at, ..prepared.task.clone() },
+        layout,
+        is_raw: false,
+        examined: Examined::default(),
+        target: Target::Types(&mut types),
+    };
+    for (id, shard) in shards {
+        stream.send_shard(id, &shard, &mut Bytes::new()).await?;
+    }
+    types.retain(|_, kind| kind.is_nested());
+    Ok(types)
 }
 
 /// One page of the rows of a shard that pass the filter.
@@ -161,7 +202,14 @@ fn default_scope(queries: &Queries, prepared: &PreparedQuery, ticket: &Ticket) -
     }
 }
 
-/// The replies of one call.
+/// Where rows go.
+enum Target<'a> {
+    Client(&'a Sender<FlightData>),
+    /// They only widen the types of their documents.
+    Types(&'a mut BTreeMap<String, DocumentType>),
+}
+
+/// One pass over the rows of a read.
 struct Stream<'a> {
     prepared: &'a PreparedQuery,
     pool: &'a Pool,
@@ -169,7 +217,7 @@ struct Stream<'a> {
     layout: Arc<Layout>,
     is_raw: bool,
     examined: Examined,
-    sender: Sender<FlightData>,
+    target: Target<'a>,
 }
 
 impl Stream<'_> {
@@ -206,12 +254,14 @@ impl Stream<'_> {
             return Ok(());
         }
         let layout = self.layout.clone();
-        if self.is_raw {
+        if self.is_raw
+            && let Target::Client(sender) = self.target
+        {
             let message = self.pool.run(move || layout.raw_message(&entries)).await?;
-            send(&self.sender, message).await;
+            send(sender, message).await;
         } else {
             for batches in self.pool.run(move || decoded(&layout, &entries)).await? {
-                self.send_batches(batches).await;
+                self.send_batches(batches).await?;
             }
         }
         Ok(())
@@ -241,24 +291,33 @@ impl Stream<'_> {
         let task = self.task.clone();
         if let Some((batches, profile)) = self.pool.run(move || filtered(layout, segment, &task)).await? {
             self.examined.filter.add(&profile);
-            self.send_batches(batches).await;
+            self.send_batches(batches).await?;
         }
         Ok(())
     }
 
-    async fn send_batches(&mut self, mut batches: Batches) {
+    async fn send_batches(&mut self, mut batches: Batches) -> Result<(), QueryFailure> {
         self.examined.output.add(&batches.profile);
-        while !batches.is_done() {
-            let message;
-            (message, batches) = self.pool.run(move || (batches.next_message(), batches)).await;
-            send(&self.sender, message).await;
+        match &mut self.target {
+            Target::Client(sender) => {
+                while !batches.is_done() {
+                    let message;
+                    (message, batches) = self.pool.run(move || (batches.next_message(), batches)).await;
+                    send(sender, message?).await;
+                }
+            }
+            Target::Types(types) => {
+                let known = mem::take(*types);
+                **types = self.pool.run(move || batches.widen(known)).await;
+            }
         }
+        Ok(())
     }
 
-    async fn finish(self) {
-        let Stream { pool, task, layout, examined, sender, .. } = self;
+    async fn finish(self, sender: &Sender<FlightData>) {
+        let Stream { pool, task, layout, examined, .. } = self;
         if let Some(message) = pool.run(move || layout.notices_message(&task, &examined)).await {
-            send(&sender, message).await;
+            send(sender, message).await;
         }
     }
 }

@@ -1,11 +1,14 @@
 //! Planning a read: finds its moment, its columns, one type for each over all shards, and the shards' replicas.
 //!
 //! **Invariant.** The columns and their types depend on the rows that the key bounds and the filter's conditions on
-//! keys and indexed fields select, and not on the rest of the filter.
+//! keys and indexed fields select, and not on the rest of the filter. What is within lists and structs follows
+//! from the rows that are read.
 
 use super::{
+    COMMAND_BYTES_MAX,
     command::{Read, Ticket, TicketBindings, malformed, scope_json},
     encode::{self, JSON, Layout},
+    get::document_types,
     holds::TICKET_KEEP,
     lookup,
     proto::{FlightEndpoint, FlightInfo, Location, Opaque},
@@ -183,6 +186,10 @@ impl ReadPlan {
         for (index, route) in self.routes.iter().enumerate() {
             self.ticket.shard = route.row.shard.0;
             let encoded = serde_json::to_vec(&self.ticket).expect("a ticket's maps have strings as keys");
+            if !self.ticket.nested.is_empty() && encoded.len() > COMMAND_BYTES_MAX {
+                let fix = "name fewer columns, or leave out `nested`";
+                return Err(over_limit("a ticket", encoded.len(), "ticket_bytes_max", COMMAND_BYTES_MAX, fix));
+            }
             bytes += encoded.len();
             if bytes > TICKETS_BYTES_MAX {
                 let fix = "name fewer columns, or shorten the filter";
@@ -288,6 +295,9 @@ async fn plan_in(
     let names = match read.columns.take() {
         Some(_) if read.raw => return Err(malformed("columns", "does not apply to a raw read: leave one out").into()),
         Some(names) => Some(checked(names)?),
+        None if read.raw && read.nested => {
+            return Err(malformed("nested", "does not apply to a raw read: leave one out").into());
+        }
         None if read.raw => Some(Vec::new()),
         None if has_stored_schema => Some([&[KEY_COLUMN.to_owned()], &declared_names[..]].concat()),
         None => None,
@@ -302,7 +312,11 @@ async fn plan_in(
     coordinator::check_types(&queries.runner, filter, &kinds).await?;
     let filter_types = kinds.iter().map(|kind| wire::word(*kind, filter.rules())).collect();
     let bindings = prepared.bindings.as_ref().map(TicketBindings::of);
-    let ticket = Ticket { shard: 0, read, filter_types, columns, snapshot, bindings, lookup: false };
+    let nested = BTreeMap::new();
+    let mut ticket = Ticket { shard: 0, read, filter_types, columns, nested, snapshot, bindings, lookup: false };
+    if ticket.read.nested {
+        ticket.nested = Box::pin(document_types(queries, ticket.clone(), source.at.clone())).await?;
+    }
     let layout = Layout::of(&queries.runner, &ticket).await?;
     counts.resolve(&layout.plan)?;
     let routes = prepared.shards(QueryDistribution::Affinity)?.routes().cloned().collect();
