@@ -94,6 +94,19 @@ def check_values() -> None:
     passed("the API server accepts the chart with other values, and the chart refuses wrong ones")
 
 
+def check_gpu_values() -> None:
+    volume = "extraVolumes[0].name=cuda,extraVolumes[0].persistentVolumeClaim.claimName=cuda"
+    mount = "extraVolumeMounts[0].name=cuda,extraVolumeMounts[0].mountPath=/opt/cuda"
+    values = ["-f", f"{CHART}/values-gpu.yaml", "--set", f"image.repository=kvorum,{volume},{mount}"]
+    manifest = run(["helm", "template", "other", CHART, *values, "--show-only", "templates/statefulset.yaml"])
+    created = run([*KUBECTL, "create", "--dry-run=server", "--warnings-as-errors", "-o", "json", "-f", "-"], manifest)
+    pod = json.loads(created)["spec"]["template"]["spec"]
+    assert pod["runtimeClassName"] == "nvidia" and pod["volumes"][-1]["name"] == "cuda"
+    assert pod["containers"][0]["resources"]["limits"] == {"memory": "2Gi", "nvidia.com/gpu": "1"}
+    assert pod["containers"][0]["volumeMounts"][-1]["mountPath"] == "/opt/cuda"
+    passed("the API server accepts the values for GPU nodes")
+
+
 def check_upgrade_from_release(db: Cluster) -> None:
     run(["helm", "install", "db", RELEASED_CHART, "--set", f"image.repository=kvorum,{BACKUP}"])
     db.wait_ready()
@@ -230,6 +243,7 @@ def main() -> None:
     runtime = Runtime()
     start_control_plane()
     check_values()
+    check_gpu_values()
     db = Cluster(Kubelet(runtime), "db")
     run([*KUBECTL, "create", "secret", "generic", "key", f"--from-literal=backup.key={os.urandom(32).hex()}"])
     check_upgrade_from_release(db)

@@ -46,6 +46,8 @@ redis:
 # Further settings, as the text of kvd's configuration file. The chart sets the addresses, files and peers.
 config: ""
 extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
 podAnnotations: {}
 
 readiness:
@@ -83,6 +85,8 @@ spread:
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""
+# Of the nodes' pods. values-gpu.yaml has the values for GPUs.
+runtimeClassName: ""
 
 backup:
   enabled: false

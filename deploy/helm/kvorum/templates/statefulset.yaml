@@ -38,6 +38,9 @@ spec:
       {{- include "kvorum.pod" . | nindent 6 }}
       automountServiceAccountToken: false
       priorityClassName: {{ quote .Values.priorityClassName }}
+      {{- with .Values.runtimeClassName }}
+      runtimeClassName: {{ quote . }}
+      {{- end }}
       terminationGracePeriodSeconds: 60
       topologySpreadConstraints:
         {{- $rules := dict "kubernetes.io/hostname" .Values.spread.hosts }}
@@ -115,12 +118,14 @@ spec:
             {{- range append (keys $secrets | sortAlpha) "config" }}
             - { name: {{ . }}, mountPath: /etc/kvorum/{{ . }}, readOnly: true }
             {{- end }}
+            {{- with .Values.extraVolumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
       volumes:
         - { name: tmp, emptyDir: {} }
         - { name: config, configMap: { name: {{ $name }} } }
         {{- range $volume, $secret := $secrets }}
         {{- include "kvorum.secretVolume" (list $volume $secret) | nindent 8 }}
         {{- end }}
+        {{- with .Values.extraVolumes }}{{ toYaml . | nindent 8 }}{{ end }}
   volumeClaimTemplates:
     - metadata:
         name: data
