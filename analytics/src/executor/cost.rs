@@ -2,11 +2,12 @@
 //!
 //! ```text
 //!   cpu      bytes / (rate of a thread × threads)
-//!   device   waiting + compilation + launch + bytes to upload / transfer rate + bytes / device rate
+//!   device   waiting + compilation + launch + bytes to and from it / transfer rate + bytes / device rate
 //! ```
 //!
 //! Compilation and uploads are amortized over the scans that need them (see [`Forecast`]). The device's initial rates
-//! are assumptions; all rates adapt to measurements.
+//! are assumptions; all of them adapt to measurements. The averages are of times: an average of rates would hardly move
+//! for a scan that is a hundred times slower than assumed.
 
 use crate::kernel::offload::Forecast;
 use std::{fmt, time::Duration};
@@ -14,8 +15,17 @@ use std::{fmt, time::Duration};
 /// Assumed time to load the driver and create a context.
 pub(super) const OPEN: Duration = Duration::from_millis(300);
 
-/// Smaller scans are too short to measure a rate.
-const OBSERVED_BYTES_MIN: u64 = 1 << 20;
+/// Smaller scans are too short to measure a rate alone. A thread is done with them in about the time of a launch.
+const OBSERVED_BYTES_MIN: u64 = 256 << 10;
+
+/// The weight of one scan in a moving average.
+const WEIGHT: f64 = 0.25;
+
+/// A device scan counts as at most this many times slower than expected, so that one stall is soon forgotten.
+const SLOWDOWN_MAX: f64 = 16.0;
+
+/// By how much each scan moves the device's estimates back towards their initial values.
+const RELAXATION: f64 = 1.01;
 
 /// Throughputs in bytes per second, and the launch overhead.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -56,17 +66,17 @@ impl Rates {
         }
     }
 
-    /// Updates a rate (moving average, weight 1/4) from a scan of `bytes`, of which `moved` were uploaded.
+    /// Updates a rate from a scan of `bytes`, of which `moved` were uploaded. The time for a byte is a moving average.
     pub fn observe(&mut self, executor: &str, (bytes, moved): (u64, u64), took: Duration, threads: usize) {
         if bytes < OBSERVED_BYTES_MIN || took.is_zero() {
             return;
         }
-        let seen = |bytes: u64| bytes as f64 / took.as_secs_f64();
+        let average = |rate: f64, bytes: f64| 1.0 / ((1.0 - WEIGHT) / rate + WEIGHT * took.as_secs_f64() / bytes);
         match executor {
-            "cpu" => self.thread += (seen(bytes) / threads as f64 - self.thread) / 4.0,
-            "cuda" if moved == 0 => self.device += (seen(bytes) - self.device) / 4.0,
+            "cpu" => self.thread = average(self.thread, bytes as f64 / threads as f64),
+            "cuda" if moved == 0 => self.device = average(self.device, bytes as f64),
             // The upload dominated the time.
-            "cuda" if moved >= OBSERVED_BYTES_MIN => self.transfer += (seen(moved) - self.transfer) / 4.0,
+            "cuda" if moved >= OBSERVED_BYTES_MIN => self.transfer = average(self.transfer, moved as f64),
             _ => {}
         }
     }
@@ -87,28 +97,39 @@ impl Default for CostModel {
 
 impl CostModel {
     pub fn estimate(&self, bytes: u64, forecast: &Forecast, threads: usize) -> Estimate {
-        let mut estimate = self.rates.estimate(bytes, forecast.upload_bytes_amortized, threads);
+        let moved = forecast.upload_bytes_amortized + forecast.download_bytes;
+        let mut estimate = self.rates.estimate(bytes, moved, threads);
         // The requests ahead are probably other shards of the same query, of about the same size.
         estimate.device += self.rates.estimate(bytes, 0, threads).device * forecast.requests_ahead;
         estimate.device += self.compile.mul_f64(forecast.compilations_amortized + f64::from(forecast.is_compiling));
         estimate
     }
 
-    /// Updates the model from a device scan. The estimation error is attributed to the term expected to dominate.
+    /// Updates the model from a device scan of any size.
+    ///
+    /// Only the sum of launch, transfer and scan is measured. Its error is divided among them by the squares of their
+    /// expected times (normalized least mean squares), so small scans teach the launch and large ones the rates.
     pub fn observe_device(&mut self, bytes: u64, forecast: &Forecast, took: Duration) {
-        if forecast.requests_ahead > 0 || took.is_zero() {
+        // It has waited for an unknown part of another scan's compilation.
+        if forecast.is_compiling || took.is_zero() {
             return;
         }
-        let expected = |bytes, moved| self.rates.estimate(bytes, moved, 1).device;
-        let without = |rest: Duration| took.saturating_sub(rest).max(took / 4);
-        let moved = forecast.upload_bytes;
+        let rates = &mut self.rates;
+        let moved = forecast.upload_bytes + forecast.download_bytes;
+        let terms = [rates.launch.as_secs_f64(), moved as f64 / rates.transfer, bytes as f64 / rates.device];
+        let expected: f64 = terms.iter().sum();
+        let requests = f64::from(forecast.requests_ahead + 1);
         if forecast.compilations > 0 {
-            self.compile = (self.compile * 3 + without(expected(bytes, moved)) / forecast.compilations) / 4;
-        } else if expected(0, moved) > expected(bytes, 0) {
-            self.rates.observe("cuda", (bytes, moved), without(expected(bytes, 0)), 1);
-        } else {
-            self.rates.observe("cuda", (bytes, 0), without(expected(0, moved)), 1);
+            let compiling = took.saturating_sub(Duration::from_secs_f64(expected * requests)).max(took / 4);
+            self.compile = self.compile.mul_f64(1.0 - WEIGHT) + compiling.mul_f64(WEIGHT) / forecast.compilations;
+            return;
         }
+        let error = (took.as_secs_f64() / requests).min(expected * SLOWDOWN_MAX) - expected;
+        let squares: f64 = terms.iter().map(|term| term * term).sum();
+        let [launch, transfer, scan] = terms.map(|term| 1.0 + WEIGHT * error * term / squares);
+        rates.launch = rates.launch.mul_f64(launch).max(Duration::from_micros(1));
+        rates.transfer /= transfer;
+        rates.device /= scan;
     }
 
     /// Moves the device's rates back towards their initial values while it is not used, so that a device that was slow
@@ -117,8 +138,9 @@ impl CostModel {
         let initial = Rates::default();
         let rates = &mut self.rates;
         for (rate, initial) in [(&mut rates.device, initial.device), (&mut rates.transfer, initial.transfer)] {
-            *rate = rate.max((*rate * 1.01).min(initial));
+            *rate = rate.max((*rate * RELAXATION).min(initial));
         }
+        rates.launch = rates.launch.min(rates.launch.div_f64(RELAXATION).max(initial.launch));
     }
 }
 
@@ -169,6 +191,43 @@ mod tests {
         assert!(!model.estimate(1 << 30, &warm, 2).is_device_faster());
         (0..300).for_each(|_| model.relax());
         assert!(model.estimate(1 << 30, &warm, 2).is_device_faster());
+    }
+
+    #[test]
+    fn slow_device_is_left_after_a_few_scans_but_not_after_one_stall() {
+        let warm = Forecast::default();
+        for bytes in [8 << 20, 1 << 30] {
+            let mut model = CostModel::default();
+            model.observe_device(bytes, &warm, Duration::from_secs(1));
+            assert!(model.estimate(bytes, &warm, 2).is_device_faster(), "{model:?}");
+            (0..3).for_each(|_| model.observe_device(bytes, &warm, Duration::from_secs(1)));
+            assert!(!model.estimate(bytes, &warm, 2).is_device_faster(), "{model:?}");
+            (0..600).for_each(|_| model.relax());
+            assert!(model.estimate(bytes, &warm, 2).is_device_faster(), "{model:?}");
+        }
+    }
+
+    #[test]
+    fn launch_and_rates_are_learned_from_small_large_and_queued_scans() {
+        let real = Rates { device: 1e11, transfer: 3e9, launch: Duration::from_micros(400), ..Rates::default() };
+        let scans = [(300 << 10, 0), (128 << 20, 0), (8 << 20, 8 << 20)];
+        for requests_ahead in [0, 3] {
+            let mut model = CostModel::default();
+            for (bytes, upload_bytes) in scans.repeat(25) {
+                let took = real.estimate(bytes, upload_bytes, 1).device * (requests_ahead + 1);
+                model.observe_device(bytes, &Forecast { upload_bytes, requests_ahead, ..Forecast::default() }, took);
+            }
+            let Rates { launch, device, transfer, .. } = model.rates;
+            for ratio in [launch.div_duration_f64(real.launch), device / real.device, transfer / real.transfer] {
+                assert!((ratio - 1.0).abs() < 0.05, "{model:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn reading_a_large_output_counts() {
+        let forecast = Forecast { download_bytes: 32 << 20, ..Forecast::default() };
+        assert!(!CostModel::default().estimate(8 << 20, &forecast, 2).is_device_faster());
     }
 
     #[test]
