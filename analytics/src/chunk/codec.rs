@@ -109,7 +109,7 @@ fn put_column(out: &mut Vec<u8>, column: &Column) {
         }
         _ => out.push(0),
     }
-    put_selection(out, column.present.as_ref());
+    put_selection(out, column.present());
     match &column.encoding {
         Encoding::Words(words) => {
             out.push(0);

@@ -66,13 +66,13 @@ pub struct ZoneMap {
 /// Alias of [`ZoneMap`], kept for compatibility.
 pub use ZoneMap as Zone;
 
-/// One column of one chunk.
+/// One column of one chunk. Clones share its memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Column {
     pub(super) kind: ValueType,
     pub(super) rows: usize,
     pub(super) encoding: Encoding,
-    pub(super) present: Option<Selection>,
+    present: Option<Arc<Selection>>,
     pub(super) zone: ZoneMap,
     /// The bits of [`Column::magnitude_min`].
     magnitude_min: u64,
@@ -96,7 +96,7 @@ impl Column {
             }
             Encoding::Packed { .. } | Encoding::Text { .. } => 0,
         };
-        Column { kind, rows, encoding, present, zone, magnitude_min, identity: Arc::new(()) }
+        Column { kind, rows, encoding, present: present.map(Arc::new), zone, magnitude_min, identity: Arc::new(()) }
     }
 
     /// An allocation that exactly the clones of this column share. A GPU finds its copy of the column by it.
@@ -131,7 +131,7 @@ impl Column {
     /// Which rows have a value; `None` = all.
     #[must_use]
     pub fn present(&self) -> Option<&Selection> {
-        self.present.as_ref()
+        self.present.as_deref()
     }
 
     /// The zone map.

@@ -313,7 +313,7 @@ impl StoredField {
         if let [stored] = columns[..]
             && stored.kind() == target.kind
         {
-            return (stored.clone(), bitmap_bytes(stored.present()));
+            return (stored.clone(), 0);
         }
         let column = convert(&columns, target.kind, rows);
         let bytes = column.bytes();

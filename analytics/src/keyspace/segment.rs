@@ -12,10 +12,10 @@ use crate::{
     chunk::{Cell, Chunk, Column, Selection},
     value::{Value, ValueType},
 };
-use std::sync::Mutex;
+use std::sync::{Mutex, MutexGuard};
 
-/// Typed chunks that a segment caches.
-const PROJECTIONS_MAX: usize = 8;
+/// Typed columns that a segment caches, unless one query has more.
+const TYPED_COLUMNS_MAX: usize = 64;
 
 /// How the value of a row is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -206,15 +206,16 @@ impl SegmentBuilder {
             + bitmap_bytes(not_json.as_ref())
             + bitmap_bytes(hashes.as_ref())
             + keys.memory();
-        Segment { rows, keys, fields, not_json, hashes, summaries, expiry, memory, projections: Mutex::default() }
+        Segment { rows, keys, fields, not_json, hashes, summaries, expiry, memory, typed: Mutex::default() }
     }
 }
 
-/// A cached typed chunk.
+/// A field in the type that a query wanted.
 #[derive(Debug)]
-struct TypedChunk {
-    columns: Vec<(Source, Target)>,
-    chunk: Chunk,
+struct TypedColumn {
+    source: Source,
+    target: Target,
+    column: Column,
     /// Bytes that it does not share with the segment.
     memory: usize,
 }
@@ -229,8 +230,8 @@ pub struct Segment {
     summaries: Option<Column>,
     expiry: Option<Column>,
     memory: usize,
-    /// Most recently used last. Reusing a chunk is what keeps its columns resident on a GPU.
-    projections: Mutex<Vec<TypedChunk>>,
+    /// Most recently used last. A converted column stays resident on a GPU only while it is here.
+    typed: Mutex<Vec<TypedColumn>>,
 }
 
 impl Segment {
@@ -277,31 +278,42 @@ impl Segment {
 
     /// These columns with these types. Values that do not convert are missing, and so are the keys of `deleted`.
     pub fn chunk(&self, wanted: &[(Source, Target)], deleted: Option<&Selection>) -> Chunk {
-        let cache = || self.projections.lock().expect("nothing panics under the lock");
-        {
-            let mut cache = cache();
-            if let Some(index) = cache.iter().position(|cached| cached.columns == wanted) {
-                let chunk = cache[index].chunk.clone();
-                cache[index..].rotate_left(1);
-                return chunk;
-            }
-        }
-        let typed = wanted.iter().map(|(source, target)| match self.field(*source) {
-            Some(field) => field.column(*target, self.rows),
-            None if *source == Source::Key => (self.key_column(deleted), 0),
-            None => StoredField::default().column(*target, self.rows),
+        let columns = wanted.iter().map(|(source, target)| match source {
+            // Caching it would double the memory of the segment.
+            Source::Key => self.key_column(deleted),
+            Source::Field(_) => self.typed_column(*source, *target),
         });
-        let (columns, sizes): (Vec<Column>, Vec<usize>) = typed.unzip();
-        let chunk = Chunk::new(0, self.rows, columns);
-        // A key column would double the memory of the segment.
-        if wanted.iter().all(|(source, _)| *source != Source::Key) {
-            let mut cache = cache();
-            if cache.len() == PROJECTIONS_MAX {
-                cache.remove(0);
-            }
-            cache.push(TypedChunk { columns: wanted.to_vec(), chunk: chunk.clone(), memory: sizes.iter().sum() });
-        }
+        let chunk = Chunk::new(0, self.rows, columns.collect());
+        let mut cache = self.cache();
+        let excess = cache.len().saturating_sub(TYPED_COLUMNS_MAX.max(wanted.len()));
+        cache.drain(..excess);
         chunk
+    }
+
+    fn cache(&self) -> MutexGuard<'_, Vec<TypedColumn>> {
+        self.typed.lock().expect("nothing panics under the lock")
+    }
+
+    fn typed_column(&self, source: Source, target: Target) -> Column {
+        let find = |cache: &mut [TypedColumn]| {
+            let index = cache.iter().position(|cached| cached.source == source && cached.target == target)?;
+            cache[index..].rotate_left(1);
+            cache.last().map(|cached| cached.column.clone())
+        };
+        if let Some(column) = find(self.cache().as_mut_slice()) {
+            return column;
+        }
+        let (column, memory) = match self.field(source) {
+            Some(field) => field.column(target, self.rows),
+            None => StoredField::default().column(target, self.rows),
+        };
+        let mut cache = self.cache();
+        // Another query may have converted it meanwhile.
+        if let Some(column) = find(cache.as_mut_slice()) {
+            return column;
+        }
+        cache.push(TypedColumn { source, target, column: column.clone(), memory });
+        column
     }
 
     fn key_column(&self, deleted: Option<&Selection>) -> Column {
@@ -324,7 +336,6 @@ impl Segment {
     }
 
     pub fn memory(&self) -> usize {
-        let cache = self.projections.lock().expect("nothing panics under the lock");
-        self.memory + cache.iter().map(|cached| cached.memory).sum::<usize>()
+        self.memory + self.cache().iter().map(|cached| cached.memory).sum::<usize>()
     }
 }
