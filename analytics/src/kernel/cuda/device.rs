@@ -6,7 +6,7 @@
 //! ```
 //!
 //! `cudarc` panics on a missing symbol. So the driver's version is checked first, and only functions of CUDA 12.0 are
-//! called. The bindings are those of CUDA 13, which know the newer error codes and the name `libnvrtc.so.13`.
+//! called. The bindings are those of CUDA 13, which know the newer error codes.
 //!
 //! **Invariant.** A `Driver` is created and used by one thread. A launch waits for all earlier uploads, and a free
 //! for all earlier launches. Both wait on the device; the host waits once for a scan, when it reads the output.
@@ -133,7 +133,7 @@ impl Staging {
         let mut done = 0;
         while done < words.len() {
             if self.filled == STAGING_WORDS {
-                if let Some(other) = self.transferred.replace(self.stream.record_event(None)?) {
+                if let Some(other) = self.transferred.replace(timestamp(&self.stream)?) {
                     other.synchronize()?;
                 }
                 self.buffers.swap(0, 1);
@@ -197,8 +197,11 @@ fn open_failed(error: DriverError) -> String {
 ///
 /// A cubin comes first, because a driver refuses the PTX of an NVRTC newer than itself. PTX serves devices newer than
 /// the NVRTC.
-fn probe_compiler(context: &Arc<CudaContext>, (major, minor): (i32, i32)) -> Result<(Nvrtc, String), String> {
-    let nvrtc = Nvrtc::open()?;
+fn probe_compiler(
+    nvrtc: Nvrtc,
+    context: &Arc<CudaContext>,
+    (major, minor): (i32, i32),
+) -> Result<(Nvrtc, String), String> {
     let probe = |arch: String| {
         let (image, _) = nvrtc.compile(PROBE, &arch, &[])?;
         context.load_module(Ptx::from_binary(image)).and_then(|module| module.load_function("scan")).map_err(text)?;
@@ -243,7 +246,7 @@ impl Driver {
             memory: BTreeMap::new(),
             kernels: BTreeMap::new(),
             embedded: None,
-            compiler: probe_compiler(&context, capability),
+            compiler: Nvrtc::find(|nvrtc| probe_compiler(nvrtc, &context, capability)),
             times: Vec::new(),
             last_blocks: 0,
             multiprocessors: u32::try_from(processors).unwrap_or(1),
@@ -295,9 +298,9 @@ impl Driver {
     }
 }
 
-/// Records a timing event on a stream.
+/// Records a timing event on a stream. A thread that waits for it sleeps; by default it would spin.
 fn timestamp(stream: &CudaStream) -> Result<CudaEvent, DriverError> {
-    stream.record_event(Some(sys::CUevent_flags::CU_EVENT_DEFAULT))
+    stream.record_event(Some(sys::CUevent_flags::CU_EVENT_BLOCKING_SYNC))
 }
 
 fn elapsed(begin: &CudaEvent, end: &CudaEvent) -> Result<Duration, DriverError> {
@@ -332,7 +335,7 @@ impl Device for Driver {
     }
 
     fn compiler(&self) -> Result<String, String> {
-        let (Nvrtc { version: (major, minor) }, arch) = self.compiler.clone()?;
+        let (Nvrtc { version: (major, minor), .. }, arch) = self.compiler.clone()?;
         Ok(format!("NVRTC {major}.{minor} for {arch}"))
     }
 

@@ -35,13 +35,18 @@ const CASES: [Case; 9] = [
 
 /// Runs each case in a child process, which finds it again by the name of the calling test.
 fn run_on_mock(cases: &[Case]) {
+    run_with_nvrtc_names(&nvrtc::LIBRARY_NAMES, cases);
+}
+
+/// The same, with a mock NVRTC under only these names.
+fn run_with_nvrtc_names(names: &[&str], cases: &[Case]) {
     if let Ok(case) = std::env::var("MOCK_CASE") {
         return cases[case.parse::<usize>().unwrap()].1();
     }
     for (case, (versions, _)) in cases.iter().enumerate() {
         let Ok(driver) = MockDriver::new().inspect_err(|reason| println!("SKIPPED: {reason}")) else { return };
         if versions[2] != INSTALLED {
-            driver.mock_nvrtc().unwrap();
+            names.iter().for_each(|name| driver.mock_nvrtc(name).unwrap());
         } else if let Err(reason) = nvrtc::Nvrtc::open() {
             return println!("SKIPPED: {reason}; .ci/run installs one");
         }
@@ -71,6 +76,7 @@ struct Counters {
     pool_bytes: u64,
     last_blocks: u64,
     last_shared_bytes: u64,
+    launches: u64,
 }
 
 #[expect(unsafe_code, reason = "sound: the mock's function has this signature, and the device thread is idle")]
@@ -81,6 +87,19 @@ fn counters() -> Counters {
 #[test]
 fn driver_device_and_nvrtc_versions_are_handled() {
     run_on_mock(&CASES);
+}
+
+#[test]
+fn unusable_nvrtc_does_not_hide_a_usable_one() {
+    fn case() {
+        let compiler = open().unwrap().stats().compiler;
+        assert!(compiler.starts_with("NVRTC 12."), "{compiler}");
+    }
+    if std::env::var("MOCK_CASE").is_err() && !nvrtc::Nvrtc::open().is_ok_and(|nvrtc| nvrtc.version.0 == 12) {
+        return println!("SKIPPED: it needs NVRTC 12; .ci/run installs one");
+    }
+    // One that is too old, and one that is too new for the driver.
+    run_with_nvrtc_names(&["libnvrtc.so", "libnvrtc.so.13"], &[([129, 75, 118], case), ([129, 75, 130], case)]);
 }
 
 #[test]

@@ -152,7 +152,7 @@ impl Device for Emulated {
 
     fn compiler(&self) -> Result<String, String> {
         match self.nvrtc {
-            Some(Nvrtc { version: (major, minor) }) => Ok(format!("NVRTC {major}.{minor} for {OLDEST_ARCH}")),
+            Some(Nvrtc { version: (major, minor), .. }) => Ok(format!("NVRTC {major}.{minor} for {OLDEST_ARCH}")),
             None if self.emulator.has_compiler => Ok("emulated, without NVRTC".to_owned()),
             None => Err("no compiler is emulated".to_owned()),
         }

@@ -154,7 +154,7 @@ fn analyst_queries_assemble_for_every_architecture_without_spills() {
     let mut found = Vec::new();
     for (name, ptx, registers_max) in modules {
         std::fs::write(directory.path().join("kernel.ptx"), ptx).unwrap();
-        for arch in ["sm_75", "sm_80", "sm_86", "sm_89", "sm_90"] {
+        for arch in ["sm_75", "sm_80", "sm_86", "sm_89", "sm_90", "sm_100", "sm_120"] {
             let arguments = ["--verbose", "--warning-as-error", "--fmad=false", "--gpu-name", arch, "kernel.ptx"];
             let output = Command::new(&ptxas).args(arguments).current_dir(directory.path()).output().unwrap();
             let log = String::from_utf8_lossy(&output.stderr);

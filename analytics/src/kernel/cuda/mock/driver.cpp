@@ -27,13 +27,13 @@ static int setting(const char* name, int otherwise) {
 // Mirrors `Counters` in `driver_tests.rs`.
 static struct {
     ptx::Counters kernels;
-    u64 contexts, synchronizations, pool_growths, pool_bytes, last_blocks, last_shared_bytes;
+    u64 contexts, synchronizations, pool_growths, pool_bytes, last_blocks, last_shared_bytes, launches;
 } counters;
 
 // Work that is run once.
 struct Task { virtual void run() = 0; virtual ~Task() {} };
 struct Stream { std::vector<Task*> tasks; size_t done = 0; };
-struct Event { Stream* stream; size_t position; };
+struct Event { Stream* stream; size_t position; bool is_blocking; };
 struct Module { std::string text; std::vector<ptx::Kernel*> kernels; };
 
 static std::vector<Stream*> streams;
@@ -136,10 +136,15 @@ Result cuStreamSynchronize(Stream* stream) { return synchronize(end_of(stream));
 Result cuStreamWaitEvent(Stream* stream, Event* event, unsigned) {
     return enqueue(stream, [recorded = *event] { run_until(recorded); });
 }
-Result cuEventCreate(Event** out, unsigned) { return set(out, new Event{}); }
+Result cuEventCreate(Event** out, unsigned flags) { return set(out, new Event{nullptr, 0, (flags & 1) != 0}); }
 Result cuEventDestroy_v2(Event* event) { delete event; return status(); }
-Result cuEventRecord(Event* event, Stream* stream) { return set(event, end_of(stream)); }
-Result cuEventSynchronize(Event* event) { return event->stream ? synchronize(*event) : status(); }
+Result cuEventRecord(Event* event, Stream* stream) {
+    return set(event, Event{stream, stream->tasks.size(), event->is_blocking});
+}
+Result cuEventSynchronize(Event* event) {
+    if (!event->is_blocking) die("the host spins on an event without CU_EVENT_BLOCKING_SYNC");
+    return event->stream ? synchronize(*event) : status();
+}
 Result cuEventElapsedTime(float* out, void*, void*) { return set(out, 1); }
 
 Result cuMemGetInfo_v2(size_t* free, size_t* total) { return set(free, (*total = MEMORY) - counters.pool_bytes); }
@@ -229,6 +234,7 @@ Result cuLaunchKernel(ptx::Kernel* kernel, unsigned blocks, unsigned, unsigned, 
                       unsigned shared, Stream* stream, char** arguments, void**) {
     // As on a device, a fault is reported by the calls that follow the launch.
     if (kernel->instructions.empty()) return enqueue(stream, [] { sticky = LAUNCH_FAILED; });
+    counters.launches++;
     counters.last_blocks = blocks;
     counters.last_shared_bytes = shared;
     return enqueue(stream, [=, param = std::string(arguments[0], kernel->param_bytes)]() mutable {

@@ -74,10 +74,10 @@ impl MockDriver {
         path
     }
 
-    /// Replaces NVRTC too, by one that has a version and compiles to nothing.
+    /// Adds an NVRTC library of this name, which has a version and compiles to nothing.
     #[cfg(test)]
-    pub(super) fn mock_nvrtc(&self) -> io::Result<()> {
-        std::os::unix::fs::symlink(LIBRARY_NAME, self.directory.path().join("libnvrtc.so"))
+    pub(super) fn mock_nvrtc(&self, name: &str) -> io::Result<()> {
+        std::os::unix::fs::symlink(LIBRARY_NAME, self.directory.path().join(name))
     }
 }
 
