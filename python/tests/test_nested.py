@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+import subprocess
 import textwrap
 import time
 from collections.abc import Callable
@@ -73,7 +74,15 @@ def test_plan_outlasts_a_split_and_drops_no_later_member(create: Create, kvctl: 
     planned = keyspace.dataset(nested=True)
     keyspace.put("c", '{"customer": {"city": "Oslo"}}')
     assert rows_of(planned.pinned().to_arrow()) == ROWS
-    kvctl("shard", "split", str(json.loads(planned.shards[0].ticket)["shard"]), "--at", "b")
+    deadline = time.monotonic() + 60
+    while True:
+        try:
+            kvctl("shard", "split", str(json.loads(planned.shards[0].ticket)["shard"]), "--at", "b")
+            break
+        except subprocess.CalledProcessError:
+            # A new shard serves before it may be split.
+            assert time.monotonic() < deadline
+            time.sleep(0.1)
     assert rows_of(planned.pinned().to_arrow()) == ROWS
     with pytest.raises(kvorum.InvalidRequest, match="`customer` has got new members"):
         planned.to_arrow()
