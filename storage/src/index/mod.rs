@@ -9,6 +9,7 @@ pub(crate) mod state;
 
 use crate::record;
 use std::{sync::Arc, time::Duration};
+use thiserror::Error;
 
 /// The term of every large hash, whose fields are not in its row. No text or number has it.
 pub const LARGE_HASH_TERM: &[u8] = &[0xff];
@@ -58,6 +59,17 @@ pub struct Indexing {
     pub step_rows_max: usize,
     /// The pause between two steps.
     pub step_pause: Duration,
+}
+
+/// Why an index does not serve a read, which then scans. The message follows the name of the index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+pub enum IndexRefusal {
+    #[error("is not built yet on this replica")]
+    NotBuilt,
+    #[error("does not serve a snapshot after so many writes")]
+    ManyChanges,
+    #[error("does not serve a snapshot from before the shard's split")]
+    BeforeSplit,
 }
 
 /// The rows of a replica that an index covers, including expired ones that are not removed yet.

@@ -3,21 +3,27 @@
 //! A few rows of terms that were not just written are read as a get is: without a write-back of the buffer, and
 //! validated as with a seqlock. Otherwise one engine view is pinned.
 //!
-//! **Invariant.** All rows are from one log position, and include every live row with one of the terms. Others appear
-//! only through a collision of hashes.
+//! An index holds only the present. A row that had a term at an earlier moment either still has it or has changed
+//! since, so a lookup in the past adds the changed keys to those of the index, and reads them all at that moment.
+//!
+//! **Invariant.** All rows are from one log position or moment, and include every live row with one of the terms.
+//! Others appear only through a collision of hashes, or because they have changed since the moment.
 
 use crate::{
-    cp_shard::{CpShard, Row, ScanRange, ShardSpec},
+    cp_shard::{CpShard, PastView, Row, ScanRange, ShardSpec},
     engine::{ColumnFamily, Cursor, Direction, View},
     entry::Entry,
     error::StorageError,
-    index::state::{Definition, IndexState, Stage},
+    index::{
+        IndexRefusal,
+        state::{Definition, IndexState, Stage},
+    },
     keys,
 };
 use bytes::Bytes;
-use kvorum_api::{LogPosition, PlacementRange};
+use kvorum_api::{LogPosition, PlacementRange, ShardId};
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
 };
 
@@ -27,6 +33,13 @@ const UNPINNED_BYTES_MAX: usize = 1 << 20;
 
 /// How often such a read is tried while batches overlap it.
 const UNPINNED_ATTEMPTS: usize = 3;
+
+/// A changed key is taken to cost as much as scanning this many rows.
+const ROWS_PER_CHANGE: u64 = 4;
+
+/// The changes that a lookup in the past accepts in the smallest shard, and in the largest.
+const CHANGES_MIN: u64 = 4_096;
+const CHANGES_MAX: u64 = 65_536;
 
 /// The candidate rows of a lookup.
 pub struct IndexScan {
@@ -62,14 +75,26 @@ impl IndexScan {
         Ok(rows)
     }
 
+    /// Skips the rows that come before `range`, which is what remains of the lookup's range. May block on disk I/O.
+    ///
+    /// # Errors
+    /// An engine error.
+    pub fn seek(&mut self, range: &ScanRange) -> Result<(), StorageError> {
+        let bounds = bounds_of(range);
+        self.rows.retain(|row| bounds.contains(&row.key));
+        match &mut self.rest {
+            Some(rest) => rest.keys.seek(&*rest.view, &bounds),
+            None => Ok(()),
+        }
+    }
+
     fn next_row(&mut self) -> Result<Option<Row>, StorageError> {
         if let Some(row) = self.rows.pop_front() {
             return Ok(Some(row));
         }
         let Some(rest) = &mut self.rest else { return Ok(None) };
         while let Some(key) = rest.keys.next()? {
-            let stored = rest.view.get(ColumnFamily::Data, &keys::data_key(rest.spec.keyspace, &key))?;
-            if let Some(row) = live_row(key, stored, rest.time_ms)? {
+            if let Some(row) = rest.row(key)? {
                 return Ok(Some(row));
             }
         }
@@ -81,7 +106,24 @@ struct PinnedRows {
     view: Arc<dyn View>,
     spec: ShardSpec,
     keys: CandidateKeys,
-    time_ms: u64,
+    time: ReadTime,
+}
+
+enum ReadTime {
+    Present { time_ms: u64 },
+    Past(Box<PastView>),
+}
+
+impl PinnedRows {
+    fn row(&self, key: Bytes) -> Result<Option<Row>, StorageError> {
+        match &self.time {
+            ReadTime::Present { time_ms } => {
+                let stored = self.view.get(ColumnFamily::Data, &keys::data_key(self.spec.keyspace, &key))?;
+                live_row(key, stored, *time_ms)
+            }
+            ReadTime::Past(past) => Ok(past.get(&key)?.map(|entry| Row { key, entry })),
+        }
+    }
 }
 
 /// One lookup in an index that is ready.
@@ -93,24 +135,36 @@ pub(super) struct IndexLookup<'a> {
     range: &'a ScanRange,
 }
 
-/// A merge of the keys that the index lists under each hash.
+/// A merge of the keys that the index lists under each hash, and of the changed keys.
 struct CandidateKeys {
+    shard: ShardId,
+    index: u64,
+    direction: Direction,
     /// Each cursor, by its next key and its hash.
     heads: BTreeMap<(Bytes, u64), Box<dyn Cursor>>,
-    is_reverse: bool,
+    /// Empty in a lookup of the present.
+    changed: BTreeSet<Bytes>,
 }
 
 impl CandidateKeys {
     fn new(view: &dyn View, lookup: &IndexLookup<'_>) -> Result<Self, StorageError> {
-        let ScanRange { start, end, reverse, .. } = lookup.range;
-        let range = PlacementRange { start: start.clone(), end: end.clone() };
-        let direction = if *reverse { Direction::Reverse } else { Direction::Forward };
-        let mut candidates = CandidateKeys { heads: BTreeMap::new(), is_reverse: *reverse };
+        let mut candidates = CandidateKeys {
+            shard: lookup.shard.spec.shard,
+            index: lookup.definition.spec.id,
+            direction: if lookup.range.reverse { Direction::Reverse } else { Direction::Forward },
+            heads: BTreeMap::new(),
+            changed: BTreeSet::new(),
+        };
+        let bounds = bounds_of(lookup.range);
         for hash in &lookup.hashes {
-            let bounds = keys::index_term_range(lookup.shard.spec.shard, lookup.definition.spec.id, *hash, &range);
-            candidates.advance(*hash, view.cursor(ColumnFamily::Meta, bounds, direction))?;
+            candidates.open(view, *hash, &bounds)?;
         }
         Ok(candidates)
+    }
+
+    fn open(&mut self, view: &dyn View, hash: u64, bounds: &PlacementRange) -> Result<(), StorageError> {
+        let range = keys::index_term_range(self.shard, self.index, hash, bounds);
+        self.advance(hash, view.cursor(ColumnFamily::Meta, range, self.direction))
     }
 
     fn advance(&mut self, hash: u64, mut cursor: Box<dyn Cursor>) -> Result<(), StorageError> {
@@ -120,12 +174,35 @@ impl CandidateKeys {
         Ok(())
     }
 
+    fn seek(&mut self, view: &dyn View, bounds: &PlacementRange) -> Result<(), StorageError> {
+        self.changed.retain(|key| bounds.contains(key));
+        let behind: Vec<(Bytes, u64)> = self.heads.keys().filter(|(key, _)| !bounds.contains(key)).cloned().collect();
+        for head in behind {
+            self.heads.remove(&head);
+            self.open(view, head.1, bounds)?;
+        }
+        Ok(())
+    }
+
     fn next(&mut self) -> Result<Option<Bytes>, StorageError> {
-        let head = if self.is_reverse { self.heads.pop_last() } else { self.heads.pop_first() };
-        let Some(((key, hash), cursor)) = head else { return Ok(None) };
-        self.advance(hash, cursor)?;
+        let (head, changed) = match self.direction {
+            Direction::Forward => (self.heads.first_entry(), self.changed.first()),
+            Direction::Reverse => (self.heads.last_entry(), self.changed.last()),
+        };
+        let both = head.iter().map(|head| &head.key().0).chain(changed);
+        let first = if self.direction == Direction::Forward { both.min() } else { both.max() };
+        let Some(key) = first.cloned() else { return Ok(None) };
+        if let Some(head) = head.filter(|head| head.key().0 == key) {
+            let ((_, hash), cursor) = head.remove_entry();
+            self.advance(hash, cursor)?;
+        }
+        self.changed.remove(&key);
         Ok(Some(key))
     }
+}
+
+fn bounds_of(range: &ScanRange) -> PlacementRange {
+    PlacementRange { start: range.start.clone(), end: range.end.clone() }
 }
 
 /// The row, unless a scan at `time_ms` would hide it.
@@ -200,15 +277,38 @@ impl<'a> IndexLookup<'a> {
         let batches = shard.batches.count();
         let (view, state) = shard.pinned_rows()?;
         shard.indexes.indexes.lock().buffered.written_back(batches);
-        let state_key = keys::index_state_key(shard.spec.shard, self.definition.spec.id);
-        let Some(stored) = view.get(ColumnFamily::Meta, &state_key)? else { return Ok(None) };
-        let stored = IndexState::decode(stored)?;
         let position = state.applied.position;
-        if stored.stage != Stage::Ready || stored.definition != self.definition || stored.position != position {
+        if self.ready_state(&*view, position)?.is_none() {
             return Ok(None);
         }
         let keys = CandidateKeys::new(&*view, self)?;
-        let rest = PinnedRows { view, spec: shard.spec, keys, time_ms: state.logged_time_ms };
+        let time = ReadTime::Present { time_ms: state.logged_time_ms };
+        let rest = PinnedRows { view, spec: shard.spec, keys, time };
         Ok(Some(IndexScan { position, rows: VecDeque::new(), rest: Some(rest) }))
+    }
+
+    pub(super) fn run_at(&self, past: &PastView) -> Result<Result<IndexScan, IndexRefusal>, StorageError> {
+        let view = past.view.clone();
+        let position = past.position();
+        let Some(state) = self.ready_state(&*view, position)? else { return Ok(Err(IndexRefusal::NotBuilt)) };
+        let changes_max = (state.counts.rows / ROWS_PER_CHANGE).clamp(CHANGES_MIN, CHANGES_MAX);
+        let changed = match past.changed_keys(&bounds_of(self.range), changes_max)? {
+            Ok(changed) => changed,
+            Err(refusal) => return Ok(Err(refusal)),
+        };
+        let keys = CandidateKeys { changed, ..CandidateKeys::new(&*view, self)? };
+        let rest = PinnedRows { view, spec: self.shard.spec, keys, time: ReadTime::Past(Box::new(past.clone())) };
+        Ok(Ok(IndexScan { position, rows: VecDeque::new(), rest: Some(rest) }))
+    }
+
+    /// The state of the index in a view that is at `position`; `None` unless it covers the rows of that view.
+    fn ready_state(&self, view: &dyn View, position: Option<LogPosition>) -> Result<Option<IndexState>, StorageError> {
+        let state_key = keys::index_state_key(self.shard.spec.shard, self.definition.spec.id);
+        let Some(stored) = view.get(ColumnFamily::Meta, &state_key)? else { return Ok(None) };
+        let stored = IndexState::decode(stored)?;
+        if stored.stage != Stage::Ready || stored.definition != self.definition || stored.position != position {
+            return Ok(None);
+        }
+        Ok(Some(stored))
     }
 }

@@ -21,12 +21,12 @@ mod writer;
 pub use lookup::IndexScan;
 pub(super) use writer::IndexWriter;
 
-use super::{CpShard, ScanRange};
+use super::{CpShard, PastView, ScanRange};
 use crate::{
     engine::{ColumnFamily, Direction, View},
     error::StorageError,
     index::{
-        IndexProgress, IndexSpec, Indexing, TermExtractor,
+        IndexProgress, IndexRefusal, IndexSpec, Indexing, TermExtractor,
         state::{Definition, IndexState, Stage},
     },
     keys::{self, MetaKind},
@@ -217,5 +217,22 @@ impl CpShard {
         self.check_unsealed()?;
         let Some(definition) = self.indexes.indexes.lock().ready(spec).cloned() else { return Ok(None) };
         IndexLookup::new(self, definition, terms, range).run()
+    }
+
+    /// As [`CpShard::lookup`], at a moment of this shard. The index may be younger than the moment.
+    ///
+    /// # Errors
+    /// An engine error.
+    pub fn lookup_at(
+        &self,
+        past: &PastView,
+        spec: &IndexSpec,
+        terms: &[Bytes],
+        range: &ScanRange,
+    ) -> Result<Result<IndexScan, IndexRefusal>, StorageError> {
+        let Some(definition) = self.indexes.indexes.lock().ready(spec).cloned() else {
+            return Ok(Err(IndexRefusal::NotBuilt));
+        };
+        IndexLookup::new(self, definition, terms, range).run_at(past)
     }
 }

@@ -8,19 +8,20 @@ use crate::{
     bounds::BoundSettings,
     command::{Command, Operation, Outcome, Settings},
     cp_shard::{
-        CpShard, Row, ScanRange, ShardSpec,
+        CpShard, IndexScan, Row, ScanRange, ShardSpec,
         suite::{
             Fixture, SPEC, TestReplica,
             collections::{commit_command, paged, small, step},
             delete,
-            history::transfer,
+            history::{keeping, scan_all, transfer},
             increment, put, put_ttl, settings,
             splits::seal,
         },
     },
     engine::{Buffer, BufferOptions, ColumnFamily, Direction, Engine, KeyRange, mem::MemDisk},
     entry::Entry,
-    index::{Extracted, IndexCounts, IndexSpec, Indexing, LARGE_HASH_TERM, TermExtractor},
+    history::Moment,
+    index::{Extracted, IndexCounts, IndexRefusal, IndexSpec, Indexing, LARGE_HASH_TERM, TermExtractor},
     keys::{self, MetaKind},
     pages::CollectionPut,
     txn::{Part, Step, Table, TxnCommand, TxnId, TxnOutcome},
@@ -137,6 +138,11 @@ fn look_up(shard: &CpShard, spec: &IndexSpec, terms: &[&'static str], range: &Sc
     }
 }
 
+fn has_term(row: &Row, terms: &[&str]) -> bool {
+    let value = row.entry.value.as_deref().unwrap_or_default();
+    terms.iter().any(|term| value.starts_with(term.as_bytes()))
+}
+
 /// Returns whether the index was ready.
 fn check_lookup(shard: &CpShard, spec: &IndexSpec, terms: &[&'static str], range: &ScanRange) -> bool {
     // Before the scan, which writes the buffer back.
@@ -145,10 +151,7 @@ fn check_lookup(shard: &CpShard, spec: &IndexSpec, terms: &[&'static str], range
     let Some(found) = found else { return false };
     let mut scan = shard.scan(range.clone()).expect("the engine works");
     let mut expected = scan.next(usize::MAX, usize::MAX).expect("the engine works");
-    expected.retain(|row| {
-        let value = row.entry.value.as_deref().unwrap_or_default();
-        terms.iter().any(|term| value.starts_with(term.as_bytes()))
-    });
+    expected.retain(|row| has_term(row, terms));
     assert_eq!(found, expected, "terms {terms:?} in {range:?}");
     true
 }
@@ -263,6 +266,92 @@ fn index_answers_as_a_scan_under_writes_power_losses_and_installs() {
         answered += run_seed(seed);
     }
     assert!(answered > 300, "only {answered} lookups found the index ready");
+}
+
+const HOUR_MS: u64 = 3_600_000;
+
+/// The candidates for the terms `a` and `1` at a stamp that the shard keeps.
+fn look_up_at(shard: &CpShard, stamp: Stamp, range: &ScanRange) -> Result<IndexScan, IndexRefusal> {
+    let past = shard.read_at(Moment { stamp, hold: None }).expect("the engine works").expect("the stamp is kept");
+    shard.lookup_at(&past, &spec(1), &["a".into(), "1".into()], range).expect("the engine works")
+}
+
+#[test]
+fn index_answers_as_a_scan_at_every_moment() {
+    let mut compared_rows = 0;
+    for seed in 0..20 {
+        let mut rng = Rng(seed);
+        let mut leader_fixture = BufferedFixture::default();
+        let mut follower_fixture = BufferedFixture::default();
+        let mut leader = TestReplica::with_settings(&mut leader_fixture, keeping(HOUR_MS));
+        let mut follower = TestReplica::empty(&mut follower_fixture);
+        let mut prepared = Vec::new();
+        let mut stamps = Vec::new();
+        for _ in 0..60 {
+            leader.time_ms += rng.below(15);
+            write(&mut leader, &mut rng, &mut prepared);
+            stamps.push(leader.state().last_version.stamp);
+            follower.log.extend_from_slice(&leader.log[follower.log.len()..]);
+            match rng.below(20) {
+                0 => transfer(&leader.shard, &follower.shard),
+                1 => follower.lose_power(),
+                _ => {}
+            }
+            follower.shard.set_indexes(&[spec(1)], &indexing());
+            follower.replay(4);
+            follower.shard.sweep_history().unwrap();
+            finish_build(&follower.shard);
+            for stamp in stamps.iter().copied().rev().step_by(3) {
+                // A load has raised the floor.
+                let Ok(past) = follower.shard.read_at(Moment { stamp, hold: None }).unwrap() else { break };
+                let mut range = ScanRange { reverse: rng.below(2) == 0, ..ScanRange::default() };
+                let mut scan = look_up_at(&follower.shard, stamp, &range).unwrap();
+                if range.reverse {
+                    range.end = Some(rng.key().into());
+                } else {
+                    range.start = rng.key().into();
+                }
+                scan.seek(&range).unwrap();
+                let mut expected = scan_all(&past, &range, 100);
+                expected.retain(|row| has_term(row, &["a", "1"]));
+                for mut scan in [scan, look_up_at(&follower.shard, stamp, &range).unwrap()] {
+                    let mut found = scan.next(usize::MAX, usize::MAX).unwrap();
+                    found.retain(|row| has_term(row, &["a", "1"]));
+                    assert_eq!(found, expected, "seed {seed} at {stamp} in {range:?}");
+                }
+                compared_rows += expected.len();
+            }
+        }
+    }
+    assert!(compared_rows > 500, "only {compared_rows} rows were compared");
+}
+
+#[test]
+fn lookup_in_the_past_reads_only_matches_and_changes_or_is_refused() {
+    let mut fixture = BufferedFixture::default();
+    let mut replica = TestReplica::with_settings(&mut fixture, keeping(HOUR_MS));
+    let count = |shard: &CpShard, stamp: Stamp| {
+        look_up_at(shard, stamp, &ScanRange::default()).map(|mut scan| scan.next(usize::MAX, 100).unwrap().len())
+    };
+    replica.write_ok(vec![put("k1", "a"), put("k2", "a"), put("k3", "b"), put("k4", "b")]);
+    let first = replica.state().last_version.stamp;
+    replica.write_ok(vec![delete("k1"), put("k0", "a")]);
+    replica.shard.set_indexes(&[spec(1)], &indexing());
+    assert_eq!(count(&replica.shard, first), Err(IndexRefusal::NotBuilt));
+    finish_build(&replica.shard);
+    assert_eq!(count(&replica.shard, first), Ok(2));
+    for _ in 0..42 {
+        replica.write_ok((0..100).map(|number| put(&format!("z{number}"), "b")).collect());
+    }
+    assert_eq!(count(&replica.shard, first), Err(IndexRefusal::ManyChanges));
+
+    let last = replica.state().last_version.stamp;
+    replica.apply(vec![seal("k5", 20)]);
+    let child = CpShard::open(replica.engine.clone(), ShardSpec { shard: ShardId(20), ..SPEC }).unwrap();
+    child.set_indexes(&[spec(1)], &indexing());
+    finish_build(&child);
+    assert_eq!(count(&child, first), Err(IndexRefusal::BeforeSplit));
+    assert_eq!(count(&child, last), Ok(2));
 }
 
 /// A shard with the rows `k000` to `k099`, whose term is `a`, and an index that is not built yet.

@@ -18,11 +18,15 @@ use super::{
     apply::steps::{RowSource, evaluate_steps, is_in_range},
 };
 use crate::{
-    codec::{history::decode_undo, pages::decode_page},
+    codec::{
+        history::{decode_undo, decode_undo_index},
+        pages::decode_page,
+    },
     engine::{ColumnFamily, Direction, View},
     entry::Entry,
     error::StorageError,
     history::{HistoryRefusal, Moment},
+    index::IndexRefusal,
     keys::{self, pages::Generation},
     pages::PageRead,
     txn::{Key, Part, Table, Target, Verdict},
@@ -30,12 +34,16 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{LogPosition, PlacementRange, Stamp};
 use scan::PastCursor;
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
+
+/// The memory of a set of changed keys, and that of a key in it without its own bytes.
+const CHANGED_BYTES_MAX: usize = 4 << 20;
+const CHANGED_KEY_BYTES: usize = 64;
 
 /// A shard as it was at one stamp. It pins an engine view, so its holder must bound its life.
 #[derive(Clone)]
 pub struct PastView {
-    view: Arc<dyn View>,
+    pub(super) view: Arc<dyn View>,
     spec: ShardSpec,
     stamp: Stamp,
     /// The state in the view, with the moment's time as its logged time.
@@ -153,6 +161,43 @@ impl PastView {
             return Err(StorageError::OutOfRange { epoch: settings.epoch });
         }
         Ok(evaluate_steps(&mut { self }, self.spec, &self.state, 0, &part.steps)?.verdict)
+    }
+
+    /// The placement keys of `range` that have changed since the moment, unless the shard has written more than
+    /// `undo_rows_max` undo rows since then.
+    pub(super) fn changed_keys(
+        &self,
+        range: &PlacementRange,
+        undo_rows_max: u64,
+    ) -> Result<Result<BTreeSet<Bytes>, IndexRefusal>, StorageError> {
+        let mut changed = BTreeSet::new();
+        let Some(own) = self.state.range().filter(|_| self.has_changed()) else { return Ok(Ok(changed)) };
+        // This leaves out the undo rows of pages.
+        let wanted = keys::history_range(self.spec.keyspace, &own.intersection(range));
+        let later = keys::undo_index_from(self.spec.shard, self.stamp.next());
+        let mut undo_index = self.view.cursor(ColumnFamily::Meta, later, Direction::Forward);
+        let mut undo_rows = 0;
+        let mut bytes = 0;
+        while let Some((_, value)) = undo_index.next()? {
+            let listed = decode_undo_index(value)?;
+            // It stands for the undo rows that the shard has inherited.
+            if listed.is_empty() {
+                return Ok(Err(IndexRefusal::BeforeSplit));
+            }
+            undo_rows += listed.len() as u64;
+            for undo_key in listed {
+                if wanted.contains(&undo_key)
+                    && let Some(key) = keys::undo_placement_key(&undo_key)
+                    && changed.insert(key)
+                {
+                    bytes += undo_key.len() + CHANGED_KEY_BYTES;
+                }
+            }
+            if undo_rows > undo_rows_max || bytes > CHANGED_BYTES_MAX {
+                return Ok(Err(IndexRefusal::ManyChanges));
+            }
+        }
+        Ok(Ok(changed))
     }
 
     /// The row that a key had, even if expired.
