@@ -5,12 +5,12 @@ use bytes::Bytes;
 use kvorum_api::ReadError;
 use kvorum_storage::{
     CpShard,
-    cp_shard::{IndexScan, ScanRange},
-    index::IndexSpec,
+    cp_shard::{IndexScan, PastView, ScanRange},
+    index::{IndexRefusal, IndexSpec},
 };
 use std::sync::Arc;
 
-/// Looks up terms in the rows that a replica has now. Pass a read barrier first, for the level.
+/// Looks up terms in the rows of a replica. Pass a read barrier first, for the level.
 #[derive(Clone)]
 pub struct IndexReader(pub(crate) Arc<CpShard>);
 
@@ -33,5 +33,19 @@ impl IndexReader {
         range: &ScanRange,
     ) -> Result<Option<IndexScan>, ReadError> {
         self.0.lookup(index, terms, range).map_err(|error| to_read_error(self.0.spec().shard, error))
+    }
+
+    /// As [`IndexReader::lookup`], in this replica's view at a snapshot.
+    ///
+    /// # Errors
+    /// The engine's.
+    pub fn lookup_at(
+        &self,
+        past: &PastView,
+        index: &IndexSpec,
+        terms: &[Bytes],
+        range: &ScanRange,
+    ) -> Result<Result<IndexScan, IndexRefusal>, ReadError> {
+        self.0.lookup_at(past, index, terms, range).map_err(|error| to_read_error(self.0.spec().shard, error))
     }
 }
