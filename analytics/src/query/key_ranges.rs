@@ -54,7 +54,8 @@ pub(crate) fn is_exact(statement: &Statement) -> bool {
 
 /// An upper bound also admits keys above it, so it must not be one of several alternatives.
 fn is_expressed(syntax: &Syntax, admits_bounds: bool) -> bool {
-    let is_plain = |operand| literal(operand).is_some_and(|text| !text.contains("\\x"));
+    let may_have_escape = |text: &str| text.contains("\\x") || text.trim_end_matches('%').ends_with('\\');
+    let is_plain = |operand| literal(operand).is_some_and(|text| !may_have_escape(&text));
     let is_bounded = || of_condition(syntax, false).is_some();
     match bare(syntax) {
         Syntax::BinaryOp { left, op: BinaryOperator::Or, right } => {
@@ -154,11 +155,9 @@ fn compared(operator: Comparison, operand: &Syntax) -> Ranges {
     match operator {
         Comparison::Equal => Some(vec![keys_like(&text, false)]),
         Comparison::NotEqual => all_but(&text, false),
-        Comparison::GreaterOrEqual if !text.contains('\\') => Some(vec![KeyRange { end: None, ..key }]),
-        Comparison::Greater if !text.contains('\\') => Some(vec![KeyRange { start: key.end?, end: None }]),
-        Comparison::GreaterOrEqual | Comparison::Greater => {
-            Some(vec![KeyRange { start: text.split('\\').next()?.into(), end: None }])
-        }
+        // A key's text is never above its bytes.
+        Comparison::GreaterOrEqual => Some(vec![KeyRange { end: None, ..key }]),
+        Comparison::Greater => Some(vec![KeyRange { start: key.end?, end: None }]),
         Comparison::LessOrEqual => below(&text, key.end?),
         Comparison::Less => below(&text, key.start),
     }
@@ -317,6 +316,7 @@ mod tests {
             ("_key between 'b' and 'b/2'", ".xx.x"),
             ("'b' < _key", "..xxx"),
             ("_key <= 'b'", "xx..x"),
+            (r"_key > 'b\a'", "...xx"),
             ("_key = 'a' and _key = 'b'", "....."),
             ("_key = 'a' or n > 1", "xxxxx"),
             ("not _key = 'a'", ".xxxx"),
