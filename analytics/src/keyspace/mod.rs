@@ -16,6 +16,7 @@ pub(crate) mod decode;
 mod extractor;
 pub(crate) mod field;
 pub(crate) mod flat;
+mod key_limit;
 mod plan;
 mod segment;
 mod selection;
@@ -32,6 +33,7 @@ mod view;
 
 pub use decode::Projection;
 pub use extractor::{Extracted, Extractor};
+pub use key_limit::KeyLimit;
 pub use plan::{BoundQuery, Plan, parse_schema};
 pub use segment::RowKind;
 pub use selection::IndexCondition;

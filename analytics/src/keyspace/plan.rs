@@ -3,7 +3,7 @@
 //! **Invariant.** The same text and schema give the same columns in the same order on every node.
 
 use super::{
-    ColumnType, IndexCondition, KEY_COLUMN, Profile, Projection, STAR_COLUMN, Usage, Warning,
+    ColumnType, IndexCondition, KEY_COLUMN, KeyLimit, Profile, Projection, STAR_COLUMN, Usage, Warning,
     decode::{ColumnSpec, Decoder, NAME_BYTES_MAX},
     selection::Selector,
     star,
@@ -83,6 +83,7 @@ pub struct Plan {
     /// How many of the first declarations come from the schema.
     schema_columns: usize,
     selector: Arc<Selector>,
+    key_limit: Option<KeyLimit>,
     /// The last result of [`Plan::bind`]: all shards of a node usually request the same types.
     bound: Mutex<Option<Arc<BoundQuery>>>,
 }
@@ -176,6 +177,7 @@ impl Plan {
             declarations,
             schema_columns,
             selector,
+            key_limit: None,
             bound: Mutex::default(),
         })
     }
@@ -193,6 +195,14 @@ impl Plan {
             self.columns[*index].reference.is_only_computed = false;
         }
         Plan { bound: Mutex::default(), ..self }
+    }
+
+    /// The same query over shards that store their rows in the order of the keys, which may give it a
+    /// [key limit](Plan::key_limit).
+    #[must_use]
+    pub fn with_ordered_keys(mut self) -> Plan {
+        self.key_limit = KeyLimit::new(&self.statement, &self.selector);
+        self
     }
 
     /// The rules of its statement.
@@ -284,10 +294,16 @@ impl Plan {
         self.selector.row_limit
     }
 
+    /// For `ORDER BY _key … LIMIT`: what ends the read of a shard early. Each read takes a clone.
+    #[must_use]
+    pub fn key_limit(&self) -> Option<&KeyLimit> {
+        self.key_limit.as_ref()
+    }
+
     /// Whether it reads only some rows, which then decide the types alone.
     #[must_use]
     pub fn selects_rows(&self) -> bool {
-        self.selector.has_conditions() || self.row_limit().is_some()
+        self.selector.has_conditions() || self.row_limit().is_some() || self.key_limit.is_some()
     }
 
     /// Whether a row is within the [key ranges](Plan::key_ranges) and passes the [conditions on indexed

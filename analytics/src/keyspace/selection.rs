@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// A query with an early `LIMIT` reads at least this many rows of each shard, so that they show the columns' types.
-const LIMITED_ROWS_MIN: u64 = 1_000;
+pub(super) const LIMITED_ROWS_MIN: u64 = 1_000;
 
 /// `field = constant` or `field IN (constants)`, on a field that has an index.
 #[derive(Clone, Debug)]
@@ -153,6 +153,12 @@ impl Selector {
             RowKind::LargeHash => self.selects_key(key),
             RowKind::LargeArray => self.conditions.is_empty() && self.selects_key(key),
         }
+    }
+
+    /// Whether a selected row of this kind will fail the conditions, so that it must not use up a limit.
+    #[inline]
+    pub fn only_warns_of(&self, kind: RowKind) -> bool {
+        kind == RowKind::LargeHash && !self.conditions.is_empty()
     }
 
     /// The rows of a segment that are deleted or not selected. `sources` are those of the plan's columns.

@@ -171,8 +171,7 @@ impl Batch {
             self.builder.push_blank(self.keeps_keys);
             return;
         }
-        // A large hash will fail the conditions, so it must not use up the row limit.
-        if kind != RowKind::LargeHash || self.selector.conditions.is_empty() {
+        if !self.selector.only_warns_of(kind) {
             self.selected_rows += 1;
         }
         self.builder.push_as(&mut self.decoder, key, value, kind, self.keeps_keys);

@@ -28,7 +28,7 @@ pub struct KeyRange {
 }
 
 impl KeyRange {
-    fn contains(&self, key: &[u8]) -> bool {
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
         *self.start <= *key && self.end.as_deref().is_none_or(|end| key < end)
     }
 
@@ -49,7 +49,26 @@ pub(crate) fn of_statement(statement: &Statement) -> Ranges {
 
 /// Whether the filter has only conditions on the key, such that the matching rows are the first of the ranges.
 pub(crate) fn is_exact(statement: &Statement) -> bool {
-    statement.rules() == Rules::V5 && statement.conjuncts().into_iter().all(|it| is_expressed(it, true))
+    statement.rules() == Rules::V5 && exact_conjuncts(statement) == statement.conjuncts().len()
+}
+
+/// How many conditions of the filter hold for every UTF-8 key that is in the ranges and below the [`upper_bound`].
+pub(crate) fn exact_conjuncts(statement: &Statement) -> usize {
+    statement.conjuncts().into_iter().filter(|it| is_expressed(it, true)).count()
+}
+
+/// The lowest text above which a condition of the filter excludes all keys.
+pub(crate) fn upper_bound(statement: &Statement) -> Option<String> {
+    let bound = |syntax: &Syntax| match syntax {
+        Syntax::BinaryOp { left, op, right } => match comparison_of(op)? {
+            Comparison::Less | Comparison::LessOrEqual if is_key(left) => literal(right),
+            Comparison::Greater | Comparison::GreaterOrEqual if is_key(right) => literal(left),
+            _ => None,
+        },
+        Syntax::Between { expr, negated: false, high, .. } if is_key(expr) => literal(high),
+        _ => None,
+    };
+    statement.conjuncts().into_iter().filter_map(bound).min()
 }
 
 /// An upper bound also admits keys above it, so it must not be one of several alternatives.
@@ -163,7 +182,7 @@ fn compared(operator: Comparison, operand: &Syntax) -> Ranges {
     }
 }
 
-fn is_key(syntax: &Syntax) -> bool {
+pub(crate) fn is_key(syntax: &Syntax) -> bool {
     matches!(bare(syntax), Syntax::Identifier(name) if name.value == KEY_COLUMN)
 }
 
@@ -247,7 +266,8 @@ fn all_but(text: &str, is_prefix: bool) -> Ranges {
     union([Some([KeyRange { start: Vec::new(), end: Some(start) }].into_iter().chain(after).collect())])
 }
 
-fn matching(key: &[u8], is_prefix: bool) -> KeyRange {
+/// The range of one UTF-8 key, or of the keys that start with it.
+pub(crate) fn matching(key: &[u8], is_prefix: bool) -> KeyRange {
     let end = if is_prefix {
         // The last byte of UTF-8 is never 0xff.
         key.split_last().map(|(last, rest)| [rest, &[last + 1]].concat())
