@@ -84,8 +84,7 @@ async fn check_index(fixture: &Fixture) {
     assert_eq!((integers(&found), access(&found)), (vec![7, 1_021], ("index".into(), 2, 2)));
     let query = fixture.client.keyspace("hashed").query(format!("SELECT n WHERE {filter} ORDER BY n"));
     let past = query.at(ReadAt::NewSnapshot).await.unwrap();
-    assert_eq!((&past.rows, access(&past).0.as_str()), (&found.rows, "scan"));
-    assert!(past.shards[0].source_reason.contains("does not serve a snapshot"), "{past:?}");
+    assert_eq!((&past.rows, access(&past)), (&found.rows, access(&found)));
     let scanned = fixture.run("-k|hashed|scan|--where|email = ?|--param|7@x|--keys-only|-o|raw|--explain").await.ok();
     assert!(scanned.out == "u/0007\n" && scanned.err.contains("the index on `email`"), "{scanned:?}");
 
@@ -97,6 +96,17 @@ async fn check_index(fixture: &Fixture) {
     let mirrored = count().await;
     assert_eq!((integers(&mirrored), access(&mirrored).0.as_str()), (vec![USERS], "mirror"));
     assert_eq!(access(&numbers_where(fixture, "hashed", filter).await).0, "index");
+}
+
+async fn check_index_after_changes(fixture: &Fixture) {
+    let users = fixture.client.keyspace("hashed");
+    let snapshot = fixture.client.create_snapshot(["hashed"]).await.unwrap().id;
+    let taken = r#"{"n":-1,"email":"7@x"}"#;
+    fixture.put_all("hashed", &[("u/0007", r#"{"n":7,"email":"new"}"#), ("u/0001", taken), ("added", taken)]).await;
+    users.delete("u/0008").await.unwrap();
+    let query = users.query("SELECT n WHERE email IN ('7@x', '8@x', '9@x') ORDER BY n");
+    let past = query.at(snapshot).distribution(Distribution::RoundRobin).await.unwrap();
+    assert_eq!((integers(&past), access(&past)), (vec![7, 8, 9], ("index".into(), 2, 4)));
 }
 
 /// Transfers keep the sum of the accounts at 0, within each shard's keys and across both.
@@ -132,7 +142,45 @@ async fn conditions_on_keys_and_indexes_read_only_their_rows() {
     }
     check_ranges(&fixture).await;
     check_index(&fixture).await;
+    check_index_after_changes(&fixture).await;
     check_lookups_under_transfers(&fixture).await;
+}
+
+#[tokio::test]
+async fn order_by_key_reads_only_the_first_rows() {
+    let fixture = Fixture::start(1, "").await;
+    for (name, flags) in
+        [("cp", "--split-at u/0050 --columnar"), ("ap", "--mode ap --shard-by range"), ("spread", "--shard-by hash:2")]
+    {
+        load_users(&fixture, name, flags, 3_000).await;
+        let users = fixture.client.keyspace(name);
+        // It is stored last, and its text sorts first.
+        users.put(vec![0xff_u8], r#"{"n":-1,"plan":"free"}"#).await.unwrap();
+        let mut cases = vec![
+            ("ORDER BY _key LIMIT 2", [-1, 0]),
+            ("ORDER BY _key DESC LIMIT 2", [2_999, 2_998]),
+            ("ORDER BY _key DESC LIMIT 2 OFFSET 1010", [1_989, 1_988]),
+            ("WHERE _key > 'u/0048' ORDER BY _key LIMIT 2", [49, 50]),
+            ("WHERE _key < 'u/2500' ORDER BY _key DESC LIMIT 2", [2_499, 2_498]),
+        ];
+        if name == "cp" {
+            fixture.client.admin().create_index(name, "plan", "text").await.unwrap();
+            fixture.client.admin().wait_for_index(name, "plan", |_| {}).await.unwrap();
+            cases.push(("WHERE plan = 'free' ORDER BY _key LIMIT 2", [-1, 0]));
+            cases.push(("WHERE plan = 'free' AND _key > 'u/1500' ORDER BY _key LIMIT 2", [1_501, 1_502]));
+            cases.push(("WHERE plan = 'free' AND _key < 'u/1500' ORDER BY _key DESC LIMIT 2", [1_499, 1_498]));
+        }
+        for (clauses, expected) in cases {
+            let query = || users.query(format!("SELECT n {clauses}"));
+            let answer = query().await.unwrap();
+            assert_eq!(integers(&answer), expected, "{name}: {clauses}");
+            assert_eq!(access(&answer).2 < 1_100, name != "spread", "{name}: {clauses}: {answer:?}");
+            if name == "cp" {
+                let past = query().at(ReadAt::NewSnapshot).await.unwrap();
+                assert_eq!((&past.rows, access(&past)), (&answer.rows, access(&answer)), "{clauses}");
+            }
+        }
+    }
 }
 
 const SHOP: &[(&str, &str)] = &[

@@ -1,4 +1,4 @@
-//! A linearizable read through an index. Indexes hold only the present, so a snapshot would make it a scan.
+//! A linearizable read through an index, without the log entries and the hold that a snapshot costs.
 //!
 //! As for an aggregate, the shards are read at their present, and the rows are kept back until it is known that no
 //! transaction across shards committed meanwhile.

@@ -205,7 +205,6 @@ class Keyspaces:
             )
 
         if selection and selection.is_indexed:
-            # No index is used at a snapshot.
             answers = {"index": ask(self.indexed), "snapshot": ask(self.indexed, "now")}
         else:
             answers = {"scan": ask(self.scanned), "mirror": ask(self.mirrored)}

@@ -1,26 +1,28 @@
 //! Access paths: how a replica finds the rows of a task, by key, by ranges of keys, through an index, or by a scan.
 //!
-//! **Invariant.** Every path returns, in scan order and from one position, at least the rows that the plan selects. The
-//! sinks apply the selection itself, so the path never changes an answer.
+//! **Invariant.** Every path returns, in scan order and from one position, at least the rows that the plan selects and
+//! its key limit leaves. The sinks apply the selection itself, so the path never changes an answer.
 
 use super::{
     Pool,
-    shard::{Job, LocalShard, PAGE_BYTES, PAGE_ROWS, Task},
+    shard::{Job, LocalShard, Task},
+    spans::{RepairingScan, SpanCursor},
 };
 use bytes::Bytes;
 use kvorum_analytics::{
-    keyspace::Plan,
+    keyspace::{KeyLimit, Plan},
     query::{KeyRange, Rules},
 };
 use kvorum_api::{Mode, PlacementRange, ReadError, ReadLevel, Receipt, Sharding, limits::INDEX_TERMS_MAX};
 use kvorum_consensus::{
     feed::{FeedError, Point},
+    replicator::Rows as _,
     snapshot::SnapshotReader,
 };
 use kvorum_storage::{
     StorageError,
     cp_shard::{Row, ScanRange},
-    index::{IndexSpec, LARGE_HASH_TERM},
+    index::{IndexRefusal, IndexSpec, LARGE_HASH_TERM},
 };
 use std::sync::Arc;
 
@@ -35,7 +37,7 @@ pub enum AccessPath {
     Scan,
     /// It looked up single keys.
     Key,
-    /// It read the ranges that conditions on the key leave.
+    /// It read the ranges that conditions on the key, or its order and a limit, leave.
     Range,
     /// It looked up values in an index.
     Index,
@@ -180,8 +182,8 @@ impl Paths<'_> {
             };
             return Ok(Narrowed { source: Some(source), note: String::new() });
         }
-        let mut narrowed = self.look_up_index().await?;
-        if narrowed.source.is_none() && selection != KeySelection::All {
+        let mut narrowed = self.look_up_index(self.hull(&spans)).await?;
+        if narrowed.source.is_none() && (selection != KeySelection::All || self.task.plan.key_limit().is_some()) {
             narrowed.source = Some(Box::pin(self.prefetch(spans, AccessPath::Range)).await?);
         }
         Ok(narrowed)
@@ -194,7 +196,8 @@ impl Paths<'_> {
 
     fn range(&self) -> ScanRange {
         let keys_only = self.task.plan.reads_only_keys() && !matches!(self.task.job, Job::Filter { .. });
-        ScanRange { keys_only, ..self.shard.range.clone() }
+        let reverse = self.task.plan.key_limit().map_or(self.shard.range.reverse, KeyLimit::is_descending);
+        ScanRange { keys_only, reverse, ..self.shard.range.clone() }
     }
 
     /// Reads a few keys as gets; `None` if there are more, or a write came between two of them.
@@ -241,29 +244,49 @@ impl Paths<'_> {
         usable.min_by_key(|(_, terms)| terms.len())
     }
 
-    async fn look_up_index(&self) -> Result<Narrowed, ReadError> {
+    async fn look_up_index(&self, range: ScanRange) -> Result<Narrowed, ReadError> {
         let Some((index, terms)) = self.best_index() else { return Ok(Narrowed::default()) };
         let name = format!("the index on `{}`", index.field);
         let unused = |why: &str| Ok(Narrowed { source: None, note: format!("{name} {why}") });
-        let Barrier::Present(receipt) = self.barrier else { return unused("does not serve a snapshot") };
+        let (receipt, snapshot) = match self.barrier {
+            Barrier::Present(receipt) => (receipt, None),
+            Barrier::Snapshot(reader) => (reader.receipt(), Some(reader.clone())),
+            Barrier::NeedsRepair => return Ok(Narrowed::default()),
+        };
         if terms.len() > INDEX_TERMS_MAX {
             return unused(&format!("serves at most {INDEX_TERMS_MAX} values"));
         }
-        let not_built = "is not built yet on this replica";
-        let Some(reader) = self.shard.replicator.index_reader() else { return unused(not_built) };
+        let Some(reader) = self.shard.replicator.index_reader() else {
+            return unused(&IndexRefusal::NotBuilt.to_string());
+        };
         let index = index.clone();
         let mut terms: Vec<Bytes> = terms.iter().map(|term| Bytes::copy_from_slice(term)).collect();
         // The plan selects large hashes too, to warn that it cannot read them.
         terms.push(Bytes::from_static(LARGE_HASH_TERM));
-        let range = self.shard.range.clone();
+        let cursor = SpanCursor::new(vec![range.clone()], self.task.plan.key_limit().cloned());
         let unreadable = self.unreadable();
         let job = move || {
-            let Some(mut scan) = reader.lookup(&index, &terms, &range)? else { return Ok(None) };
+            let found = match snapshot {
+                Some(snapshot) => reader.lookup_at(snapshot.view(), &index, &terms, &range)?,
+                None => reader.lookup(&index, &terms, &range)?.ok_or(IndexRefusal::NotBuilt),
+            };
+            let mut scan = match found {
+                Ok(scan) => scan,
+                Err(refusal) => return Ok(Err(refusal)),
+            };
             let position = scan.position().unwrap_or_default();
-            let rows = first_pages(Box::new(move || scan.next(PAGE_BYTES, PAGE_ROWS).map_err(unreadable)))?;
-            Ok::<_, ReadError>(Some((rows, position)))
+            let pager = cursor.into_pager(move |span, bytes_max, rows_max| {
+                if let Some(span) = span {
+                    scan.seek(span).map_err(unreadable)?;
+                }
+                scan.next(bytes_max, rows_max).map_err(unreadable)
+            });
+            Ok::<_, ReadError>(Ok((first_pages(pager)?, position)))
         };
-        let Some((rows, position)) = self.pool.run(job).await? else { return unused(not_built) };
+        let (rows, position) = match self.pool.run(job).await? {
+            Ok(found) => found,
+            Err(refusal) => return unused(&refusal.to_string()),
+        };
         let source = Source { rows, receipt: Receipt { position, ..receipt.clone() }, path: AccessPath::Index };
         Ok(Narrowed { source: Some(source), note: name })
     }
@@ -279,6 +302,8 @@ impl Paths<'_> {
     async fn open(&self, spans: Vec<ScanRange>, path: AccessPath) -> Result<Source, ReadError> {
         let shard = self.shard;
         let hull = self.hull(&spans);
+        // Single keys are all read, as they are by gets.
+        let limit = if path == AccessPath::Key { None } else { self.task.plan.key_limit().cloned() };
         match self.barrier {
             Barrier::Present(receipt) => {
                 // Unlike `Replicator::scan`, these rows can be read on the low-priority pool.
@@ -292,7 +317,7 @@ impl Paths<'_> {
                 })?;
                 let receipt = receipt_at(receipt.clone(), snapshot.point.clone());
                 let unreadable = self.unreadable();
-                let pager = across(spans, move |span, bytes_max, rows_max| {
+                let pager = SpanCursor::new(spans, limit).into_pager(move |span, bytes_max, rows_max| {
                     if let Some(span) = span {
                         snapshot.seek(span);
                     }
@@ -304,7 +329,7 @@ impl Paths<'_> {
                 let receipt = reader.receipt().clone();
                 let reader = reader.clone();
                 let mut scan = None;
-                let pager = across(spans, move |span, bytes_max, rows_max| {
+                let pager = SpanCursor::new(spans, limit).into_pager(move |span, bytes_max, rows_max| {
                     if let Some(span) = span {
                         scan = Some(reader.scan(span));
                     }
@@ -313,7 +338,7 @@ impl Paths<'_> {
                 Ok(Source { rows: Rows::Pinned(pager), receipt, path })
             }
             Barrier::NeedsRepair => {
-                let rows = shard.replicator.scan(hull, self.task.level, shard.context.clone()).await?;
+                let rows = Box::new(RepairingScan::open(shard, self.task.level, hull, limit).await?);
                 let receipt = rows.receipt().clone();
                 let path = if path == AccessPath::Key { AccessPath::Range } else { path };
                 Ok(Source { rows: Rows::Repairing(rows), receipt, path })
@@ -335,30 +360,6 @@ impl Paths<'_> {
         let shard = self.shard.id;
         move |error| ReadError::Storage { shard, why: error.to_string() }
     }
-}
-
-/// Pages through the spans in turn. `read` starts the span that it is given, or else continues the last one.
-fn across(
-    spans: Vec<ScanRange>,
-    mut read: impl FnMut(Option<&ScanRange>, usize, usize) -> Result<Vec<Row>, ReadError> + Send + 'static,
-) -> Pager {
-    let mut index = 0;
-    let mut is_started = false;
-    Box::new(move || {
-        let mut page: Vec<Row> = Vec::new();
-        let mut bytes = 0;
-        while index < spans.len() && page.len() < PAGE_ROWS && bytes < PAGE_BYTES {
-            let span = if is_started { None } else { Some(&spans[index]) };
-            let rows = read(span, PAGE_BYTES - bytes, PAGE_ROWS - page.len())?;
-            is_started = !rows.is_empty();
-            if rows.is_empty() {
-                index += 1;
-            }
-            bytes += rows.iter().map(Row::bytes).sum::<usize>();
-            page.extend(rows);
-        }
-        Ok(page)
-    })
 }
 
 /// Reads ahead far enough to know whether the rows fit into one page.

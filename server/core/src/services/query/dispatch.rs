@@ -30,7 +30,7 @@ use kvorum_analytics::{
     result::ResultSet,
 };
 use kvorum_api::{
-    Feature, Mode, NodeId, PlacementRange, ReadAt, ReadLevel, Refused, Retry, ShardId, SnapshotId, live,
+    Feature, Mode, NodeId, PlacementRange, ReadAt, ReadLevel, Refused, Retry, ShardId, Sharding, SnapshotId, live,
     proto::{self, QueryDistribution, shard_query_request},
 };
 use kvorum_client::Failure;
@@ -152,7 +152,9 @@ impl PreparedQuery {
                 (parsed?, if support.is_ok() { Some(bindings) } else { None })
             }
         };
-        let plan = Arc::new(parsed.plan);
+        // A filtered scan has its own order and limit.
+        let may_stop_early = keyspace.sharding == Sharding::Range && !matches!(job, Job::Filter { .. });
+        let plan = Arc::new(if may_stop_early { parsed.plan.with_ordered_keys() } else { parsed.plan });
         let task = Task { plan, job, kinds: wire::kinds(&request.types)?, executor, level, at: None };
         Ok(PreparedQuery { queries, resolved, request, scan, task, bindings, constant: parsed.constant })
     }

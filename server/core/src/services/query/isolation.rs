@@ -10,7 +10,7 @@
 //! than the query. A replica that has just started cannot tell. The pass is then repeated at the present, whose
 //! receipts name exact positions.
 //!
-//! No index serves a snapshot, so a lookup takes one only if it may show part of a transaction.
+//! A snapshot costs log entries in every shard, so a lookup takes one only if it may show part of a transaction.
 //!
 //! **Invariant.** An answer that may not be of one moment has the scope `PerShard` or `Fallback`.
 
@@ -38,7 +38,7 @@ const SNAPSHOT_ATTEMPTS_MAX: u32 = 3;
 const FIRST_KEEP: Duration = Duration::from_secs(1);
 
 /// Passes that are repeated at the present because a replica cannot tell whether it was written, or
-/// because the query is a lookup: that is cheaper than opening a snapshot, which no index serves.
+/// because the query is a lookup: that is cheaper than opening a snapshot.
 const PRESENT_REPEATS_MAX: u32 = 3;
 
 /// A keyspace whose last write is older than this is taken to have none running.

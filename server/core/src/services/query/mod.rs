@@ -27,6 +27,7 @@ pub mod parse;
 mod pool;
 pub mod shard;
 mod sink;
+mod spans;
 pub mod wire;
 
 pub use budget::Budget;

@@ -307,7 +307,7 @@ impl ShardRunner {
         let fold = Fold::new(self.clone(), shard, task.clone());
         let is_fetched = source.as_ref().is_some_and(|source| matches!(source.rows, Rows::Fetched(_)));
         // A mirror does not keep its rows in scan order, so it has no first rows.
-        if is_fetched || task.plan.row_limit().is_some() {
+        if is_fetched || task.plan.row_limit().is_some() || task.plan.key_limit().is_some() {
             return self.read(paths, source, fold).await;
         }
         let rows = match from_mirror(shard, barrier, task.plan.clone()).await {
