@@ -144,6 +144,14 @@ impl<'a> GroupAccumulators<'a> {
         }
     }
 
+    /// As [`GroupAccumulators::add_fused`], for a sum of integers.
+    pub fn add_fused_integers(&mut self, rows: u64, sum: i128) {
+        self.rows[self.copies] += rows;
+        if let [Accumulator::Integer(_, sums)] = &mut self.sums[..] {
+            sums[self.copies] += sum;
+        }
+    }
+
     /// The accumulators for a fused loop over `rows` rows, and the number of copies per slot. `None` unless the only
     /// aggregate is an f64 sum.
     pub fn pairs(&mut self, rows: usize) -> Option<(&mut [Pair], usize)> {

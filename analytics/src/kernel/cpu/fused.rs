@@ -1,11 +1,12 @@
-//! Fused loops: the two most common query shapes, each as a single loop over a whole chunk.
+//! Fused loops: the most common query shapes, each as a single loop over a whole chunk.
 //!
 //! ```text
+//!   sum(x)                   four parts of the column side by side
 //!   sum(x) where k < c       codes ─compare─▶ mask in a register ─▶ sums of x            no mask in memory
 //!   sum(x) by k              code = index of a pair; sum and count are added at once     no indices in memory
 //! ```
 //!
-//! Both read two sequential streams, which suits hardware prefetching; batching would restart it for every batch.
+//! Each reads several sequential streams, which suits hardware prefetching; batching would restart it every batch.
 //!
 //! **Invariant.** Used only for columns without missing values in chunks without deleted rows. Everything else takes
 //! the general path, with the same result.
@@ -18,31 +19,112 @@ use super::{
 };
 use crate::{
     chunk::{Chunk, Encoding, Lanes, Packed},
-    query::{Expr, Function, Query},
-    value::ValueType,
+    query::{Comparison, Expr, Function, Query},
+    value::{Value, ValueType},
 };
 use std::ops::IndexMut;
 
 /// Independent accumulators per sum.
 const LANES: usize = 32;
 
-/// The raw f64 words of the summed column, if the query and chunk allow a fused loop.
-fn summed_words<'a>(query: &Query, chunk: &'a Chunk) -> Option<&'a [u64]> {
-    let [aggregate] = &query.aggregates[..] else { return None };
-    let Expr::Column { index, kind: ValueType::F64 } = aggregate.arguments.first()? else { return None };
-    let column = &chunk.columns()[*index];
-    let is_sum = matches!(aggregate.function, Function::Sum | Function::Average);
+/// The parts of one column that a plain sum reads side by side.
+const STREAMS: usize = 4;
+
+/// The words of a column, if it is not compressed and has no missing values.
+fn raw_words(chunk: &Chunk, index: usize) -> Option<&[u64]> {
+    let column = &chunk.columns()[index];
     match column.encoding() {
-        Encoding::Words(words) if is_sum && column.present().is_none() && chunk.deleted().is_none() => {
-            Some(&words[..chunk.rows()])
-        }
+        Encoding::Words(words) if column.present().is_none() => Some(&words[..chunk.rows()]),
         _ => None,
     }
 }
 
-/// The count and sum of `sum(x) where k < c`; `None` if the query has another shape or the chunk does not qualify.
-pub fn filtered_sum(level: Level, query: &Query, chunk: &Chunk) -> Option<(u64, f64)> {
+/// The raw words of the summed column, if it has the type `wanted` and the query and chunk allow a fused loop.
+fn summed_as<'a>(wanted: ValueType, query: &Query, chunk: &'a Chunk) -> Option<&'a [u64]> {
+    let [aggregate] = &query.aggregates[..] else { return None };
+    let Expr::Column { index, kind } = aggregate.arguments.first()? else { return None };
+    let is_sum = matches!(aggregate.function, Function::Sum | Function::Average);
+    if is_sum && *kind == wanted && chunk.deleted().is_none() { raw_words(chunk, *index) } else { None }
+}
+
+fn summed_words<'a>(query: &Query, chunk: &'a Chunk) -> Option<&'a [u64]> {
+    summed_as(ValueType::F64, query, chunk)
+}
+
+struct Unfiltered<'a>(&'a [u64]);
+
+impl Work for Unfiltered<'_> {
+    type Output = (u64, f64);
+
+    #[inline(always)]
+    fn work(self) -> (u64, f64) {
+        let mut sums = [[0.0_f64; LANES / STREAMS]; STREAMS];
+        let blocks = self.0.as_chunks::<{ LANES / STREAMS }>().0;
+        let steps = blocks.len() / STREAMS;
+        for step in 0..steps {
+            for (stream, sums) in sums.iter_mut().enumerate() {
+                for (sum, word) in sums.iter_mut().zip(&blocks[stream * steps + step]) {
+                    *sum += f64::from_bits(*word);
+                }
+            }
+        }
+        let total: f64 = sums.as_flattened().iter().sum();
+        (self.0.len() as u64, self.0[steps * LANES..].iter().fold(total, |total, word| total + f64::from_bits(*word)))
+    }
+}
+
+/// As [`filtered_sum`], for two columns of raw integers.
+pub fn filtered_integer_sum(level: Level, query: &Query, chunk: &Chunk) -> Option<(u64, i128)> {
     let Some(Expr::Compare { operator, left, right }) = &query.filter else { return None };
+    let Expr::Column { index, kind: ValueType::I64 | ValueType::Timestamp } = **left else { return None };
+    let Expr::Constant(Value::I64(constant) | Value::Timestamp(constant)) = **right else { return None };
+    let (low, high) = match operator {
+        Comparison::Equal => (constant, constant),
+        Comparison::NotEqual => (constant.wrapping_add(1), constant.wrapping_sub(1)),
+        Comparison::Less => (i64::MIN, constant.checked_sub(1)?),
+        Comparison::LessOrEqual => (i64::MIN, constant),
+        Comparison::Greater => (constant.checked_add(1)?, i64::MAX),
+        Comparison::GreaterOrEqual => (constant, i64::MAX),
+    };
+    let keys = raw_words(chunk, index)?;
+    let words = summed_as(ValueType::I64, query, chunk)?;
+    let width = high.wrapping_sub(low).cast_unsigned();
+    Some(run(level, FilteredIntegers { keys, low: low.cast_unsigned(), width, words }))
+}
+
+/// The range `low ..= low + width` may wrap around.
+struct FilteredIntegers<'a> {
+    keys: &'a [u64],
+    low: u64,
+    width: u64,
+    words: &'a [u64],
+}
+
+impl Work for FilteredIntegers<'_> {
+    type Output = (u64, i128);
+
+    #[inline(always)]
+    fn work(self) -> (u64, i128) {
+        let mut count = 0_u64;
+        // Sums of 32-bit halves cannot overflow within a chunk.
+        let mut lower = 0_u64;
+        let mut upper = 0_i64;
+        for (key, word) in self.keys.iter().zip(self.words) {
+            let mask = if key.wrapping_sub(self.low) <= self.width { u64::MAX } else { 0 };
+            let word = word & mask;
+            count = count.wrapping_sub(mask);
+            lower = lower.wrapping_add(word & 0xFFFF_FFFF);
+            upper = upper.wrapping_add(word.cast_signed() >> 32);
+        }
+        (count, (i128::from(upper) << 32) + i128::from(lower))
+    }
+}
+
+/// The count and sum of `sum(x)` or `sum(x) where k < c`; `None` if the query has another shape or the chunk does not
+/// qualify.
+pub fn filtered_sum(level: Level, query: &Query, chunk: &Chunk) -> Option<(u64, f64)> {
+    let Some(filter) = &query.filter else { return Some(run(level, Unfiltered(summed_words(query, chunk)?))) };
+    let Expr::Compare { operator, left, right } = filter else { return None };
     let (Expr::Column { index, .. }, Expr::Constant(value)) = (left.as_ref(), right.as_ref()) else { return None };
     let words = summed_words(query, chunk)?;
     let column = &chunk.columns()[*index];
