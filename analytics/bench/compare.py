@@ -67,7 +67,11 @@ CASES = {
     "group_16": ("v", None, "g16", 8.5),
     "group_10000": ("v", None, "g10000", 10),
     "group_sparse": ("v", None, "sparse", 16),
+    "select_1": ("v", "k < 21474836", None, 4),
+    "top_100": ("v", None, None, 8),
 }
+# The cases that return values instead of their sum: all, or this many of the largest.
+ROW_CASES = {"select_1": None, "top_100": 100}
 
 
 def spent_by_ours():
@@ -91,6 +95,11 @@ now = time.process_time if threads == 1 else time.perf_counter
 def ask_duckdb(case):
     value, where, group, _ = CASES[case]
     where = f"where {where}" if where else ""
+    if case in ROW_CASES:
+        order = f"order by {value} desc limit {ROW_CASES[case]}" if ROW_CASES[case] else ""
+        start = now()
+        values = database.execute(f"select {value} from t {where} {order}").fetchnumpy()[value]
+        return now() - start, [float(values.sum()), len(values)]
     text = f"select sum({value}) from t {where}"
     if group:
         text = f"select sum(s), count(*) from (select sum({value}) s from t {where} group by {group})"
@@ -107,7 +116,12 @@ def ask_polars(case, engine):
         lazy = lazy.filter(polars.col(name) < int(limit))
     # Small integers would wrap in Polars' own sum.
     column = polars.col(value) if value == "v" else polars.col(value).cast(polars.Int64)
-    lazy = lazy.group_by(group).agg(column.sum()) if group else lazy.select(column.sum())
+    if case not in ROW_CASES:
+        lazy = lazy.group_by(group).agg(column.sum()) if group else lazy.select(column.sum())
+    elif ROW_CASES[case]:
+        lazy = lazy.select(column.top_k(ROW_CASES[case]).sort(descending=True))
+    else:
+        lazy = lazy.select(column)
     start = now()
     result = lazy.collect(engine=engine)
     took = now() - start

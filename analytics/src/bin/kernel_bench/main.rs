@@ -26,7 +26,7 @@ use cases::{CASES, Row};
 use columns::Columns;
 use kvorum_analytics::{
     correlate::{Measure, Series, matrix_by_loop},
-    kernel::{Cpu, Kernel as _},
+    kernel::{Cpu, Kernel as _, RowScan, TopN},
     limits::Limits,
     load::{Options, load},
     query::{Query, Text},
@@ -138,6 +138,34 @@ fn query_by_name(name: &str) -> Option<(&'static str, Option<&'static str>, Opti
     })
 }
 
+/// The scan of a case that returns values of `column`: 1 % of them, or the largest 100.
+fn row_scan_by_name(name: &str, columns: &Columns, column: usize) -> Result<RowScan, Failure> {
+    if name == "top_100" {
+        let mut top = TopN::new(column, 100);
+        top.is_descending = true;
+        return Ok(RowScan::new(None, Some(top)));
+    }
+    let text = Text { aggregates: "count()", filter: Some("k < 21474836"), groups: None };
+    Ok(RowScan::new(Query::parse(text, columns.schema(), &Limits::default())?.filter, None))
+}
+
+/// Selects rows and fetches their values of an f64 column, in order if the scan ranks by it.
+fn fetch(cpu: &Cpu, scan: &RowScan, columns: &Columns, column: usize) -> Result<Vec<f64>, Failure> {
+    let (selections, _) = cpu.select_rows(scan, columns.chunks())?;
+    let mut values = Vec::new();
+    for (chunk, selected) in columns.chunks().iter().zip(&selections) {
+        // With the positions known, the cache misses overlap.
+        let rows: Vec<usize> = selected.iter().collect();
+        let column = &chunk.columns()[column];
+        values.extend(rows.iter().map(|row| f64::from_bits(column.pattern(*row))));
+    }
+    if let Some(top) = scan.top {
+        values.sort_unstable_by(|one, other| top.compare(&Value::F64(*one), &Value::F64(*other)));
+        values.truncate(top.rows);
+    }
+    Ok(values)
+}
+
 fn serve(directory: &Path, threads: usize) -> Result<(), Failure> {
     let columns = Columns::read(directory)?;
     let cpu = Cpu::new(threads);
@@ -153,6 +181,13 @@ fn serve(directory: &Path, threads: usize) -> Result<(), Failure> {
             "loop_filter_50" => {
                 let (sum, took) = timed(|| columns.plain_loop(1_073_741_824));
                 (took, sum.to_string())
+            }
+            "select_1" | "top_100" => {
+                let column = columns.schema().find("v").ok_or("no column `v`")?;
+                let scan = row_scan_by_name(&name, &columns, column)?;
+                let (values, took) = timed(|| fetch(&cpu, &scan, &columns, column));
+                let values = values?;
+                (took, format!("[{:?},{}]", values.iter().sum::<f64>(), values.len()))
             }
             name => {
                 let (aggregates, filter, groups) = query_by_name(name).ok_or_else(|| format!("no case `{name}`"))?;
