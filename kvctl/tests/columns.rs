@@ -52,6 +52,18 @@ fn query_runs_in_every_format_and_on_every_executor() {
 }
 
 #[test]
+fn top_rows_are_the_first_of_a_full_sort_on_every_executor() {
+    let all = format!("select carrier, distance from '{}' where origin = 'JFK' order by distance desc", sample());
+    let sorted = stdout_of(&["query", &all, "--as", "csv"]);
+    for executor in ["cpu", "scalar"] {
+        let top = kvctl(&["query", &format!("{all} limit 40"), "--as", "csv", "--executor", executor, "--explain"]);
+        let stderr = text(&top.stderr);
+        assert!(stderr.contains(&format!("executor  {executor}")) && stderr.contains("fetch"), "{stderr}");
+        assert!(text(&top.stdout).lines().eq(sorted.lines().take(41)), "{}", text(&top.stdout));
+    }
+}
+
+#[test]
 fn explain_goes_to_stderr_and_kept_columns_are_read_back() {
     let directory = tempfile::tempdir().unwrap();
     let kept = directory.path().join("flights.chunks").display().to_string();

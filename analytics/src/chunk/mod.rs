@@ -25,6 +25,7 @@ pub use column::{Column, Encoding, Zone, ZoneMap};
 pub use dictionary::Dictionary;
 pub use packed::{Lanes, Packed};
 pub use selection::Selection;
+pub(crate) use selection::set_bits;
 
 use std::sync::Arc;
 

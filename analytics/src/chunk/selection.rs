@@ -55,6 +55,18 @@ impl Selection {
         self.words[row / 64] >> (row % 64) & 1 == 1
     }
 
+    /// The selected rows, ascending.
+    pub fn iter(&self) -> impl Iterator<Item = usize> {
+        self.words.iter().enumerate().flat_map(|(index, word)| set_bits(*word).map(move |bit| index * 64 + bit))
+    }
+
+    /// The rows that are not selected.
+    pub(crate) fn complement(&self) -> Selection {
+        let mut others = Selection::all(self.rows);
+        others.words.iter_mut().zip(&self.words).for_each(|(other, word)| *other &= !word);
+        others
+    }
+
     /// Deselects `row`.
     pub fn remove(&mut self, row: usize) {
         assert!(row < self.rows, "row {row} of {}", self.rows);
@@ -93,6 +105,18 @@ impl Selection {
     pub fn words_mut(&mut self) -> &mut [u64] {
         &mut self.words
     }
+}
+
+/// The positions of the bits that are set, ascending.
+pub(crate) fn set_bits(mut word: u64) -> impl Iterator<Item = usize> {
+    std::iter::from_fn(move || {
+        if word == 0 {
+            return None;
+        }
+        let bit = word.trailing_zeros() as usize;
+        word &= word - 1;
+        Some(bit)
+    })
 }
 
 #[cfg(test)]

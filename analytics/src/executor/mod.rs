@@ -12,6 +12,8 @@
 
 mod cost;
 mod device;
+#[cfg(test)]
+mod row_tests;
 
 pub use crate::kernel::offload::{CheckError, DeviceStats};
 pub use cost::{Estimate, Rates};
@@ -20,14 +22,19 @@ use crate::{
     aggregate::Partial,
     chunk::Chunk,
     kernel::{
-        Cost, Cpu, Kernel, Scalar, ScanError,
+        Cost, Cpu, Kernel, RowScan, Scalar, ScanError,
         offload::{Forecast, Unsupported},
         pruned,
     },
+    keyspace::{BoundQuery, View},
     limits::Limits,
-    query::{Query, QueryError},
+    query::{
+        Program, Query, QueryError,
+        rows::{DeferredColumn, KernelInput, RowReader},
+    },
     result::ResultSet,
     schema::Schema,
+    value::Value,
 };
 use cost::CostModel;
 use device::LazyDevice;
@@ -115,6 +122,15 @@ struct State {
     /// Time that an open and warm device is estimated to have saved while the driver was not open.
     forgone: Duration,
     stats: ExecutorStats,
+}
+
+/// What a kernel is chosen for.
+#[derive(Clone, Copy)]
+struct Work<'a> {
+    query: &'a Query,
+    /// Set if it selects rows. Then `query` only gives the filter and the columns.
+    rows: Option<&'a RowScan>,
+    chunks: &'a [Arc<Chunk>],
 }
 
 /// The kernel to try first, and why.
@@ -222,11 +238,89 @@ impl Executor {
         limits: &Limits,
         clock: Clock<'_>,
     ) -> Result<(Partial, Explain), ExecuteError> {
+        self.run(Work { query, rows: None, chunks }, choice, clock, |kernel| kernel.scan(query, chunks, limits))
+    }
+
+    /// Runs a statement over `chunks`, and returns what [`Program::finish`] takes. If it has no aggregates, the kernel
+    /// selects rows, and only those are fetched.
+    ///
+    /// # Errors
+    /// As [`Executor::execute`].
+    pub fn execute_program(
+        &self,
+        program: &Program,
+        chunks: &[Arc<Chunk>],
+        choice: KernelChoice,
+        limits: &Limits,
+        clock: Clock<'_>,
+    ) -> Result<(Partial, Explain), ExecuteError> {
+        if program.selects_rows() {
+            return self.execute_rows(RowReader::new(program, chunks), choice, limits, clock);
+        }
+        let prepared = chunks.iter().map(|chunk| program.prepare(chunk)).collect::<Result<Vec<_>, _>>()?;
+        self.execute_partial(&prepared, program.query(), choice, limits, clock)
+    }
+
+    /// As [`Executor::execute_program`], over rows of a keyspace.
+    ///
+    /// # Errors
+    /// As [`Executor::execute`].
+    pub fn execute_view(
+        &self,
+        bound: &BoundQuery,
+        view: &View,
+        choice: KernelChoice,
+        limits: &Limits,
+        clock: Clock<'_>,
+    ) -> Result<(Partial, Explain), ExecuteError> {
+        let program = &bound.program;
+        let Some(index) = view.key_column().filter(|key| program.selects_rows() && !program.filters_by(*key)) else {
+            return self.execute_program(program, &view.chunks(&bound.kinds), choice, limits, clock);
+        };
+        // Building the key column sorts all keys, which takes far longer than the scan.
+        let chunks = view.without_column(index).chunks(&bound.kinds);
+        let read = |chunk: usize, row: usize| Value::Text(view.key(chunk, row, &mut String::new()).into());
+        let deferred = Some(DeferredColumn { index, read: &read });
+        self.execute_rows(RowReader { program, chunks: &chunks, deferred }, choice, limits, clock)
+    }
+
+    fn execute_rows(
+        &self,
+        reader: RowReader<'_>,
+        choice: KernelChoice,
+        limits: &Limits,
+        clock: Clock<'_>,
+    ) -> Result<(Partial, Explain), ExecuteError> {
+        let KernelInput { scan, chunks, omitted } = reader.kernel_input()?;
+        let query = scan.as_query();
+        let work = Work { query: &query, rows: Some(&scan), chunks: &chunks };
+        let (selections, mut explain) = self.run(work, choice, clock, |kernel| kernel.select_rows(&scan, &chunks))?;
+        for part in omitted {
+            if choice == KernelChoice::Cuda {
+                explain.fallbacks.push(format!("cuda: no kernel for {part}"));
+            } else {
+                explain.reason.push_str(&format!("; {part} ran on the CPU"));
+            }
+        }
+        let scanned = clock();
+        let partial = reader.fetch(selections, limits)?;
+        explain.stages.push(("fetch", clock().saturating_sub(scanned)));
+        Ok((partial, explain))
+    }
+
+    /// Chooses a kernel, passes it to `call`, and records what that took.
+    fn run<T>(
+        &self,
+        work: Work<'_>,
+        choice: KernelChoice,
+        clock: Clock<'_>,
+        call: impl Fn(&dyn Kernel) -> Result<(T, Cost), ScanError>,
+    ) -> Result<(T, Explain), ExecuteError> {
         let start = clock();
-        let Decision { kernel, reason, forecast } = self.choose(query, chunks, choice)?;
+        let Decision { kernel, reason, forecast } = self.choose(work, choice)?;
         let chosen = clock();
         let mut fallbacks = Vec::new();
-        let (partial, cost, executor) = self.scan(kernel, query, chunks, limits, &mut fallbacks)?;
+        let (output, cost, executor) = self.scan(kernel, call, &mut fallbacks)?;
         let took = clock().saturating_sub(chosen);
         let mut state = self.state();
         match (executor, forecast) {
@@ -237,22 +331,29 @@ impl Executor {
         }
         *(if executor == "cuda" { &mut state.stats.device_scans } else { &mut state.stats.cpu_scans }) += 1;
         let stages = vec![("choose", chosen.saturating_sub(start)), ("scan", took)];
-        Ok((partial, Explain { executor, reason, cost, stages, fallbacks }))
+        Ok((output, Explain { executor, reason, cost, stages, fallbacks }))
     }
 
-    fn choose(&self, query: &Query, chunks: &[Arc<Chunk>], choice: KernelChoice) -> Result<Decision<'_>, ExecuteError> {
+    fn choose(&self, work: Work<'_>, choice: KernelChoice) -> Result<Decision<'_>, ExecuteError> {
+        let selects_all = work.rows.is_some_and(|scan| scan.filter.is_none() && scan.top.is_none());
         let kernel: &dyn Kernel = match choice {
-            KernelChoice::Auto => return Ok(self.choose_by_cost(query, chunks)),
+            KernelChoice::Auto if selects_all => &self.cpu,
+            KernelChoice::Auto => return Ok(self.choose_by_cost(work)),
             KernelChoice::Scalar => &Scalar,
             KernelChoice::Cpu => &self.cpu,
             KernelChoice::Cuda => {
                 self.device.get_or_open().map_err(|reason| ExecuteError::NotThere { name: "cuda", reason })?
             }
         };
+        if selects_all && matches!(choice, KernelChoice::Auto | KernelChoice::Cuda) {
+            let reason = "nothing for a GPU to filter or rank".to_owned();
+            return Ok(Decision { kernel: &self.cpu, reason, forecast: None });
+        }
         Ok(Decision { kernel, reason: "it was asked for".to_owned(), forecast: None })
     }
 
-    fn choose_by_cost(&self, query: &Query, chunks: &[Arc<Chunk>]) -> Decision<'_> {
+    fn choose_by_cost(&self, work: Work<'_>) -> Decision<'_> {
+        let Work { query, chunks, .. } = work;
         let on_cpu = |reason| Decision { kernel: &self.cpu, reason, forecast: None };
         let opened = self.device.get();
         if let Some(Err(reason)) = &opened {
@@ -284,7 +385,7 @@ impl Executor {
             Ok(device) => device,
             Err(reason) => return on_cpu(format!("no GPU: {reason}")),
         };
-        let forecast = match forecast(device, query, chunks) {
+        let forecast = match forecast(device, work) {
             Ok(forecast) => forecast,
             Err(reason) => return on_cpu(format!("not on the GPU: {reason}")),
         };
@@ -299,18 +400,16 @@ impl Executor {
     }
 
     /// Tries `first`, then the CPU kernel, then the scalar one.
-    fn scan(
+    fn scan<T>(
         &self,
         first: &dyn Kernel,
-        query: &Query,
-        chunks: &[Arc<Chunk>],
-        limits: &Limits,
+        call: impl Fn(&dyn Kernel) -> Result<(T, Cost), ScanError>,
         fallbacks: &mut Vec<String>,
-    ) -> Result<(Partial, Cost, &'static str), ExecuteError> {
+    ) -> Result<(T, Cost, &'static str), ExecuteError> {
         let rest: [&dyn Kernel; 2] = [&self.cpu, &Scalar];
         for kernel in std::iter::once(first).chain(rest.into_iter().filter(|kernel| kernel.name() != first.name())) {
-            match kernel.scan(query, chunks, limits) {
-                Ok((partial, cost)) => return Ok((partial, cost, kernel.name())),
+            match call(kernel) {
+                Ok((output, cost)) => return Ok((output, cost, kernel.name())),
                 Err(ScanError::Query(error)) => return Err(error.into()),
                 Err(ScanError::Unable(reason)) => {
                     let mut state = self.state();
@@ -327,9 +426,13 @@ impl Executor {
 }
 
 /// A kernel that makes no forecast is charged its full upload.
-fn forecast(device: &dyn Kernel, query: &Query, chunks: &[Arc<Chunk>]) -> Result<Forecast, Unsupported> {
+fn forecast(device: &dyn Kernel, work: Work<'_>) -> Result<Forecast, Unsupported> {
+    let Work { query, rows, chunks } = work;
     if let Some(offload) = device.offload() {
-        return offload.forecast(query, chunks);
+        return match rows {
+            Some(scan) => offload.forecast_rows(scan, chunks),
+            None => offload.forecast(query, chunks),
+        };
     }
     let upload_bytes = device.bytes_to_move(query, chunks);
     Ok(Forecast { upload_bytes, upload_bytes_amortized: upload_bytes, ..Forecast::default() })

@@ -48,6 +48,16 @@ pub struct Cost {
     pub chunks_read: u64,
 }
 
+impl Cost {
+    /// Adds the cost of other chunks.
+    pub(crate) fn include(&mut self, other: Cost) {
+        self.rows += other.rows;
+        self.bytes += other.bytes;
+        self.chunks_skipped += other.chunks_skipped;
+        self.chunks_read += other.chunks_read;
+    }
+}
+
 /// A scan failed.
 #[derive(Clone, Debug, Error)]
 pub enum ScanError {

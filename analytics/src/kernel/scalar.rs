@@ -98,5 +98,6 @@ mod tests {
     #[test]
     fn scalar_kernel_passes_the_suite() {
         suite::check(&Scalar);
+        suite::check_rows(&Scalar);
     }
 }

@@ -6,16 +6,17 @@
 
 pub use super::sample::chunks;
 
-use super::{Kernel, Scalar, ScanError, sample::difference};
+use super::{Kernel, RowScan, Scalar, ScanError, TopN, sample::difference};
 use crate::{
     aggregate::Partial,
-    chunk::{Builder, Cell, Chunk},
+    chunk::{Builder, Cell, Chunk, Column, Selection},
+    intern::mix,
     limits::Limits,
     query::{Query, QueryError, Text},
     schema::Schema,
-    value::Value,
+    value::{Value, ValueType},
 };
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 const AGGREGATES: [&str; 4] = [
     "count(), count(byte), sum(byte), sum(wide), min(wide), max(half), avg(byte), avg(x), sum(x), min(x), max(x)",
@@ -104,6 +105,7 @@ fn fused_paths_agree_with_scalar(kernel: &dyn Kernel) {
         (Some("half <> 5"), None),
         (Some("half < -5"), None),
         (Some("id <= 1000000"), None),
+        (None, None),
         (None, Some("id")),
         (None, Some("half")),
         (None, Some("sorted")),
@@ -111,6 +113,15 @@ fn fused_paths_agree_with_scalar(kernel: &dyn Kernel) {
     ] {
         for aggregates in ["sum(y)", "avg(y)", "sum(x)", "sum(y), count()"] {
             agrees_with_scalar(kernel, &schema, &chunks, Text { aggregates, filter, groups });
+        }
+    }
+    let (schema, chunks) = column(&[i64::MIN, -7, 0, 5, 6, 1 << 40, i64::MAX - 1, i64::MAX]);
+    for operator in ["=", "<>", "<", "<=", ">", ">="] {
+        for constant in [5, i64::MAX] {
+            let filter = format!("n {operator} {constant}");
+            for aggregates in ["sum(n)", "avg(n)"] {
+                agrees_with_scalar(kernel, &schema, &chunks, Text { aggregates, filter: Some(&filter), groups: None });
+            }
         }
     }
 }
@@ -197,7 +208,7 @@ fn empty_input_gives_empty_aggregates(kernel: &dyn Kernel) {
 /// A chunk with one integer column.
 fn column(numbers: &[i64]) -> (Schema, Vec<Arc<Chunk>>) {
     let schema = Schema::parse("n:i64").expect("the schema is valid");
-    let mut builder = Builder::new([crate::value::ValueType::I64]);
+    let mut builder = Builder::new([ValueType::I64]);
     for number in numbers {
         builder.push(0, Cell::Pattern(number.cast_unsigned()));
         builder.end_row();
@@ -246,4 +257,114 @@ fn overflows_and_limits_are_errors(kernel: &dyn Kernel) {
         "{}: {groups:?}",
         kernel.name()
     );
+}
+
+/// Runs the fixed cases of [`Kernel::select_rows`].
+///
+/// # Panics
+/// If the kernel disagrees, or does not support a case.
+pub fn check_rows(kernel: &dyn Kernel) {
+    let (schema, chunks) = chunks(9, &[2_113, 1, 64]);
+    for (which, filter) in row_filters().into_iter().enumerate() {
+        let top = top_n(which % schema.len(), [1, 10, 300][which % 3], which);
+        for top in [None, Some(top)] {
+            selects_right_rows(kernel, &row_scan(filter, top, &schema), &chunks);
+        }
+    }
+    selects_right_rows(kernel, &row_scan(FILTERS[1], Some(TopN::new(0, 1)), &schema), &[]);
+    hostile_numbers_are_ranked(kernel);
+    overflow_in_any_live_row_fails_a_selection(kernel);
+}
+
+/// Runs one random case of [`Kernel::select_rows`] for each seed.
+///
+/// # Panics
+/// As [`check_rows`].
+pub fn check_row_seeds(kernel: &dyn Kernel, seeds: Range<u64>) {
+    let (schema, chunks) = chunks(10, &[300, 2_100, 65, 700]);
+    let filters = row_filters();
+    for seed in seeds {
+        let draw = |choice: u64, below: usize| mix(mix(seed) ^ choice) as usize % below;
+        let rows = 1 + draw(1, [3, 40, 400, 4_000][draw(2, 4)]);
+        let top = if draw(3, 8) == 0 { None } else { Some(top_n(draw(4, schema.len()), rows, draw(5, 4))) };
+        selects_right_rows(kernel, &row_scan(filters[draw(6, filters.len())], top, &schema), &chunks[draw(7, 3)..]);
+    }
+}
+
+/// A device need not compare two text columns.
+fn row_filters() -> Vec<Option<&'static str>> {
+    FILTERS.into_iter().filter(|filter| *filter != Some("name < place")).collect()
+}
+
+/// The two lowest bits of `order` give the direction and the place of missing values.
+fn top_n(column: usize, rows: usize, order: usize) -> TopN {
+    TopN { column, rows, is_descending: order & 1 != 0, nulls_first: order & 2 != 0 }
+}
+
+fn row_scan(filter: Option<&str>, top: Option<TopN>, schema: &Schema) -> RowScan {
+    RowScan::new(parse(Text { aggregates: "count()", filter, groups: None }, schema).filter, top)
+}
+
+fn selects_right_rows(kernel: &dyn Kernel, scan: &RowScan, chunks: &[Arc<Chunk>]) {
+    let case = format!("{} on {scan:?}", kernel.name());
+    let (found, _) = kernel.select_rows(scan, chunks).unwrap_or_else(|error| panic!("{case}: {error}"));
+    let (passing, _) = Scalar.select_rows(&RowScan::new(scan.filter.clone(), None), chunks).expect("no overflow");
+    let Some(top) = scan.top else {
+        assert_eq!(found, passing, "{case}");
+        return;
+    };
+    assert!(found.iter().map(Selection::rows).eq(chunks.iter().map(|chunk| chunk.rows())), "{case}");
+    let value = |chunk: usize, row: usize| chunks[chunk].columns()[top.column].get(row);
+    let sorted = |among: Range<usize>| {
+        let mut values: Vec<Value> = Vec::new();
+        for chunk in among {
+            values.extend(passing[chunk].iter().map(|row| value(chunk, row)));
+        }
+        values.sort_by(|one, other| top.compare(one, other));
+        values
+    };
+    let of_all = sorted(0..chunks.len());
+    for (chunk, found) in found.iter().enumerate() {
+        let of_chunk = sorted(chunk..chunk + 1);
+        for row in 0..found.rows() {
+            let is_top = |values: &[Value]| {
+                let last = values.get(top.rows - 1);
+                passing[chunk].contains(row) && last.is_none_or(|last| top.compare(&value(chunk, row), last).is_le())
+            };
+            if found.contains(row) {
+                assert!(is_top(&of_chunk), "{case}: surplus row {row} of chunk {chunk}");
+            } else {
+                assert!(!is_top(&of_all), "{case}: lacks row {row} of chunk {chunk}");
+            }
+        }
+    }
+}
+
+fn hostile_numbers_are_ranked(kernel: &dyn Kernel) {
+    let floats = [f64::NAN, f64::NEG_INFINITY, f64::INFINITY, f64::MIN, 5e-324, -5e-324, 0.0].map(f64::to_bits);
+    let integers = [i64::MAX, i64::MIN, i64::MAX - 1, i64::MIN + 1, 1, -1, 0].map(i64::cast_unsigned);
+    for (kind, patterns) in [(ValueType::F64, floats), (ValueType::I64, integers)] {
+        // An index past the patterns is a missing value.
+        let chunk = |indices: &[usize]| {
+            let present: Vec<bool> = indices.iter().map(|index| *index < patterns.len()).collect();
+            let values = indices.iter().map(|index| patterns[index % patterns.len()]).collect();
+            Arc::new(Chunk::new(0, indices.len(), vec![Column::of_patterns(kind, values, Selection::of(&present))]))
+        };
+        let chunks = [chunk(&[7, 0, 1, 2, 3, 4, 5, 6, 7, 6]), chunk(&[0, 0]), chunk(&[7, 7]), chunk(&[1, 7])];
+        for rows in [1, 3, 6, 9, 12, usize::MAX] {
+            for order in 0..4 {
+                selects_right_rows(kernel, &RowScan::new(None, Some(top_n(0, rows, order))), &chunks);
+            }
+        }
+    }
+}
+
+fn overflow_in_any_live_row_fails_a_selection(kernel: &dyn Kernel) {
+    let (schema, mut chunks) = column(&[1, 2]);
+    chunks.extend(column(&[3, i64::MAX]).1);
+    let scan = row_scan(Some("n + 1 > 0"), Some(TopN::new(0, 1)), &schema);
+    let outcome = kernel.select_rows(&scan, &chunks);
+    assert!(matches!(outcome, Err(ScanError::Query(QueryError::Overflow { .. }))), "{}: {outcome:?}", kernel.name());
+    chunks[1] = Arc::new(chunks[1].without(1).expect("the row is live"));
+    selects_right_rows(kernel, &scan, &chunks);
 }

@@ -87,6 +87,18 @@ impl View {
         View { parts: self.parts.clone(), sources, names: self.names.clone(), rules: self.rules }
     }
 
+    /// The index of the key column in the plan.
+    pub(crate) fn key_column(&self) -> Option<usize> {
+        self.sources.iter().position(|source| *source == Source::Key)
+    }
+
+    /// The same rows with one column null.
+    pub(crate) fn without_column(&self, index: usize) -> View {
+        let mut view = self.clone();
+        view.sources[index] = Source::Field(usize::MAX);
+        view
+    }
+
     /// The key column in one row of one chunk. Far cheaper than in [`View::chunks`], which sorts the keys.
     ///
     /// # Panics

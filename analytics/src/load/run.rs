@@ -6,7 +6,7 @@ use crate::{
     chunk::Chunk,
     executor::{Clock, ExecuteError, Executor, Explain, KernelChoice},
     keyspace::{ColumnType, Usage},
-    limits::Limits,
+    limits::{CHUNK_ROWS, Limits},
     logical::LogicalType,
     query::{
         CompileOptions, Program, QueryError, Rules, Statement,
@@ -130,7 +130,8 @@ impl Dataset {
             // Sketches and plain aggregates are bounded by the limit on groups.
             let is_bounded = (is_approximate || !statement.is_approximable()) && !statement.joins_values();
             let memory_max = if is_bounded { usize::MAX } else { memory_max };
-            let chunks = if statement.grows_with_rows() { CHUNKS_PER_CALL } else { usize::MAX };
+            let fetches_few = program.selects_rows() && program.rows_wanted() <= CHUNK_ROWS;
+            let chunks = if statement.grows_with_rows() && !fetches_few { CHUNKS_PER_CALL } else { usize::MAX };
             let (partial, mut explain) =
                 Dataset::scan(rows.chunks(chunks), &program, executor, choice, memory_max, clock)?;
             let started = clock();
@@ -159,20 +160,18 @@ impl Dataset {
         let mut total: Option<Explain> = None;
         let is_empty = batches.len() == 0;
         for batch in batches.chain(is_empty.then_some(&[][..])) {
-            let prepared = batch.iter().map(|chunk| program.prepare(chunk)).collect::<Result<Vec<_>, _>>()?;
-            let (partial, mut explain) =
-                executor.execute_partial(&prepared, program.query(), choice, &limits, clock)?;
+            let (partial, mut explain) = executor.execute_program(program, batch, choice, &limits, clock)?;
             merger.push(partial, &limits)?;
             if merger.bytes() > memory_max {
                 return Err(
                     QueryError::Limit { what: "the bytes", limit: "memory_max", limit_value: memory_max }.into()
                 );
             }
-            if let Some(Explain { cost, stages, .. }) = total {
-                explain.cost.rows += cost.rows;
-                explain.cost.bytes += cost.bytes;
-                explain.cost.chunks_read += cost.chunks_read;
-                explain.cost.chunks_skipped += cost.chunks_skipped;
+            if let Some(Explain { cost, stages, fallbacks, .. }) = total {
+                explain.cost.include(cost);
+                explain.fallbacks.extend(fallbacks);
+                explain.fallbacks.sort();
+                explain.fallbacks.dedup();
                 explain.stages.iter_mut().zip(stages).for_each(|(stage, earlier)| stage.1 += earlier.1);
             }
             total = Some(explain);

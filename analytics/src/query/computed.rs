@@ -95,7 +95,12 @@ pub struct ComputedColumns {
 impl ComputedColumns {
     /// The input column that a computed column depends on, if there is exactly one.
     pub fn sole_input(&self, index: usize) -> Option<usize> {
-        let mut pending = vec![index];
+        let mut inputs = self.inputs(vec![index]);
+        inputs.pop_first().filter(|input| inputs.is_empty() && *input != ROW_NUMBER)
+    }
+
+    /// The input columns that the `pending` columns are, or depend on.
+    pub fn inputs(&self, mut pending: Vec<usize>) -> BTreeSet<usize> {
         let mut inputs = BTreeSet::new();
         while let Some(index) = pending.pop() {
             match index.checked_sub(self.first).and_then(|index| self.list.get(index)) {
@@ -103,7 +108,7 @@ impl ComputedColumns {
                 None => drop(inputs.insert(index)),
             }
         }
-        inputs.pop_first().filter(|input| inputs.is_empty() && *input != ROW_NUMBER)
+        inputs
     }
 
     /// The value of any column in the row that `input` reads.

@@ -41,6 +41,7 @@ pub(crate) mod references;
 mod refusal;
 #[cfg(test)]
 mod released_tests;
+pub(crate) mod rows;
 mod select;
 mod statement;
 mod syntax;
@@ -58,6 +59,7 @@ pub use key_ranges::KeyRange;
 pub use parameters::{Bindings, Parameter};
 pub use parse::Text;
 pub use program::Program;
+pub(crate) use prune::cannot_overflow;
 pub use prune::{PruneResult, Verdict, verdict};
 pub use statement::{Clauses, Outline, Statement, Table};
 pub use text::{StringPredicate, TextTest};

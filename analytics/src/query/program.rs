@@ -5,19 +5,19 @@
 //! ```
 //!
 //! The first two steps run next to the data; partials merge before the last. A query without aggregates makes each
-//! row a group of its own, and with a limit each chunk contributes only its best rows.
+//! row a group of its own, and with a limit each scan contributes only its best rows (`rows.rs`).
 
 use super::{
     Expr, Query, QueryError, SourceLocation,
     aggregates::{Call, Finish},
-    computed::{ComputedColumns, ROW_NUMBER},
+    computed::ComputedColumns,
     decimal, json,
+    rows::RowReader,
 };
 use crate::{
     aggregate::Partial,
     chunk::{Builder, Chunk, Column, Selection},
     kernel::Cpu,
-    limits::CHUNK_ROWS,
     logical::LogicalType,
     result::ResultSet,
     store::cell_of,
@@ -27,7 +27,7 @@ use crate::{
 use std::{cmp::Ordering, collections::BTreeSet, sync::Arc};
 
 /// Bytes of text that the computed columns of one chunk may hold.
-const COMPUTED_BYTES_MAX: usize = 128 << 20;
+pub(super) const COMPUTED_BYTES_MAX: usize = 128 << 20;
 
 /// Bytes that `string_agg` and `list` may make in all groups together.
 const JOINED_TOTAL_BYTES_MAX: usize = 256 << 20;
@@ -105,8 +105,7 @@ impl Program {
     pub fn matching(&self, chunk: &Chunk) -> Result<Vec<usize>, QueryError> {
         let live = (0..chunk.rows()).filter(|row| chunk.deleted().is_none_or(|deleted| !deleted.contains(*row)));
         let Some(filter) = &self.query.filter else { return Ok(live.collect()) };
-        let mut needed = Vec::new();
-        filter.collect_columns(&mut needed);
+        let needed = self.filter_columns();
         match needed.iter().any(|column| *column >= self.row_columns.first) {
             true => Cpu::new(1).select(filter, &self.extended(chunk, &live.collect::<Vec<_>>(), &needed)?),
             false => Cpu::new(1).select(filter, chunk),
@@ -123,32 +122,36 @@ impl Program {
             return Ok(chunk.clone());
         }
         let mut rows = self.matching(chunk)?;
-        let wanted = self.offset.saturating_add(self.limit);
-        if self.selects_rows && wanted < rows.len() {
-            rows = self.best_rows(chunk, rows, wanted)?;
+        if self.selects_rows {
+            let mut selected = Selection::none(chunk.rows());
+            rows.iter().for_each(|row| selected.insert(*row));
+            RowReader::new(self, std::slice::from_ref(chunk)).keep_best(std::slice::from_mut(&mut selected))?;
+            rows = selected.iter().collect();
         }
         self.extended(chunk, &rows, &needed).map(Arc::new)
     }
 
-    fn value(&self, chunk: &Chunk, row: usize, column: usize) -> Result<Value, QueryError> {
-        self.row_columns.value(column, &|column| match column {
-            ROW_NUMBER => Ok(Value::I64((chunk.id() * CHUNK_ROWS as u64 + row as u64).cast_signed())),
-            column => Ok(chunk.columns()[column].get(row)),
-        })
+    /// Whether it returns rows rather than groups.
+    pub(crate) fn selects_rows(&self) -> bool {
+        self.selects_rows
     }
 
-    /// The first `wanted` of `rows` in the order of the result, ascending by position.
-    fn best_rows(&self, chunk: &Chunk, rows: Vec<usize>, wanted: usize) -> Result<Vec<usize>, QueryError> {
-        let ranked = rows.into_iter().map(|row| {
-            let key = |index: usize| self.value(chunk, row, self.query.groups[index]);
-            let order: Vec<Value> = self.order.iter().map(|it| it.expr.evaluate(&key)).collect::<Result<_, _>>()?;
-            Ok((order, key(0)?, row))
-        });
-        let mut ranked = ranked.collect::<Result<Vec<_>, QueryError>>()?;
-        ranked.select_nth_unstable_by(wanted, |one, other| self.compare(&one.0, &other.0).then(one.1.cmp(&other.1)));
-        let mut rows: Vec<usize> = ranked[..wanted].iter().map(|it| it.2).collect();
-        rows.sort_unstable();
-        Ok(rows)
+    /// `OFFSET` and `LIMIT` together; `usize::MAX` without a limit.
+    pub(crate) fn rows_wanted(&self) -> usize {
+        self.offset.saturating_add(self.limit)
+    }
+
+    pub(super) fn filter_columns(&self) -> Vec<usize> {
+        let mut columns = Vec::new();
+        if let Some(filter) = &self.query.filter {
+            filter.collect_columns(&mut columns);
+        }
+        columns
+    }
+
+    /// Whether the filter depends on a column of the schema.
+    pub(crate) fn filters_by(&self, column: usize) -> bool {
+        self.row_columns.inputs(self.filter_columns()).contains(&column)
     }
 
     /// The chunk with only `rows` live, and with the computed columns. Those that are not `needed` are null.
@@ -156,7 +159,9 @@ impl Program {
         let mut deleted = Selection::all(chunk.rows());
         rows.iter().for_each(|row| deleted.remove(*row));
         let mut columns = chunk.columns().to_vec();
-        let mut bytes = 0;
+        let chunks = [Arc::new(chunk.clone())];
+        let reader = RowReader::new(self, &chunks);
+        let mut bytes_left = COMPUTED_BYTES_MAX;
         let unused = Column::nulls(ValueType::I64, chunk.rows());
         // The chunks of a query that names no column have none, but its schema has one.
         columns.resize(self.row_columns.first, unused.clone());
@@ -166,28 +171,10 @@ impl Program {
                 continue;
             }
             let mut builder = Builder::new([computed.kind]);
-            // A function of one text column is computed once for each entry of its dictionary.
-            let input = self.row_columns.sole_input(index).map(|input| &chunk.columns()[input]);
-            let entries = input.and_then(Column::dictionary).map_or(0, |(dictionary, _)| dictionary.len());
-            let input = input.filter(|_| (1..rows.len()).contains(&entries));
-            let mut known: Vec<Option<Value>> = vec![None; input.map_or(0, |_| entries)];
+            let mut value = reader.column(0, index);
             for row in 0..chunk.rows() {
-                let value = match input {
-                    _ if deleted.contains(row) => Value::Missing,
-                    Some(input) if input.present().is_none_or(|present| present.contains(row)) => {
-                        match &mut known[input.pattern(row) as usize] {
-                            Some(value) => value.clone(),
-                            empty => empty.insert(self.value(chunk, row, index)?).clone(),
-                        }
-                    }
-                    _ => self.value(chunk, row, index)?,
-                };
-                bytes += if let Value::Text(text) = &value { text.len() } else { 8 };
-                if bytes > COMPUTED_BYTES_MAX {
-                    let what = "the bytes computed for 65,536 rows";
-                    let limit = "computed_bytes_max";
-                    return Err(QueryError::Limit { what, limit, limit_value: COMPUTED_BYTES_MAX });
-                }
+                let value = if deleted.contains(row) { Value::Missing } else { value(row)? };
+                spend_computed_bytes(&mut bytes_left, &value)?;
                 builder.push(0, cell_of(&value));
                 builder.end_row();
             }
@@ -298,4 +285,15 @@ impl Program {
         };
         expr.evaluate(&|index| self.output_columns.value(index, &input))
     }
+}
+
+/// Takes the size of a computed value from `bytes_left`.
+pub(super) fn spend_computed_bytes(bytes_left: &mut usize, value: &Value) -> Result<(), QueryError> {
+    let bytes = if let Value::Text(text) = value { text.len() } else { 8 };
+    if bytes > *bytes_left {
+        let what = "the bytes computed for 65,536 rows";
+        return Err(QueryError::Limit { what, limit: "computed_bytes_max", limit_value: COMPUTED_BYTES_MAX });
+    }
+    *bytes_left -= bytes;
+    Ok(())
 }

@@ -92,7 +92,7 @@ fn negate(verdict: PruneResult) -> PruneResult {
     }
 }
 
-fn cannot_overflow(expr: &Expr) -> bool {
+pub(crate) fn cannot_overflow(expr: &Expr) -> bool {
     let overflows = matches!(expr, Expr::Arithmetic { .. } | Expr::Absolute(..) | Expr::ToWhole(..));
     !overflows && expr.operands().into_iter().all(cannot_overflow)
 }

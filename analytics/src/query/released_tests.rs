@@ -2,6 +2,7 @@
 
 use super::Statement;
 use crate::{
+    executor::{Executor, KernelChoice},
     kernel::{Cpu, Kernel as _},
     keyspace::{Batch, Plan, Profile, View},
     limits::Limits,
@@ -55,11 +56,15 @@ fn exchanged(query: &str) -> String {
         profile.add(&view.profile());
     }
     let kinds = plan.resolve(&profile).expect(query);
-    let program = &plan.bind(&kinds).expect(query).program;
+    let bound = plan.bind(&kinds).expect(query);
+    let program = &bound.program;
+    let executor = Executor::new(Cpu::new(1), Err(String::new()));
     let mut partials = Vec::new();
     for view in &shards {
         let chunks: Vec<_> = view.chunks(&kinds).iter().map(|chunk| program.prepare(chunk).expect(query)).collect();
         let bytes = Cpu::new(1).scan(program.query(), &chunks, &Limits::default()).expect(query).0.encode();
+        let executed = executor.execute_view(&bound, view, KernelChoice::Cpu, &Limits::default(), &Default::default);
+        assert_eq!(executed.expect(query).0.encode(), bytes, "{query}");
         partials.push(format!("{}:{:x}", bytes.len(), xxh3_64(&bytes)));
     }
     let columns: Vec<String> = plan.usages().map(|usage| format!("{usage:?}")).collect();

@@ -3,7 +3,8 @@
 use super::*;
 use crate::{
     aggregate::{Merger, Partial},
-    kernel::{Cpu, Kernel as _},
+    executor::{ExecuteError, Executor, KernelChoice},
+    kernel::Cpu,
     keyspace::{Batch, Plan, Profile},
     limits::Limits,
     result::ResultSet,
@@ -47,16 +48,16 @@ fn run(statement: Statement, rows: &[&str]) -> Result<(ResultSet, Vec<String>), 
         views.push(view);
     }
     let types = plan.resolve_types(&profile)?;
-    let program = &plan.bind_types(&types)?.program;
+    let bound = plan.bind_types(&types)?;
+    let program = &bound.program;
+    let executor = Executor::new(Cpu::new(1), Err(String::new()));
     let limits = Limits::default();
     let mut merger = Merger::default();
     merger.push(Partial::new(program.query()), &limits)?;
     for view in views {
-        let chunks =
-            view.typed_chunks(&types).iter().map(|chunk| program.prepare(chunk)).collect::<Result<Vec<_>, _>>()?;
-        let partial = match Cpu::new(1).scan(program.query(), &chunks, &limits) {
+        let partial = match executor.execute_view(&bound, &view, KernelChoice::Cpu, &limits, &Default::default) {
             Ok((partial, _)) => partial,
-            Err(crate::kernel::ScanError::Query(error)) => return Err(error),
+            Err(ExecuteError::Query(error)) => return Err(error),
             Err(other) => panic!("{other:?}"),
         };
         merger.push(Partial::decode(&partial.encode(), program.query()).expect("it was just encoded"), &limits)?;

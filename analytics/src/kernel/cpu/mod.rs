@@ -4,8 +4,8 @@
 //! 2,048 rows: filter (`eval`), group numbers (`groups`), then aggregation (`accumulate`), all built on `loops`. Spans
 //! are merged in order.
 //!
-//! **Invariant.** The thread count affects only when a span is computed, not its content or merge order, so results are
-//! bit-identical on any number of threads.
+//! **Invariant.** The thread count affects only when a span is computed, not its content or merge order, so aggregates
+//! are bit-identical on any number of threads.
 
 mod accumulate;
 mod compensated;
@@ -15,11 +15,12 @@ mod eval;
 mod fused;
 pub(in crate::kernel) mod groups;
 pub mod loops;
+mod select;
 
-use super::{Cost, Kernel, ScanError, pruned};
+use super::{Cost, Kernel, RowScan, ScanError, pruned};
 use crate::{
     aggregate::Partial,
-    chunk::Chunk,
+    chunk::{Chunk, Selection},
     limits::Limits,
     query::{Expr, Query, QueryError},
 };
@@ -89,16 +90,7 @@ impl Cpu {
     /// # Errors
     /// An integer overflows.
     pub fn select(&self, filter: &Expr, chunk: &Chunk) -> Result<Vec<usize>, QueryError> {
-        let mut selected = Vec::new();
-        for first in (0..chunk.rows()).step_by(BATCH_ROWS) {
-            let batch = Batch { chunk, first, rows: BATCH_ROWS.min(chunk.rows() - first), level: self.level };
-            let mut mask = vec![0xFF; batch.rows];
-            batch.without_deleted(&mut mask);
-            let truth = batch.truth(filter, &mask)?;
-            loops::and(self.level, &mut mask, &truth.holds);
-            selected.extend((first..).zip(mask).filter(|(_, passes)| *passes != 0).map(|(row, _)| row));
-        }
-        Ok(selected)
+        Ok(select::passing(self.level, Some(filter), chunk)?.iter().collect())
     }
 }
 
@@ -108,6 +100,18 @@ type ChunkToScan<'a> = (&'a Arc<Chunk>, bool);
 impl Kernel for Cpu {
     fn name(&self) -> &'static str {
         "cpu"
+    }
+
+    fn select_rows(&self, scan: &RowScan, chunks: &[Arc<Chunk>]) -> Result<(Vec<Selection>, Cost), ScanError> {
+        let spans: Vec<&[Arc<Chunk>]> = chunks.chunks(chunks.len().div_ceil(self.threads).max(1)).collect();
+        let mut selections = Vec::new();
+        let mut total = Cost::default();
+        for part in self.on_threads(&spans, |span| select::span(self.level, scan, span)) {
+            let (rows, cost) = part?;
+            selections.extend(rows);
+            total.include(cost);
+        }
+        Ok((selections, total))
     }
 
     fn scan(&self, query: &Query, chunks: &[Arc<Chunk>], limits: &Limits) -> Result<(Partial, Cost), ScanError> {
@@ -126,11 +130,7 @@ impl Kernel for Cpu {
 
 impl Cpu {
     /// Computes the spans in parallel and returns their results in span order.
-    fn on_threads<'a, T: Send>(
-        &self,
-        spans: &[&[ChunkToScan<'a>]],
-        compute: impl Fn(&[ChunkToScan<'a>]) -> T + Sync,
-    ) -> Vec<T> {
+    fn on_threads<S: Sync, T: Send>(&self, spans: &[&[S]], compute: impl Fn(&[S]) -> T + Sync) -> Vec<T> {
         if self.threads == 1 || spans.len() <= 1 {
             return spans.iter().map(|span| compute(span)).collect();
         }
@@ -199,6 +199,10 @@ impl<'a> Scan<'a> {
             return false;
         }
         if self.keys.is_ungrouped() {
+            if let Some((rows, sum)) = fused::filtered_integer_sum(self.level, self.query, chunk) {
+                totals.add_fused_integers(rows, sum);
+                return true;
+            }
             let found = fused::filtered_sum(self.level, self.query, chunk);
             return found.map(|(rows, sum)| totals.add_fused(rows, sum)).is_some();
         }
@@ -255,7 +259,14 @@ mod tests {
     fn every_instruction_set_passes_the_suite() {
         for level in Level::all() {
             suite::check(&Cpu::new(1).with_level(level));
+            suite::check_rows(&Cpu::new(1).with_level(level));
         }
+    }
+
+    #[test]
+    fn random_row_scans_select_the_right_rows() {
+        suite::check_row_seeds(&Cpu::new(1), 0..200);
+        suite::check_row_seeds(&Cpu::new(2), 200..240);
     }
 
     #[test]

@@ -312,6 +312,35 @@ async fn mirror_columns_stay_on_the_device_until_evicted_and_a_lost_device_chang
     assert!(stats.executor == "cpu" && stats.fallbacks.is_empty(), "{stats:?}");
 }
 
+#[tokio::test]
+async fn rows_are_selected_by_the_reported_kernel_also_at_a_snapshot_and_after_the_device_is_lost() {
+    let emulator = Emulator::new(4 << 20);
+    let fixture = OneShard::start(Executor::new(Cpu::new(1), emulator.open_device())).await;
+    fixture.put(0..200).await;
+    let mut tasks = JoinSet::new();
+    tasks.spawn(fixture.mirror.clone().run());
+    fixture.ready().await;
+    let snapshot = fixture.snapshot().await;
+    fixture.delete(199..200).await;
+    let check = async |clauses: &str, at: Option<SnapshotId>, expected: [i64; 2]| {
+        let text = format!("select a from ks {clauses} limit 2");
+        let statement = Statement::parse_with(&text, &[], &Bindings::default()).unwrap();
+        let plan = Arc::new(Plan::new(statement, &[], None).unwrap());
+        let task = Task { plan, at, ..sum_of("a", KernelChoice::Cuda) };
+        let mut result = coordinator::aggregate(&fixture.runner, &fixture, task).await.unwrap();
+        assert_eq!(result.answer.rows(), expected.map(|a| [Value::I64(a)]), "{text}");
+        let stats = result.shards.remove(0).1;
+        format!("{} {:?}", stats.executor, stats.fallbacks)
+    };
+    assert_eq!(check("where a > 5 order by b desc", None, [198, 197]).await, "cuda []");
+    assert_eq!(check("where a > 5 order by b desc", Some(snapshot), [199, 198]).await, "cuda []");
+    let report = check("order by a - b", None, [198, 197]).await;
+    assert!(report.starts_with("cpu") && report.contains("no kernel for ranking"), "{report}");
+    emulator.lose_device();
+    let report = check("order by b", None, [0, 1]).await;
+    assert!(report.starts_with("cpu") && report.contains("lost"), "{report}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn mirror_answers_at_a_snapshot_on_the_cpu_and_the_device_until_too_much_has_changed() {
     let emulator = Emulator::new(1 << 20);

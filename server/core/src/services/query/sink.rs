@@ -116,12 +116,10 @@ impl Fold {
         let bound = self.task.plan.bind_types(&self.kinds)?;
         let started = Instant::now();
         self.limits = self.runner.limits(&bound);
-        let chunks = view.typed_chunks(&self.kinds).into_iter().map(|chunk| bound.program.prepare(&chunk));
-        let chunks = chunks.collect::<Result<Vec<_>, _>>()?;
         let clock = || started.elapsed();
         let mut choice = self.task.executor;
         let (partial, explain) = loop {
-            match self.runner.executor().execute_partial(&chunks, bound.program.query(), choice, &self.limits, &clock) {
+            match self.runner.executor().execute_view(&bound, view, choice, &self.limits, &clock) {
                 Ok(result) => break result,
                 Err(ExecuteError::Query(error)) => return Err(error),
                 Err(ExecuteError::NotThere { name, reason }) => {

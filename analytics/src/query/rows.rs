@@ -1,0 +1,231 @@
+//! Late materialization: the steps around the kernel in a query that returns rows.
+//!
+//! ```text
+//!   kernel: filter, top-N by the first sort key ─▶ break ties by the other keys ─▶ fetch the chosen rows ─▶ Partial
+//! ```
+//!
+//! A kernel reads only stored columns. A filter or first sort key that needs others is evaluated here.
+//!
+//! **Invariant.** Which rows are chosen, and which expressions are evaluated for them, does not depend on how many
+//! surplus rows the kernel selected.
+
+use super::{
+    Expr, Program, QueryError,
+    computed::ROW_NUMBER,
+    program::{COMPUTED_BYTES_MAX, spend_computed_bytes},
+};
+use crate::{
+    aggregate::{Partial, PartialBuilder, State, check_groups},
+    chunk::{Chunk, Column, Selection},
+    kernel::{RowScan, TopN},
+    limits::{CHUNK_ROWS, Limits},
+    value::Value,
+};
+use std::{cmp::Ordering, sync::Arc};
+
+/// The rows of one fetch may compute as many bytes as this many chunks.
+const COMPUTED_CHUNKS_MAX: usize = 4;
+
+/// A column that is costly to build. It is null in the chunks, and is read one row at a time.
+#[derive(Clone, Copy)]
+pub struct DeferredColumn<'a> {
+    pub index: usize,
+    /// Takes the index of a chunk, and a row.
+    pub read: &'a dyn Fn(usize, usize) -> Value,
+}
+
+/// The kernel's share of a query.
+pub struct KernelInput {
+    pub scan: RowScan,
+    pub chunks: Vec<Arc<Chunk>>,
+    /// The parts of the query that no kernel runs.
+    pub omitted: Vec<&'static str>,
+}
+
+/// Reads the stored and computed values of a program's rows.
+#[derive(Clone, Copy)]
+pub struct RowReader<'a> {
+    pub program: &'a Program,
+    pub chunks: &'a [Arc<Chunk>],
+    /// Never a column that the filter reads.
+    pub deferred: Option<DeferredColumn<'a>>,
+}
+
+impl<'a> RowReader<'a> {
+    pub fn new(program: &'a Program, chunks: &'a [Arc<Chunk>]) -> RowReader<'a> {
+        RowReader { program, chunks, deferred: None }
+    }
+
+    pub fn kernel_input(&self) -> Result<KernelInput, QueryError> {
+        let program = self.program;
+        let mut scan = RowScan::new(program.query.filter.clone(), None);
+        let mut chunks = self.chunks.to_vec();
+        let mut omitted = Vec::new();
+        if !program.filter_columns().into_iter().all(|column| self.is_stored(column)) {
+            omitted.push("a filter with computed values");
+            scan.filter = None;
+            for chunk in &mut chunks {
+                let mut rejected = Selection::all(chunk.rows());
+                program.matching(chunk)?.into_iter().for_each(|row| rejected.remove(row));
+                *chunk = Arc::new(Chunk::clone(chunk).with_deleted(Some(Arc::new(rejected))));
+            }
+        }
+        if (1..usize::MAX).contains(&program.rows_wanted()) && !program.order.is_empty() {
+            scan.top = self.sort_keys().first().copied().filter(|key| self.is_stored(key.column));
+            if scan.top.is_none() {
+                omitted.push("ranking by `_key` or a computed value");
+            }
+        }
+        Ok(KernelInput { scan, chunks, omitted })
+    }
+
+    fn is_stored(&self, column: usize) -> bool {
+        column < self.program.row_columns.first && self.deferred.is_none_or(|deferred| deferred.index != column)
+    }
+
+    /// Those of `ORDER BY`, and then the column that identifies a row.
+    fn sort_keys(&self) -> Vec<TopN> {
+        let columns = &self.program.query.groups;
+        let rows = self.program.rows_wanted();
+        let mut keys = Vec::new();
+        for key in &self.program.order {
+            // Any other key is the constant null.
+            if let Expr::Column { index, .. } = key.expr {
+                let column = columns[index];
+                keys.push(TopN { column, rows, is_descending: key.is_descending, nulls_first: key.nulls_first });
+            }
+        }
+        keys.push(TopN::new(columns[0], rows));
+        keys
+    }
+
+    /// Narrows `selections`, one for each chunk, to the rows within `OFFSET` and `LIMIT`.
+    ///
+    /// Each sort key has a cutoff, the value of the last row that is wanted. Rows before it are chosen, rows after it
+    /// are dropped, and those that tie with it compete for the remaining places by the next key.
+    pub fn keep_best(&self, selections: &mut [Selection]) -> Result<(), QueryError> {
+        let mut wanted = self.program.rows_wanted();
+        if wanted == 0 {
+            selections.iter_mut().for_each(|rows| rows.words_mut().fill(0));
+        }
+        let mut tied = selections.to_vec();
+        for key in self.sort_keys() {
+            if count(&tied) <= wanted {
+                break;
+            }
+            let cutoff = self.cutoff(TopN { rows: wanted, ..key }, &tied, selections)?;
+            for (chunk, (tied, selected)) in tied.iter_mut().zip(selections.iter_mut()).enumerate() {
+                let rows: Vec<usize> = tied.iter().filter(|row| selected.contains(*row)).collect();
+                tied.words_mut().fill(0);
+                let mut value = self.column(chunk, key.column);
+                for row in rows {
+                    match key.compare(&value(row)?, &cutoff) {
+                        Ordering::Less => wanted -= 1,
+                        Ordering::Equal => tied.insert(row),
+                        Ordering::Greater => selected.remove(row),
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The value of the last of the `top` rows among `tied`, which has more. Holds at most twice as many values. Rows
+    /// that are already seen to be worse leave `selections`, so that they are not evaluated again.
+    fn cutoff(&self, top: TopN, tied: &[Selection], selections: &mut [Selection]) -> Result<Value, QueryError> {
+        let tighten = |best: &mut Vec<Value>| {
+            best.select_nth_unstable_by(top.rows - 1, |one, other| top.compare(one, other));
+            best.truncate(top.rows);
+            best[top.rows - 1].clone()
+        };
+        let mut best = Vec::new();
+        let mut cutoff: Option<Value> = None;
+        for (chunk, (tied, selected)) in tied.iter().zip(selections).enumerate() {
+            let mut value = self.column(chunk, top.column);
+            for row in tied.iter() {
+                let value = value(row)?;
+                match cutoff.as_ref().map_or(Ordering::Less, |cutoff| top.compare(&value, cutoff)) {
+                    Ordering::Less => best.push(value),
+                    Ordering::Equal => {}
+                    Ordering::Greater => selected.remove(row),
+                }
+                if best.len() == 2 * top.rows {
+                    cutoff = Some(tighten(&mut best));
+                }
+            }
+        }
+        Ok(tighten(&mut best))
+    }
+
+    /// The best of the rows that a kernel selected, each as a group of its own.
+    pub fn fetch(&self, mut selections: Vec<Selection>, limits: &Limits) -> Result<Partial, QueryError> {
+        check_groups(count(&selections).min(self.program.rows_wanted()), limits)?;
+        self.keep_best(&mut selections)?;
+        let columns = &self.program.query.groups;
+        let mut bytes_left = COMPUTED_BYTES_MAX * self.chunks.len().min(COMPUTED_CHUNKS_MAX);
+        let mut cells = vec![Value::Missing; count(&selections) * columns.len()];
+        for (position, column) in columns.iter().enumerate() {
+            let mut slots = cells.iter_mut().skip(position).step_by(columns.len());
+            for (chunk, selected) in selections.iter().enumerate() {
+                let mut value = self.column(chunk, *column);
+                for (row, slot) in selected.iter().zip(&mut slots) {
+                    *slot = value(row)?;
+                    if *column >= self.program.row_columns.first {
+                        spend_computed_bytes(&mut bytes_left, slot)?;
+                    }
+                }
+            }
+        }
+        let mut rows: Vec<&[Value]> = cells.chunks(columns.len()).collect();
+        rows.sort_unstable();
+        let mut partial = PartialBuilder::default();
+        // A binary key and its escaped spelling have the same text, so rows can be equal.
+        for equal in rows.chunk_by(|one, other| one == other) {
+            partial.push(equal[0].iter().cloned(), [State::Count(equal.len() as u64)]);
+        }
+        Ok(partial.finish())
+    }
+
+    /// Reads one column of one chunk by row. A text column, or a function of one, is evaluated once for each text.
+    pub fn column(&self, chunk: usize, column: usize) -> impl FnMut(usize) -> Result<Value, QueryError> {
+        let input = self.program.row_columns.sole_input(column).map(|input| &self.chunks[chunk].columns()[input]);
+        let entries = input.and_then(Column::dictionary).map_or(0, |(dictionary, _)| dictionary.len());
+        let input = input.filter(|input| (1..input.rows()).contains(&entries));
+        let mut known: Vec<Value> = Vec::new();
+        // For each code, its position in `known` from 1.
+        let mut positions: Vec<u32> = Vec::new();
+        move |row| {
+            let Some(input) = input.filter(|input| input.present().is_none_or(|present| present.contains(row))) else {
+                return self.value(chunk, row, column);
+            };
+            positions.resize(entries, 0);
+            let position = &mut positions[input.pattern(row) as usize];
+            if *position == 0 {
+                known.push(self.value(chunk, row, column)?);
+                *position = known.len() as u32;
+            }
+            Ok(known[*position as usize - 1].clone())
+        }
+    }
+
+    fn value(&self, chunk: usize, row: usize, column: usize) -> Result<Value, QueryError> {
+        let stored = &self.chunks[chunk];
+        let computed = &self.program.row_columns;
+        let value = computed.value(column, &|input| {
+            Ok(match self.deferred {
+                Some(deferred) if deferred.index == input => (deferred.read)(chunk, row),
+                _ if input == ROW_NUMBER => Value::I64((stored.id() * CHUNK_ROWS as u64 + row as u64).cast_signed()),
+                _ => stored.columns()[input].get(row),
+            })
+        })?;
+        // As a column would hold it: in the column's type, with one zero and one NaN.
+        Ok(match (column.checked_sub(computed.first), value.pattern()) {
+            (Some(index), Some(pattern)) => Value::of_pattern(computed.list[index].kind, pattern),
+            _ => value,
+        })
+    }
+}
+
+fn count(selections: &[Selection]) -> usize {
+    selections.iter().map(|rows| rows.count() as usize).sum()
+}
