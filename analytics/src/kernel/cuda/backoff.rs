@@ -1,4 +1,4 @@
-//! Backoff for scans whose f64 sums the device rounded too much, so that `auto` does not run each of them twice.
+//! Backoff for scans whose sums or groups were beyond the device, so that `auto` does not run each of them twice.
 
 use super::residency::column_id;
 use crate::{chunk::Chunk, intern::text_hash, query::Query};

@@ -70,6 +70,8 @@ fn run_with_nvrtc_names(names: &[&str], cases: &[Case]) {
 struct Counters {
     shared_contention_max: u64,
     shared_wide_additions: u64,
+    global_contention_max: u64,
+    shuffles: u64,
     contexts: u64,
     synchronizations: u64,
     pool_growths: u64,
@@ -141,6 +143,28 @@ fn shared_atomics_are_not_contended_and_launches_fit_the_device() {
             assert_eq!(seen.last_blocks, 2 * 3, "two multiprocessors hold three blocks each");
             assert_eq!((seen.shared_contention_max, seen.shared_wide_additions), (1, 0), "{groups}");
         }
+    }
+    run_on_mock(&[(EMBEDDED_KERNEL, case), (GENERATED_KERNELS, case)]);
+}
+
+#[test]
+fn hot_keys_are_combined_in_the_warp_and_a_plain_sum_only_at_the_end() {
+    fn case() {
+        let cuda = open().unwrap();
+        let shuffles = [100, 6_000].map(|rows| {
+            let (schema, chunks) = suite::chunks(1, &[rows]);
+            let text = Text { aggregates: "sum(wide)", filter: None, groups: None };
+            let before = counters().shuffles;
+            cuda.scan(&Query::parse(text, &schema, &Limits::default()).unwrap(), &chunks, &Limits::default()).unwrap();
+            counters().shuffles - before
+        });
+        assert_eq!(shuffles[0], shuffles[1]);
+        // A dense and a hashed table in global memory. One row in eleven has a missing key.
+        for groups in ["byte, flag", "wide"] {
+            let text = Text { aggregates: "sum(id), histogram(y, 0, 1000, 2)", filter: None, groups: Some(groups) };
+            assert_eq!(scan_with(&cuda, text).unwrap(), scan_with(&Scalar, text).unwrap());
+        }
+        assert_eq!((counters().shared_contention_max, counters().global_contention_max), (0, 1));
     }
     run_on_mock(&[(EMBEDDED_KERNEL, case), (GENERATED_KERNELS, case)]);
 }

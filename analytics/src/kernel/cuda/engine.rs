@@ -1,7 +1,7 @@
 //! GPU request loop: runs scans on the thread that owns the device.
 //!
 //! ```text
-//!   plan ─▶ admit and evict ─▶ for each batch: upload what is not resident ─▶ launch ─▶ read the output once
+//!   plan ─▶ admit and evict ─▶ for each batch: upload what is not resident ─▶ launch ─▶ read the groups
 //! ```
 //!
 //! **Invariant.** Resident columns and scratch space together stay within the budget. Scratch space is freed after
@@ -10,6 +10,7 @@
 
 use super::{
     Call, Code, Device, DeviceError, Request, Shared,
+    group_table::GroupTable,
     image::{Batch, Image},
     plan::{Output, Pass, Plan},
     products::products,
@@ -66,7 +67,9 @@ impl Engine {
     pub fn run(mut self, requests: Receiver<Request>, sweep_interval: Duration) {
         while self.shared.check().is_ok() {
             match requests.recv_timeout(sweep_interval) {
-                Ok(Request::Scan { plan, reply }) => self.serve(&reply, move |engine| engine.scan(&plan)),
+                Ok(Request::Scan { plan, groups_max, reply }) => {
+                    self.serve(&reply, move |engine| engine.scan(&plan, groups_max))
+                }
                 Ok(Request::Products { columns, reply }) => self.serve(&reply, |engine| products(engine, &columns)),
                 Ok(Request::Measure { what, reply }) => self.serve(&reply, |engine| engine.device()?.measure(what)),
                 Err(RecvTimeoutError::Timeout) => {
@@ -157,26 +160,24 @@ impl Engine {
         evicted.into_iter().for_each(|address| self.free(address));
     }
 
-    fn scan(&mut self, plan: &Plan) -> Result<Output, DeviceError> {
+    fn scan(&mut self, plan: &Plan, groups_max: usize) -> Result<Output, DeviceError> {
         let admitted = self.admit(plan);
-        let words = plan.shape.words() * plan.groups;
-        // The overflow word follows the groups, so that one read fetches both.
-        let mut empty = plan.shape.empty().repeat(plan.groups);
-        empty.push(i64::MAX.cast_unsigned());
-        let out = self.upload_scratch(&empty)?;
-        let error = out + words as u64 * 8;
-        for pass in &plan.passes {
-            self.load(&pass.code)?;
-            let mut call = Call::new([0, 0, out, error], &pass.constants);
-            call.kept_words = plan.kept_words as u64;
-            if let Some(program) = &pass.program {
-                call.constants[0] = self.upload_scratch(program)?;
+        GroupTable::new(plan).aggregate(self, groups_max, |engine, mut call| {
+            for pass in &plan.passes {
+                engine.load(&pass.code)?;
+                call.constants[..pass.constants.len()].copy_from_slice(&pass.constants);
+                if let Some(program) = &pass.program {
+                    call.constants[0] = engine.upload_scratch(program)?;
+                }
+                engine.run_pass(plan, pass, &admitted, call)?;
             }
-            self.run_pass(plan, pass, &admitted, call)?;
-        }
-        let mut words = self.read(out, words + 1)?;
-        let overflow = words.pop().expect("the overflow word was read");
-        Ok(Output { overflow, words })
+            Ok(())
+        })
+    }
+
+    /// The scratch space that a scan's output may take, which leaves room for its batches.
+    pub fn output_bytes_max(&self) -> u64 {
+        self.scratch_free - (self.scratch_free / 2).min(BATCH_BYTES_MAX)
     }
 
     /// Evicts to make room for the columns that this scan makes resident, and returns those columns.
@@ -316,14 +317,14 @@ impl Engine {
         Ok(address)
     }
 
-    fn upload_scratch(&mut self, words: &[u64]) -> Result<u64, DeviceError> {
+    pub fn upload_scratch(&mut self, words: &[u64]) -> Result<u64, DeviceError> {
         let address = self.allocate_scratch(words.len())?;
         self.write(address, words)?;
         Ok(address)
     }
 
     /// Frees all scratch allocations but the first `kept`.
-    fn free_scratch(&mut self, kept: usize) {
+    pub fn free_scratch(&mut self, kept: usize) {
         for (address, bytes) in self.scratch.split_off(kept) {
             self.free(address);
             self.scratch_free += bytes;

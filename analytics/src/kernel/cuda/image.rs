@@ -117,12 +117,12 @@ impl Batch {
             batch.push_address(address, offsets.values);
         }
         let tests = pass.tests.iter().map(|test| test_results(test, chunk));
-        let translations = (0..plan.key_columns.len()).map(|key| pairs(plan.keys.translation(key, chunk)));
+        let translations = plan.keys.columns.iter().map(|key| pairs(key.translation(chunk)));
         for part in tests.chain(translations) {
             let offset = batch.data.push(&part);
             batch.push_address(None, Some(offset));
         }
-        debug_assert_eq!(batch.table.len(), table_words(plan.columns.len(), pass.tests.len(), plan.key_columns.len()));
+        debug_assert_eq!(batch.table.len(), table_words(plan.columns.len(), pass.tests.len(), plan.keys.columns.len()));
         batch
     }
 

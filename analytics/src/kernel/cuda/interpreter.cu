@@ -2,7 +2,8 @@
 // columns in any layout. All threads take the same steps, so nothing diverges; what it costs is the stack and the loop
 // around it.
 //
-//   constants   program, its steps, words of a chunk in the table, columns, words of a group
+//   constants   program, its steps, words of a chunk in the table, columns, words of a group, whether each thread
+//               keeps the only group for itself
 //   a step      two words: operator, two small operands; one large operand
 //   program     steps, then how each word of a group takes the next value in
 
@@ -32,8 +33,11 @@
 // Values that may wait on the stack.
 #define KV_DEPTH 8
 
+// `THREAD_WORDS_MAX` of `layout.rs`.
+#define KV_THREAD_WORDS 32
+
 // The number of a row in a column: `layout` is its bits, then whether they are places in a list.
-static __device__ __forceinline__ u64 kv_number(const u64* column, u64 row, u32 layout) {
+static __device__ __forceinline__ u64 kv_number(const u64* column, u32 row, u32 layout) {
     const u64* words = (const u64*)__ldg(column);
     u32 bits = layout & 0xFF;
     if (bits == 64) return __ldg(words + row);
@@ -42,12 +46,12 @@ static __device__ __forceinline__ u64 kv_number(const u64* column, u64 row, u32 
     return number + __ldg(column + 2);
 }
 
-static __device__ __forceinline__ bool kv_mark(u64 words, u64 row) {
+static __device__ __forceinline__ bool kv_mark(u64 words, u32 row) {
     return __ldg((const u64*)words + row / 64) >> (row % 64) & 1;
 }
 
-static __device__ __forceinline__ bool kv_present(const u64* column, u64 row, u32 layout) {
-    return !(layout & 0x200) || kv_mark(__ldg(column + 1), row);
+static __device__ __forceinline__ bool kv_present(const u64* column, u32 row, u32 layout) {
+    return !(layout & 0x200) || !__ldg(column + 1) || kv_mark(__ldg(column + 1), row);
 }
 
 static __device__ __forceinline__ bool kv_whole(u32 sign, i64 a, i64 b, i64* r, bool* known) {
@@ -78,35 +82,38 @@ static __device__ __forceinline__ bool kv_compare(u32 sign, i64 a, i64 b) {
 }
 
 extern "C" __global__ void __launch_bounds__(256, 4) interpret(const kv_call call) {
-    extern __shared__ u64 kept[];
     const u64* program = (const u64*)call.constants[0];
     const u32 steps = (u32)call.constants[1], stride = (u32)call.constants[2], columns = (u32)call.constants[3];
     const u32 words = (u32)call.constants[4], kept_words = (u32)call.kept_words;
     const u64* ops = program + 2 * steps;
+    // Without keys a thread accumulates in its own memory, and the lanes combine their words once, at the end.
+    const u32 own_words = call.constants[5] ? words : 0;
+    u64 own[KV_THREAD_WORDS];
+#pragma unroll 1
+    for (u32 w = 0; w < own_words; w++) own[w] = kv_nothing((int)__ldg(ops + w));
     for (u32 w = threadIdx.x; w < kept_words; w += KV_THREADS) kept[w] = kv_nothing((int)__ldg(ops + w % words));
     __syncthreads();
-    for (u64 tile = blockIdx.x; tile < call.chunks * KV_SLICES; tile += gridDim.x) {
-        const u64* chunk = call.table + tile / KV_SLICES * stride;
-        u64 first = tile % KV_SLICES * KV_SLICE, rows = __ldg(chunk);
-        u64 end = rows < first + KV_SLICE ? rows : first + KV_SLICE;
+    const u32 chunks = (u32)call.chunks;
+    for (u32 tile = blockIdx.x; tile < chunks * KV_SLICES; tile += gridDim.x) {
+        const u64* chunk = call.table + tile % chunks * stride;
+        u32 first = tile / chunks * KV_SLICE, end = min((u32)__ldg(chunk), first + KV_SLICE);
         // Whole warps go through, so that their lanes can join what they have.
-        for (u64 from = first; from < end; from += KV_THREADS) {
-            u64 row = from + threadIdx.x;
+        for (u32 from = first; from < end; from += KV_THREADS) {
+            u32 row = from + threadIdx.x;
             bool in = row < end;
             if (!in) row = first;
             if (in && __ldg(chunk + 1)) in = !kv_mark(__ldg(chunk + 1), row);
-            u64 stack[KV_DEPTH], group = 0;
+            u64 stack[KV_DEPTH];
             bool known[KV_DEPTH];
-            u32 top = 0;
+            u32 top = 0, slot = 0;
             kv_peers peers = {};
             auto count = [&](u32 at, bool counts) {
-                if (kept_words) kv_count_shared(peers, kept + group * words + at, counts);
-                else if (counts) atomicAdd(call.out + group * words + at, 1ull);
+                if (own_words) own[at] += counts;
+                else kv_count(call, peers, slot * words + at, counts);
             };
-            auto take = [&](u32 at, bool counts, u64 value) {
-                int op = (int)__ldg(ops + at);
-                if (kept_words) kv_into_shared(peers, op, kept + group * words + at, counts ? value : kv_nothing(op));
-                else if (counts) kv_into(op, call.out + group * words + at, value);
+            auto take = [&](int op, u32 at, u64 value) {
+                if (own_words) own[at] = kv_join(op, own[at], value);
+                else kv_combine(call, peers, op, slot * words + at, value);
             };
             for (u32 step = 0; step < steps; step++) {
                 u64 code = __ldg(program + 2 * step), large = __ldg(program + 2 * step + 1);
@@ -183,43 +190,41 @@ extern "C" __global__ void __launch_bounds__(256, 4) interpret(const kv_call cal
                         if (in && kv_present(column, row, b)) {
                             number = kv_number(column, row, b);
                             if (b & 0x400) number = __ldg((const u32*)__ldg(chunk + stride - large) + number);
-                            else number -= large;
+                            else number = (b & 0x800 ? (u64)kv_ordered(number) : number) - large;
                         }
-                        group += number * times;
+                        stack[top - 1] += number * times;
                         break;
                     }
                     case KV_ROWS_OF:
-                        // This step follows the filter and the keys, and precedes every aggregate.
-                        if (kept_words) peers = kv_find_peers(in, (u32)group);
+                        // This step precedes every aggregate. The stack holds a dense key, or `a` words to hash.
+                        if (a) in = in && kv_find_slot(call, stack, a, words, &slot);
+                        else if (top) slot = (u32)stack[0];
+                        top = 0;
+                        if (!own_words) peers = kv_find_peers(in, slot);
                         count(0, in);
                         break;
                     case KV_COUNT:
                         top--;
                         count(a, in && known[top]);
                         break;
-                    case KV_SUM_WHOLE: {
-                        top--;
-                        bool counts = in && known[top];
-                        count(a, counts);
-                        take(a + 1, counts, stack[top] & 0xFFFFFFFFull);
-                        take(a + 2, counts, (u64)((i64)stack[top] >> 32));
-                        break;
-                    }
+                    case KV_SUM_WHOLE:
                     case KV_SUM_FLOAT: {
                         top--;
                         bool counts = in && known[top];
-                        u64 high, low;
-                        kv_limbs(counts ? kv_f64(stack[top]) : 0.0, large, kv_bits(1.0 / kv_f64(large)), &high, &low);
+                        u64 value = counts ? stack[top] : 0;
+                        u64 one = value & 0xFFFFFFFFull, other = (u64)((i64)value >> 32);
+                        if ((code & 0xFF) == KV_SUM_FLOAT) kv_limbs(value, b, &one, &other);
                         count(a, counts);
-                        take(a + 1, counts, high);
-                        take(a + 2, counts, low);
+                        take(KV_ADD, a + 1, one);
+                        take(KV_ADD, a + 2, other);
                         break;
                     }
                     case KV_END: {
                         top--;
                         bool counts = in && known[top];
                         count(a, counts);
-                        take(a + 1, counts, b ? (u64)kv_ordered(stack[top]) : stack[top]);
+                        int op = (int)__ldg(ops + a + 1);
+                        take(op, a + 1, !counts ? kv_nothing(op) : b ? (u64)kv_ordered(stack[top]) : stack[top]);
                         break;
                     }
                     case KV_BINS: {
@@ -232,13 +237,18 @@ extern "C" __global__ void __launch_bounds__(256, 4) interpret(const kv_call cal
                         u32 bin = is_inside ? (u32)((value - low) / (high - low) * b) : 0;
                         // Rounding may carry a number just below the end to it.
                         u32 at = is_inside ? (bin < b ? bin : b - 1) + 1 : value < low ? 0 : b + 1;
-                        if (counts && kept_words) atomicAdd((u32*)(kept + group * words + a + at), 1u);
-                        else if (counts) atomicAdd(call.out + group * words + a + at, 1ull);
+                        kv_count_bin(call, slot * words + a + at, counts);
                         break;
                     }
                 }
             }
         }
+    }
+#pragma unroll 1
+    for (u32 w = 0; w < own_words; w++) {
+        int op = (int)__ldg(ops + w);
+        u64 value = kv_join_warp(op, own[w]);
+        if (threadIdx.x % KV_LANES == 0) kv_into(op, call.out + w, value);
     }
     __syncthreads();
     for (u32 w = threadIdx.x; w < kept_words; w += KV_THREADS) {

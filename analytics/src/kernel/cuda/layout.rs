@@ -3,8 +3,12 @@
 //! **Invariant.** Chunks with the same signature share a kernel; everything that differs between them is in the chunk
 //! table.
 
-use super::shape::{AggregateLayout, GroupLayout};
+use super::{
+    keys::KeyLayout,
+    shape::{AggregateLayout, GroupLayout},
+};
 use crate::chunk::{Chunk, Encoding};
+use std::{collections::BTreeMap, sync::Arc};
 
 /// The layout of a column on the device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -17,8 +21,8 @@ pub enum Layout {
     Distinct(u8),
 }
 
-/// What a kernel is specialized for: each query column's layout and whether it has missing values, and whether the
-/// chunk has deleted rows.
+/// What a kernel is specialized for: each query column's layout and whether it may have missing values, and whether
+/// rows may be deleted. A chunk without such a bitmap has a null pointer for it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Signature {
     pub columns: Vec<(Layout, bool)>,
@@ -26,32 +30,39 @@ pub struct Signature {
 }
 
 impl Signature {
-    pub fn new(chunk: &Chunk, columns: &[usize]) -> Signature {
-        let layout = |index: &usize| {
-            let column = &chunk.columns()[*index];
-            let layout = match column.encoding() {
+    /// Groups chunks by their signature. Only layouts set them apart, so a deleted row or a missing value in one chunk
+    /// costs no further launch.
+    pub fn partition(chunks: &[&Arc<Chunk>], columns: &[usize]) -> BTreeMap<Signature, Vec<Arc<Chunk>>> {
+        let has_deleted = chunks.iter().any(|chunk| chunk.deleted().is_some());
+        let has_gaps = |index: &usize| chunks.iter().any(|chunk| chunk.columns()[*index].present().is_some());
+        let gaps: Vec<bool> = columns.iter().map(has_gaps).collect();
+        let mut parts: BTreeMap<Signature, Vec<Arc<Chunk>>> = BTreeMap::new();
+        for chunk in chunks {
+            let layouts = columns.iter().map(|index| match chunk.columns()[*index].encoding() {
                 // Runs are expanded on upload, so that a thread finds its row without a search.
                 Encoding::Words(_) | Encoding::Runs { .. } => Layout::Words,
                 Encoding::Packed { numbers, .. } => Layout::Packed(numbers.bits()),
                 Encoding::Text { codes, .. } => Layout::Packed(codes.bits()),
                 Encoding::Distinct { codes, .. } => Layout::Distinct(codes.bits()),
-            };
-            (layout, column.present().is_some())
-        };
-        Signature { columns: columns.iter().map(layout).collect(), has_deleted: chunk.deleted().is_some() }
+            });
+            let signature = Signature { columns: layouts.zip(gaps.iter().copied()).collect(), has_deleted };
+            parts.entry(signature).or_default().push(Arc::clone(chunk));
+        }
+        parts
     }
 }
 
-/// Where group state is stored on the device.
+/// Where a row's values are accumulated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GroupMemory {
-    Registers,
-    Shared,
-    Global,
+    /// In each thread's own copy of the only group, which a generated kernel keeps in registers.
+    Thread,
+    /// In the table of groups, or in each block's copy of it if that fits shared memory.
+    Table,
 }
 
-/// The most words that a thread keeps in registers; each takes two.
-const REGISTER_WORDS_MAX: usize = 32;
+/// The most words that a thread keeps; each takes two registers. `KV_THREAD_WORDS` in `interpreter.cu`.
+const THREAD_WORDS_MAX: usize = 32;
 
 /// Blocks that a multiprocessor should hold. Four are all the threads of compute capability 7.5.
 pub const BLOCKS_MAX: usize = 4;
@@ -63,36 +74,26 @@ pub fn shared_bytes_max(multiprocessor_bytes: usize) -> usize {
 }
 
 impl GroupMemory {
-    /// The fastest memory that holds `groups` groups. A query without keys has `None`.
-    pub fn new(groups: Option<usize>, shape: &GroupLayout, shared_bytes_max: usize) -> GroupMemory {
+    pub fn new(keys: &KeyLayout, shape: &GroupLayout) -> GroupMemory {
         // Histogram bins are indexed at run time, which registers do not support.
         let has_bins = shape.parts.iter().any(|(part, _)| matches!(part, AggregateLayout::Bins { .. }));
-        if groups.is_none() && !has_bins && shape.words() <= REGISTER_WORDS_MAX {
-            GroupMemory::Registers
-        } else if groups.unwrap_or(1).saturating_mul(shape.words() * 8) <= shared_bytes_max {
-            GroupMemory::Shared
+        if keys.columns.is_empty() && !has_bins && shape.words() <= THREAD_WORDS_MAX {
+            GroupMemory::Thread
         } else {
-            GroupMemory::Global
+            GroupMemory::Table
         }
     }
 
-    /// Defines `KV_INTO` (combine a value into a word), `KV_COUNT` (count a row in a word) and `KV_AT` (increment a
-    /// word at a computed index).
+    /// Defines `KV_INTO` (combine a value into a word) and `KV_COUNT` (count a row in a word).
     pub fn macros(self) -> &'static str {
         match self {
-            GroupMemory::Registers => {
+            GroupMemory::Thread => {
                 "#define KV_INTO(op, at, value) acc[at] = kv_join(op, acc[at], value)\n\
                 #define KV_COUNT(at, counts) acc[at] = (u32)acc[at] + (u32)(counts)\n"
             }
-            GroupMemory::Shared => {
-                "#define KV_INTO(op, at, value) kv_into_shared(peers, op, kept + group * KV_WORDS + (at), value)\n\
-                #define KV_COUNT(at, counts) kv_count_shared(peers, kept + group * KV_WORDS + (at), counts)\n\
-                #define KV_AT(at) atomicAdd((u32*)(kept + group * KV_WORDS + (at)), 1u)\n"
-            }
-            GroupMemory::Global => {
-                "#define KV_INTO(op, at, value) if (in) kv_into(op, call.out + group * KV_WORDS + (at), value)\n\
-                #define KV_COUNT(at, counts) if (counts) KV_AT(at)\n\
-                #define KV_AT(at) atomicAdd(call.out + group * KV_WORDS + (at), 1ull)\n"
+            GroupMemory::Table => {
+                "#define KV_INTO(op, at, value) kv_combine(call, peers, op, slot * KV_WORDS + (at), value)\n\
+                #define KV_COUNT(at, counts) kv_count(call, peers, slot * KV_WORDS + (at), counts)\n"
             }
         }
     }
@@ -100,19 +101,17 @@ impl GroupMemory {
     /// The CUDA source before the row loop.
     pub fn prologue(self) -> &'static str {
         match self {
-            GroupMemory::Registers => {
+            GroupMemory::Thread => {
                 "    u64 acc[KV_WORDS];\n\
                 #pragma unroll\n\
                 for (u32 w = 0; w < KV_WORDS; w++) acc[w] = kv_nothing(kv_op(w));\n"
             }
-            GroupMemory::Shared => {
-                "    extern __shared__ u64 kept[];\n\
-                #pragma unroll 1\n\
+            GroupMemory::Table => {
+                "#pragma unroll 1\n\
                 for (u32 w = threadIdx.x; w < (u32)call.kept_words; w += KV_THREADS)\n\
                 kept[w] = kv_nothing(kv_op(w % KV_WORDS));\n\
                 __syncthreads();\n"
             }
-            GroupMemory::Global => "",
         }
     }
 
@@ -120,13 +119,14 @@ impl GroupMemory {
     pub fn row_loop(self) -> &'static str {
         match self {
             // Lanes exchange values, so a warp stays whole: lanes past the end load the first row and ignore it.
-            GroupMemory::Shared => {
-                "for (u64 next = first + threadIdx.x; next - threadIdx.x % KV_LANES < end; next += KV_THREADS) {\n\
-                u64 row = next < end ? next : first;\n"
+            GroupMemory::Table => {
+                "for (u32 next = first + threadIdx.x * KV_ROWS; next - threadIdx.x % KV_LANES * KV_ROWS < end;\n\
+                next += KV_THREADS * KV_ROWS) {\n\
+                u32 row = next < end ? next : first;\n"
             }
-            GroupMemory::Registers | GroupMemory::Global => {
-                "for (u64 next = first + threadIdx.x * KV_ROWS; next < end; next += KV_THREADS * KV_ROWS) {\n\
-                u64 row = next;\n"
+            GroupMemory::Thread => {
+                "for (u32 next = first + threadIdx.x * KV_ROWS; next < end; next += KV_THREADS * KV_ROWS) {\n\
+                u32 row = next;\n"
             }
         }
     }
@@ -134,20 +134,19 @@ impl GroupMemory {
     /// The CUDA source after the row loop, which merges the results into global memory.
     pub fn epilogue(self) -> &'static str {
         match self {
-            GroupMemory::Registers => {
+            GroupMemory::Thread => {
                 "#pragma unroll\n\
                 for (u32 w = 0; w < KV_WORDS; w++) {\n\
                 u64 value = kv_join_warp(kv_op(w), acc[w]);\n\
                 if (threadIdx.x % KV_LANES == 0) kv_into(kv_op(w), call.out + w, value);\n\
                 }\n"
             }
-            GroupMemory::Shared => {
+            GroupMemory::Table => {
                 "    __syncthreads();\n\
                 #pragma unroll 1\n\
                 for (u32 w = threadIdx.x; w < (u32)call.kept_words; w += KV_THREADS)\n\
                 kv_into(kv_op(w % KV_WORDS), call.out + w, kept[w]);\n"
             }
-            GroupMemory::Global => "",
         }
     }
 }

@@ -2,7 +2,7 @@
 
 // KV_ROWS numbers of BITS bits, from a row that is a multiple of KV_ROWS.
 template <int BITS>
-static __device__ __forceinline__ void kv_unpack(const u64* words, u64 row, u64* out) {
+static __device__ __forceinline__ void kv_unpack(const u64* words, u32 row, u64* out) {
     const char* bytes = (const char*)words + row * BITS / 8;
     if (BITS == 64) {
 #if KV_ROWS == 1u
@@ -38,7 +38,7 @@ static __device__ __forceinline__ void kv_unpack(const u64* words, u64 row, u64*
     }
 }
 
-// KV_ROWS bits of a selection.
-static __device__ __forceinline__ u32 kv_marks(u64 words, u64 row) {
-    return (u32)(__ldg((const u64*)words + row / 64) >> (row % 64)) & ((1u << KV_ROWS) - 1u);
+// The bits of a bitmap from `row` on, at least KV_ROWS of them; `absent` for a chunk that has no such bitmap.
+static __device__ __forceinline__ u32 kv_marks(u64 words, u32 row, u32 absent) {
+    return words ? __ldg((const u32*)words + row / 32) >> (row % 32) : absent;
 }

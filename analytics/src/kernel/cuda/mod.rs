@@ -12,7 +12,7 @@
 //! panic, so the executor can fall back. A lost device is not called again. The device accumulates only integers, so
 //! results are bit-identical across runs.
 //!
-//! Sketches, variances, sums of f64 expressions and f64 group keys are left to the CPU.
+//! Sketches, variances and sums of f64 expressions are left to the CPU.
 
 mod backoff;
 mod check;
@@ -20,8 +20,10 @@ mod device;
 #[cfg(any(test, feature = "suite"))]
 mod emulator;
 mod engine;
+mod group_table;
 mod image;
 mod kernel_cache;
+mod keys;
 mod layout;
 #[cfg(any(test, feature = "suite"))]
 mod mock;
@@ -49,6 +51,7 @@ use super::{
 use crate::{aggregate::Partial, chunk::Chunk, limits::Limits, query::Query};
 use backoff::Backoff;
 use engine::Engine;
+use group_table::GroupTable;
 use kernel_cache::KernelCache;
 use plan::{Output, Plan, Target};
 use residency::{Residency, column_id};
@@ -171,7 +174,7 @@ impl Shared {
 
 /// Work for the device thread, and where the result goes.
 enum Request {
-    Scan { plan: Arc<Plan>, reply: SyncSender<Result<Output, String>> },
+    Scan { plan: Arc<Plan>, groups_max: usize, reply: SyncSender<Result<Output, String>> },
     Products { columns: Vec<Vec<f64>>, reply: SyncSender<Result<Vec<f64>, String>> },
     Measure { what: Measured, reply: SyncSender<Result<Measurement, String>> },
 }
@@ -207,12 +210,13 @@ pub(crate) struct Call {
     out: u64,
     error: u64,
     kept_words: u64,
+    slots: u64,
     constants: [u64; CONSTANTS_MAX],
 }
 
 impl Call {
     fn new([table, chunks, out, error]: [u64; 4], constants: &[u64]) -> Call {
-        let mut call = Call { table, chunks, out, error, kept_words: 0, constants: [0; CONSTANTS_MAX] };
+        let mut call = Call { table, chunks, out, error, kept_words: 0, slots: 0, constants: [0; CONSTANTS_MAX] };
         call.constants[..constants.len()].copy_from_slice(constants);
         call
     }
@@ -228,8 +232,13 @@ pub(crate) enum Code {
 }
 
 /// The source of the precompiled kernels.
-pub(crate) const EMBEDDED: &str =
-    concat!(include_str!("prelude.cu"), include_str!("interpreter.cu"), include_str!("products.cu"));
+pub(crate) const EMBEDDED: &str = concat!(
+    include_str!("prelude.cu"),
+    include_str!("groups.cu"),
+    include_str!("group_table.cu"),
+    include_str!("interpreter.cu"),
+    include_str!("products.cu")
+);
 
 /// Why a device did not complete a request.
 #[derive(Debug, Error)]
@@ -429,14 +438,12 @@ impl Kernel for Cuda {
             return Ok((Partial::new(query), cost));
         }
         let plan = Arc::new(self.plan(query, &read).map_err(|why| ScanError::Unable(why.to_string()))?);
-        let output = self.submit(|reply| Request::Scan { plan: plan.clone(), reply }).map_err(ScanError::Unable)?;
-        let partial = plan.finish(query, &output, limits)?;
-        if let Some(index) = partial.groups().iter().find_map(|group| plan.shape.inaccurate_sum(&group.states)) {
+        let output = self.submit(|reply| Request::Scan { plan: plan.clone(), groups_max: limits.groups_max, reply });
+        let partial = plan.finish(query, output.map_err(ScanError::Unable)?, limits);
+        if matches!(partial, Err(ScanError::Unable(_))) {
             self.shared.lock().backoff.start(query, chunks);
-            let name = &query.aggregates[index].name;
-            return Err(ScanError::Unable(format!("{name} is too small beside the largest value of its column")));
         }
-        Ok((partial, cost))
+        Ok((partial?, cost))
     }
 
     fn offload(&self) -> Option<&dyn Offload> {
@@ -447,20 +454,27 @@ impl Kernel for Cuda {
 impl Offload for Cuda {
     fn forecast(&self, query: &Query, chunks: &[Arc<Chunk>]) -> Result<Forecast, Unsupported> {
         if self.shared.lock().backoff.skip(query, chunks) {
-            return Err(Unsupported::Device("it rounded a sum too much in a recent scan".to_owned()));
+            return Err(Unsupported::Device("a recent scan had too many groups or an inaccurate sum".to_owned()));
         }
         let (chunks, _) = chunks_to_read(query, chunks);
         let plan = self.plan(query, &chunks)?;
+        let table = GroupTable::new(&plan);
+        let mut codes: BTreeSet<&Code> = plan.passes.iter().map(|pass| &pass.code).collect();
+        if table.is_compacted() {
+            // The embedded kernels are compiled together, when the first is loaded.
+            codes.insert(&group_table::CLEAR);
+        }
         let mut state = self.shared.lock();
         let admission = state.residency.admission(&plan.chunks(), &plan.columns);
         let mut forecast = Forecast {
             upload_bytes: admission.upload_bytes,
             upload_bytes_amortized: admission.upload_bytes_amortized,
+            download_bytes: table.download_bytes(),
             requests_ahead: self.shared.pending.load(Ordering::Relaxed),
             is_compiling: state.is_compiling,
             ..Forecast::default()
         };
-        for code in plan.passes.iter().map(|pass| &pass.code).collect::<BTreeSet<_>>() {
+        for code in codes {
             if let Some(outcome) = state.kernels.get(code) {
                 outcome.map_err(|reason| Unsupported::Device(DeviceError::Kernel(reason).to_string()))?;
             } else {
@@ -493,6 +507,8 @@ impl Offload for Cuda {
 mod driver_tests;
 #[cfg(test)]
 mod executor_tests;
+#[cfg(test)]
+mod group_tests;
 #[cfg(test)]
 mod resource_tests;
 #[cfg(test)]

@@ -4,7 +4,8 @@
 
 use super::{
     Code,
-    layout::{GroupMemory, Signature},
+    keys::KeyLayout,
+    layout::Signature,
     program::Program,
     shape::{GroupLayout, ROWS_MAX},
     source::KernelGenerator,
@@ -12,12 +13,11 @@ use super::{
 use crate::{
     aggregate::{Group, Partial, check_groups},
     chunk::Chunk,
-    kernel::cpu::groups::{GroupKeys, KeyColumn},
-    kernel::offload::Unsupported,
+    kernel::{ScanError, offload::Unsupported},
     limits::Limits,
     query::{Expr, Query, QueryError, SourceLocation},
 };
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 /// What planning needs to know about a device.
 #[derive(Clone, Copy, Debug)]
@@ -42,13 +42,10 @@ pub struct Plan {
     /// The columns that the query reads.
     pub columns: Vec<usize>,
     pub passes: Vec<Pass>,
-    pub keys: GroupKeys,
-    pub key_columns: Vec<KeyColumn>,
+    pub keys: KeyLayout,
     pub shape: GroupLayout,
-    /// Groups that the output has room for.
-    pub groups: usize,
-    /// Words that each block keeps in shared memory.
-    pub kept_words: usize,
+    /// Shared memory that a block may use.
+    pub shared_bytes_max: usize,
 }
 
 /// The chunks whose columns have the same layouts, and the kernel that reads them.
@@ -65,37 +62,31 @@ pub struct Pass {
 }
 
 /// What the kernels of a plan wrote.
-pub struct Output {
-    /// Index of the first operator that overflowed; out of range if none did.
-    pub overflow: u64,
-    pub words: Vec<u64>,
+pub enum Output {
+    /// The slot and the words of each group that has rows, in any order.
+    Groups(Vec<u64>),
+    /// The first operator that overflowed.
+    Overflow(SourceLocation),
+    /// There are at least this many groups, which is more than the query may have.
+    OverLimit(usize),
+    /// The groups do not fit the device.
+    TableFull,
 }
 
 impl Plan {
     /// Plans a scan, or reports what the device has no kernel for.
     pub fn new(query: &Query, chunks: &[&Arc<Chunk>], target: Target) -> Result<Plan, Unsupported> {
-        let shape = GroupLayout::new(query, chunks)?;
+        let mut shape = GroupLayout::new(query, chunks)?;
         if chunks.iter().map(|chunk| chunk.rows() as u64).sum::<u64>() > ROWS_MAX {
             return Err(Unsupported::TooManyRows(ROWS_MAX));
         }
-        let keys = GroupKeys::new(query, chunks.iter().copied());
-        let dense = keys.dense().ok_or_else(|| Unsupported::Feature("groups that are not dense".to_owned()))?;
-        let groups = (!keys.is_ungrouped()).then_some(dense);
-        let mut memory = GroupMemory::new(groups, &shape, target.shared_bytes_max);
-        if memory == GroupMemory::Registers && target.kernels != Kernels::Generated {
-            // The embedded kernel indexes words at run time.
-            memory = GroupMemory::Shared;
-        }
+        let keys = KeyLayout::new(&query.groups, chunks)?;
+        shape.append_key(keys.hashed_words);
         let columns = query.columns();
-        let key_columns = keys.dense_columns();
-        let mut by_layout: BTreeMap<Signature, Vec<Arc<Chunk>>> = BTreeMap::new();
-        for chunk in chunks {
-            by_layout.entry(Signature::new(chunk, &columns)).or_default().push(Arc::clone(chunk));
-        }
         let mut passes = Vec::new();
-        for (signature, chunks) in by_layout {
+        for (signature, chunks) in Signature::partition(chunks, &columns) {
             let layout = (&columns[..], &signature);
-            let mut writer = KernelGenerator::new(query, &shape, layout, (&key_columns, memory));
+            let mut writer = KernelGenerator::new(query, &shape, layout, &keys);
             let code = match target.kernels {
                 Kernels::Embedded => Code::Embedded("interpret"),
                 _ => Code::Generated(writer.write()?),
@@ -104,15 +95,13 @@ impl Plan {
                 let KernelGenerator { constants, locations: places, tests, .. } = writer;
                 Pass { chunks, code, constants, program: None, tests, places }
             } else {
-                let program = Program::new(query, &shape, layout, &key_columns)?;
-                let constants = program.constants(0, &shape, key_columns.len());
+                let program = Program::new(query, &shape, layout, &keys)?;
+                let constants = program.constants(0, &shape, &keys);
                 let Program { words, locations: places, tests, .. } = program;
                 Pass { chunks, code, constants, program: Some(words), tests, places }
             });
         }
-        let groups = groups.unwrap_or(1);
-        let kept_words = if memory == GroupMemory::Shared { groups * shape.words() } else { 0 };
-        Ok(Plan { columns, passes, keys, key_columns, shape, groups, kept_words })
+        Ok(Plan { columns, passes, keys, shape, shared_bytes_max: target.shared_bytes_max })
     }
 
     /// Every chunk, in the order of the passes.
@@ -120,17 +109,36 @@ impl Plan {
         self.passes.iter().flat_map(|pass| &pass.chunks).collect()
     }
 
+    /// The operator that a kernel's error word names, if any.
+    pub fn overflow_location(&self, error: u64) -> Option<&SourceLocation> {
+        self.passes.first()?.places.get(usize::try_from(error).ok()?)
+    }
+
     /// Turns the device's output into aggregate states.
-    pub fn finish(&self, query: &Query, output: &Output, limits: &Limits) -> Result<Partial, QueryError> {
-        if let Some(place) = usize::try_from(output.overflow).ok().and_then(|at| self.passes.first()?.places.get(at)) {
-            return Err(QueryError::Overflow { place: place.clone() });
+    pub fn finish(&self, query: &Query, output: Output, limits: &Limits) -> Result<Partial, ScanError> {
+        let words = match output {
+            Output::Groups(words) if words.is_empty() => return Ok(Partial::new(query)),
+            Output::Groups(words) => words,
+            Output::Overflow(place) => return Err(QueryError::Overflow { place }.into()),
+            Output::OverLimit(groups) => {
+                return Err(check_groups(groups, limits).expect_err("the groups exceed the limit").into());
+            }
+            Output::TableFull => {
+                return Err(ScanError::Unable("the groups do not fit into the GPU memory budget".to_owned()));
+            }
+        };
+        let mut groups = Vec::new();
+        for group in words.chunks_exact(1 + self.shape.words()) {
+            let Some(key) = self.keys.decode(group[0], &group[1..]) else {
+                return Err(ScanError::Unable("the GPU returned a group key that no row has".to_owned()));
+            };
+            let states = self.shape.states(query, &group[1..]);
+            if let Some(index) = self.shape.inaccurate_sum(&states) {
+                let name = &query.aggregates[index].name;
+                return Err(ScanError::Unable(format!("{name} is too small beside the largest value of its column")));
+            }
+            groups.push(Group { key, states });
         }
-        let groups: Vec<Group> = (0..)
-            .zip(output.words.chunks_exact(self.shape.words()))
-            .filter(|(_, words)| words[0] > 0 || self.keys.is_ungrouped())
-            .map(|(group, words)| Group { key: self.keys.key(group, &[]), states: self.shape.states(query, words) })
-            .collect();
-        check_groups(groups.len(), limits)?;
         Ok(Partial::of_groups(groups))
     }
 }

@@ -8,11 +8,11 @@
 //! of [`super::source::KernelGenerator`].
 
 use super::{
-    layout::{Layout, Signature, table_words},
-    shape::{AggregateLayout, GroupLayout, Op},
+    keys::KeyLayout,
+    layout::{GroupMemory, Layout, Signature, table_words},
+    shape::{AggregateLayout, GroupLayout, Op, exponent_max},
 };
 use crate::{
-    kernel::cpu::groups::KeyColumn,
     kernel::offload::Unsupported,
     query::{Arithmetic, Comparison, Expr, Query, SourceLocation},
     value::{Value, ValueType},
@@ -50,6 +50,9 @@ enum Step {
 /// Flag on a key step: translate the text code before computing the group number.
 const TRANSLATED: u64 = 0x400;
 
+/// Flag on a key step: the column holds f64.
+const FLOAT: u64 = 0x800;
+
 /// The bytecode of a query.
 pub struct Program<'a> {
     columns: &'a [usize],
@@ -69,7 +72,7 @@ impl<'a> Program<'a> {
         query: &Query,
         shape: &GroupLayout,
         (columns, signature): (&'a [usize], &'a Signature),
-        keys: &[KeyColumn],
+        keys: &KeyLayout,
     ) -> Result<Program<'a>, Unsupported> {
         let words = Vec::new();
         let locations = Vec::new();
@@ -79,16 +82,7 @@ impl<'a> Program<'a> {
             program.expr(filter)?;
             program.pop(Step::Filter, 0, 0, 0);
         }
-        for (place, key) in keys.iter().enumerate() {
-            let (column, layout) = program.layout(key.index);
-            match key.min {
-                Some(min) => program.step(Step::Key, column, layout, min.cast_unsigned()),
-                // Translation tables are the last words of a chunk's table entry, so they are indexed from its end.
-                None => program.step(Step::Key, column, layout | TRANSLATED, (keys.len() - place) as u64),
-            }
-            program.words.extend([key.missing, key.stride]);
-        }
-        program.step(Step::Rows, 0, 0, 0);
+        program.keys(keys)?;
         for (aggregate, (part, at)) in query.aggregates.iter().zip(&shape.parts) {
             if *part != AggregateLayout::Rows {
                 program.expr(&aggregate.arguments[0])?;
@@ -104,11 +98,34 @@ impl<'a> Program<'a> {
     }
 
     /// The kernel's constants, given that the bytecode is at `address`.
-    pub fn constants(&self, address: u64, shape: &GroupLayout, keys: usize) -> Vec<u64> {
+    pub fn constants(&self, address: u64, shape: &GroupLayout, keys: &KeyLayout) -> Vec<u64> {
         let steps = (self.words.len() - shape.words()) / 2;
-        let stride = table_words(self.columns.len(), self.tests.len(), keys);
+        let stride = table_words(self.columns.len(), self.tests.len(), keys.columns.len());
         let columns = self.columns.len();
-        vec![address, steps as u64, stride as u64, columns as u64, shape.words() as u64]
+        let is_per_thread = GroupMemory::new(keys, shape) == GroupMemory::Thread;
+        vec![address, steps as u64, stride as u64, columns as u64, shape.words() as u64, u64::from(is_per_thread)]
+    }
+
+    /// Sums each word of the key on the stack, then finds the group and counts the row.
+    fn keys(&mut self, keys: &KeyLayout) -> Result<(), Unsupported> {
+        // Translation tables are the last words of a chunk's table entry, so they are indexed from its end.
+        let mut from_end = keys.columns.len() as u64;
+        for word in keys.words() {
+            self.push(Step::Constant, 1, 0, u64::from(keys.dense.is_none()))?;
+            for key in word {
+                let (column, layout) = self.layout(key.index);
+                match key.kind {
+                    ValueType::Text => self.step(Step::Key, column, layout | TRANSLATED, from_end),
+                    ValueType::F64 => self.step(Step::Key, column, layout | FLOAT, key.min.cast_unsigned()),
+                    _ => self.step(Step::Key, column, layout, key.min.cast_unsigned()),
+                }
+                self.words.extend([key.missing, key.stride]);
+                from_end -= 1;
+            }
+        }
+        self.step(Step::Rows, keys.hashed_words as u64, 0, 0);
+        self.depth = 0;
+        Ok(())
     }
 
     fn step(&mut self, step: Step, small: u64, other: u64, large: u64) {
@@ -244,7 +261,7 @@ impl<'a> Program<'a> {
             AggregateLayout::Rows => {}
             AggregateLayout::Count => self.pop(Step::Count, at, 0, 0),
             AggregateLayout::Integer => self.pop(Step::SumWhole, at, 0, 0),
-            AggregateLayout::Float { scale, .. } => self.pop(Step::SumFloat, at, 0, scale.to_bits()),
+            AggregateLayout::Float { scale, .. } => self.pop(Step::SumFloat, at, exponent_max(scale), 0),
             AggregateLayout::Extreme { .. } => self.pop(Step::End, at, u64::from(is_float), 0),
             AggregateLayout::Bins { low, high, bins } => {
                 self.pop(Step::Bins, at, bins as u64, low.to_bits());

@@ -40,6 +40,8 @@ fn shapes() -> Vec<Case> {
         ("sum(half)", Some("byte < 40"), None, LIGHT),
         ("count(), sum(y)", None, Some("name, flag"), LIGHT),
         ("sum(y)", None, Some("byte, place"), LIGHT),
+        ("sum(y)", None, Some("wide"), LIGHT),
+        ("histogram(y, 0, 1000, 7)", None, Some("wide, x, name"), MEDIUM),
         ("sum(y), avg(few), min(x), max(x)", Some("byte < 40"), None, MEDIUM),
         ("sum(byte), sum(half), sum(wide), sum(far), sum(sorted)", Some("id > 5"), None, MEDIUM),
         ("sum(byte * half + 1), avg(sorted)", Some("x / byte > 1 and not name = 'JFK'"), None, MEDIUM),

@@ -1,7 +1,7 @@
 //! Layout of a group's aggregate state on the GPU, as words combined by add, min or max.
 //!
 //! ```text
-//!   group  │ rows │ count │ sum low │ sum high │ best │ bin 0 │ bin 1 │ …
+//!   group  │ rows │ count │ sum low │ sum high │ best │ bin 0 │ bin 1 │ … │ key, if it is hashed │
 //! ```
 //!
 //! All state is integer, so the order in which threads update it does not affect the result. An f64 sum is kept in
@@ -81,6 +81,11 @@ impl GroupLayout {
             }
         }
         Ok(shape)
+    }
+
+    /// Appends the words of a hashed key. As sums to which nothing is added, they start at zero and survive merging.
+    pub fn append_key(&mut self, words: usize) {
+        self.ops.resize(self.ops.len() + words, Op::Add);
     }
 
     /// Words per group.
@@ -176,6 +181,11 @@ fn float_layout(argument: &Expr, chunks: &[&Arc<Chunk>]) -> Option<AggregateLayo
     (-900..=900).contains(&exponent).then(|| AggregateLayout::Float { scale: 2.0_f64.powi(31 - exponent), magnitudes })
 }
 
+/// The largest biased exponent of an f64 that `scale` brings below 2^31, as `kv_limbs` takes it.
+pub fn exponent_max(scale: f64) -> u64 {
+    (2.0_f64.powi(30) / scale).to_bits() >> 52
+}
+
 /// The largest magnitude among the live rows of an f64 column; `None` if no row is deleted.
 fn largest_alive(chunk: &Chunk, index: usize) -> Option<f64> {
     let deleted = chunk.deleted()?;
@@ -195,14 +205,13 @@ fn state(aggregate: &Aggregate, part: AggregateLayout, at: usize, words: &[u64])
             State::Whole { count: words[at], sum }
         }
         AggregateLayout::Float { scale, .. } => {
+            let fixed = (i128::from(words[at + 1].cast_signed()) << 31) + i128::from(words[at + 2]);
+            let scale = scale * 2.0_f64.powi(31);
+            // Two f64 hold its 94 bits exactly.
+            let rounded = fixed as f64;
             let mut sum = FloatSum::default();
-            // Each 32-bit half of a limb converts to f64 exactly.
-            for (limb, scale) in [(words[at + 1], scale), (words[at + 2], scale * 2.0_f64.powi(31))] {
-                let limb = limb.cast_signed();
-                sum.add_sum((limb >> 32) as f64 * 4_294_967_296.0 / scale, 0);
-                sum.add_sum((limb & 0xFFFF_FFFF) as f64 / scale, 0);
-            }
-            sum.add_sum(0.0, words[at]);
+            sum.add_sum(rounded / scale, words[at]);
+            sum.add_sum((fixed - rounded as i128) as f64 / scale, 0);
             State::Float(sum)
         }
         AggregateLayout::Extreme { is_max } => {

@@ -1,18 +1,18 @@
 //! CUDA code generation: a kernel specialized for one query and one column layout.
 //!
-//! Blocks take tiles of 2,048 rows round-robin. Each thread handles one, two or four rows at a time, as registers
-//! allow: load, decode, filter (branch-free), compute the group, update its words. Group state is kept in registers
-//! (one small group), shared memory (as many as fit) or global memory.
+//! Blocks take tiles of 2,048 rows round-robin: the first tile of every chunk, then the second, so that short chunks
+//! spread over all blocks too. Each thread handles one, two or four rows at a time, as registers allow: load, decode,
+//! filter (branch-free), find the group, update its words.
 //!
 //! **Invariant.** The arithmetic matches [`Expr::value`]: three-valued logic, with overflows reported instead of
 //! wrapped. Fused multiply-add is disabled.
 
 use super::{
+    keys::{KeyColumn, KeyLayout},
     layout::{BLOCKS_MAX, GroupMemory, Layout, Signature, table_words},
-    shape::{AggregateLayout, GroupLayout, Op},
+    shape::{AggregateLayout, GroupLayout, Op, exponent_max},
 };
 use crate::{
-    kernel::cpu::groups::KeyColumn,
     kernel::offload::Unsupported,
     query::{Arithmetic, Comparison, Expr, Query, SourceLocation},
     value::{Value, ValueType},
@@ -28,7 +28,7 @@ pub struct KernelGenerator<'a> {
     pub shape: &'a GroupLayout,
     pub columns: &'a [usize],
     pub signature: &'a Signature,
-    pub keys: &'a [KeyColumn],
+    pub keys: &'a KeyLayout,
     pub group_memory: GroupMemory,
     /// Source locations of operators that may overflow. The kernel reports an overflow by its index here.
     pub locations: Vec<SourceLocation>,
@@ -45,7 +45,7 @@ impl<'a> KernelGenerator<'a> {
         query: &'a Query,
         shape: &'a GroupLayout,
         (columns, signature): (&'a [usize], &'a Signature),
-        (keys, group_memory): (&'a [KeyColumn], GroupMemory),
+        keys: &'a KeyLayout,
     ) -> KernelGenerator<'a> {
         let locations = Vec::new();
         let tests = Vec::new();
@@ -57,7 +57,7 @@ impl<'a> KernelGenerator<'a> {
             columns,
             signature,
             keys,
-            group_memory,
+            group_memory: GroupMemory::new(keys, shape),
             locations,
             tests,
             constants,
@@ -76,12 +76,8 @@ impl<'a> KernelGenerator<'a> {
             None => "alive".to_owned(),
         };
         self.line(&format!("bool in = {filter};"));
-        self.line("u64 group = 0;");
-        for (place, key) in self.keys.iter().enumerate() {
-            self.key(place, *key);
-        }
-        if self.group_memory == GroupMemory::Shared {
-            self.line("kv_peers peers = kv_find_peers(in, (u32)group);");
+        if self.group_memory == GroupMemory::Table {
+            self.slot();
         }
         self.words()?;
         Ok(self.assemble())
@@ -111,16 +107,33 @@ impl<'a> KernelGenerator<'a> {
         self.columns.iter().position(|other| *other == column).expect("every column that is read is listed")
     }
 
-    fn key(&mut self, place: usize, key: KeyColumn) {
+    /// Emits the row's `slot` in the table of groups, and its `peers`.
+    fn slot(&mut self) {
+        let keys = self.keys;
+        let words = keys.hashed_words;
+        let initial = if words == 0 { vec!["0"] } else { vec!["1"; words] };
+        self.line(&format!("u64 key[] = {{{}}};", initial.join(", ")));
+        for (place, key) in keys.columns.iter().enumerate() {
+            self.key(place, key);
+        }
+        self.line("u32 slot = (u32)key[0];");
+        if words > 0 {
+            self.line(&format!("in = in && kv_find_slot(call, key, {words}, KV_WORDS, &slot);"));
+        }
+        self.line("kv_peers peers = kv_find_peers(in, slot);");
+    }
+
+    fn key(&mut self, place: usize, key: &KeyColumn) {
         let column = self.local(key.index);
-        let code = match key.min {
-            Some(min) => format!("c{column}[r] - {}", self.constant(min.cast_unsigned())),
-            None => format!("__ldg((const u32*)g{place} + c{column}[r])"),
+        let code = match key.kind {
+            ValueType::Text => format!("__ldg((const u32*)g{place} + c{column}[r])"),
+            ValueType::F64 => format!("(u64)kv_ordered(c{column}[r]) - {}ull", key.min.cast_unsigned()),
+            _ => format!("c{column}[r] - {}", self.constant(key.min.cast_unsigned())),
         };
         // The code of a missing value or an unselected row must not be looked up.
         let missing = self.constant(key.missing);
-        let stride = if place + 1 == self.keys.len() { "1ull".to_owned() } else { self.constant(key.stride) };
-        self.line(&format!("group += (in && k{column}[r] ? {code} : {missing}) * {stride};"));
+        let stride = if key.stride == 1 { "1ull".to_owned() } else { self.constant(key.stride) };
+        self.line(&format!("key[{}] += (in && k{column}[r] ? {code} : {missing}) * {stride};", key.word));
     }
 
     /// Emits code that records an overflow if the row is selected.
@@ -310,11 +323,9 @@ impl<'a> KernelGenerator<'a> {
                 }
                 AggregateLayout::Float { scale, .. } => {
                     self.line(&count);
-                    let inverse = 1.0 / scale;
-                    let scale = self.constant(scale.to_bits());
-                    let undo = self.constant(inverse.to_bits());
+                    let exponent = self.constant(exponent_max(scale));
                     self.line(&format!(
-                        "u64 h{id}, l{id}; kv_limbs(w{id} ? {value} : 0.0, {scale}, {undo}, &h{id}, &l{id});"
+                        "u64 h{id}, l{id}; kv_limbs(w{id} ? kv_bits({value}) : 0, (u32){exponent}, &h{id}, &l{id});"
                     ));
                     self.line(&into((at + 1).to_string(), format!("h{id}"), Op::Add));
                     self.line(&into((at + 2).to_string(), format!("l{id}"), Op::Add));
@@ -335,9 +346,8 @@ impl<'a> KernelGenerator<'a> {
                     self.line(&format!("u64 b{id} = i{id} ? (u64)({bin}) : 0;"));
                     // Rounding can push a number just below `high` past the last bin.
                     let inside = format!("(b{id} < {bins} ? b{id} : {bins} - 1) + 1");
-                    self.line(&format!(
-                        "if (w{id}) KV_AT({at} + (i{id} ? {inside} : {value} < l{id} ? 0 : {bins} + 1));"
-                    ));
+                    let word = format!("{at} + (u32)(i{id} ? {inside} : {value} < l{id} ? 0 : {bins} + 1)");
+                    self.line(&format!("kv_count_bin(call, slot * KV_WORDS + {word}, w{id});"));
                 }
             }
         }
@@ -347,26 +357,32 @@ impl<'a> KernelGenerator<'a> {
     /// The launch bound: how many blocks share a multiprocessor's 65,536 registers. It is as high as an estimate of
     /// the registers allows, because a bound that is too high makes the compiler spill. `./dev gpu` checks it.
     fn blocks(&self, rows: usize) -> usize {
-        let state = if self.group_memory == GroupMemory::Registers { 2 * self.shape.words() } else { 8 };
-        let lookups = 2 * (self.tests.len() + self.keys.len());
+        let state = if self.group_memory == GroupMemory::Thread { 2 * self.shape.words() } else { 8 };
+        let lookups = 2 * (self.tests.len() + self.keys.columns.len());
         let registers = 32 + state + lookups + self.columns.len() * (6 + 2 * rows);
         // Registers are allocated in multiples of eight for each of 256 threads.
         (256 / registers.next_multiple_of(8)).clamp(1, BLOCKS_MAX)
+    }
+
+    /// The rows that a thread loads at once: as many as fit in registers, so that their loads are in flight together.
+    fn rows(&self) -> usize {
+        let is_narrow = |(layout, has_gaps): &(Layout, bool)| matches!(layout, Layout::Packed(_)) && !has_gaps;
+        match (self.group_memory, self.columns.len(), self.shape.words()) {
+            (GroupMemory::Thread, ..=2, ..=4) if self.signature.columns.iter().all(is_narrow) => 4,
+            (GroupMemory::Thread, ..=2, ..=6) => 2,
+            (GroupMemory::Table, ..=2, _) => 4,
+            (GroupMemory::Table, ..=4, _) => 2,
+            _ => 1,
+        }
     }
 
     fn assemble(&self) -> String {
         let words = self.shape.words();
         let group_memory = self.group_memory;
         let columns = self.columns.len();
-        let is_narrow = |(layout, has_gaps): &(Layout, bool)| matches!(layout, Layout::Packed(_)) && !has_gaps;
-        // As many rows at once as fit in registers without spilling.
-        let is_few = columns <= 2 && self.group_memory == GroupMemory::Registers;
-        let rows = match words {
-            ..=4 if is_few && self.signature.columns.iter().all(is_narrow) => 4,
-            ..=6 if is_few => 2,
-            _ => 1,
-        };
-        let mut out = format!("#define KV_ROWS {rows}u\n{}{}", include_str!("prelude.cu"), include_str!("loads.cu"));
+        let rows = self.rows();
+        let mut out = format!("#define KV_ROWS {rows}u\n");
+        out.push_str(concat!(include_str!("prelude.cu"), include_str!("groups.cu"), include_str!("loads.cu")));
         let _ = writeln!(out, "#define KV_WORDS {words}u");
         let _ = writeln!(out, "#define KV_BLOCKS {}", self.blocks(rows));
         out.push_str("static __device__ __forceinline__ int kv_op(u32 word) { return ");
@@ -378,24 +394,20 @@ impl<'a> KernelGenerator<'a> {
         out.push_str(group_memory.macros());
         out.push_str("extern \"C\" __global__ void __launch_bounds__(256, KV_BLOCKS) scan(const kv_call call) {\n");
         out.push_str(group_memory.prologue());
-        let stride = table_words(columns, self.tests.len(), self.keys.len());
+        let stride = table_words(columns, self.tests.len(), self.keys.columns.len());
         let _ = writeln!(
             out,
-            "    for (u64 tile = blockIdx.x; tile < call.chunks * KV_SLICES; tile += gridDim.x) {{\n\
-                const u64* chunk = call.table + tile / KV_SLICES * {stride};\n\
-                u64 first = tile % KV_SLICES * KV_SLICE, rows = __ldg(chunk);"
+            "    for (u32 tile = blockIdx.x; tile < (u32)call.chunks * KV_SLICES; tile += gridDim.x) {{\n\
+                const u64* chunk = call.table + tile % (u32)call.chunks * {stride};\n\
+                u32 first = tile / (u32)call.chunks * KV_SLICE, end = min((u32)__ldg(chunk), first + KV_SLICE);"
         );
         self.pointers(&mut out);
-        out.push_str("        u64 end = rows < first + KV_SLICE ? rows : first + KV_SLICE;\n");
         out.push_str(group_memory.row_loop());
         self.loads(&mut out);
-        let deleted =
-            if self.signature.has_deleted { "!((kv_marks(__ldg(chunk + 1), row) >> r) & 1u)" } else { "true" };
-        let _ = writeln!(
-            out,
+        out.push_str(
             "#pragma unroll\n\
-                for (u32 r = 0; r < KV_ROWS; r++) {{\n\
-                bool alive = next + r < rows && {deleted};"
+                for (u32 r = 0; r < KV_ROWS; r++) {\n\
+                bool alive = next + r < end && !(deleted >> r & 1u);\n",
         );
         out.push_str(&self.body);
         out.push_str("          }\n        }\n    }\n");
@@ -404,53 +416,38 @@ impl<'a> KernelGenerator<'a> {
         out
     }
 
+    /// Reads the chunk's entry in the table, once for a tile. The compiler drops the words that are not used.
     fn pointers(&self, out: &mut String) {
         let columns = self.columns.len();
+        out.push_str("        u64 bitmap = __ldg(chunk + 1);\n");
+        for column in 0..columns {
+            for (word, name) in ["numbers", "present", "base", "values"].into_iter().enumerate() {
+                let _ = writeln!(out, "        u64 {name}{column} = __ldg(chunk + {});", 2 + column * 4 + word);
+            }
+        }
         for test in 0..self.tests.len() {
             let _ = writeln!(out, "        u64 t{test} = __ldg(chunk + {});", 2 + columns * 4 + test);
         }
-        for key in 0..self.keys.len() {
+        for key in 0..self.keys.columns.len() {
             let _ = writeln!(out, "        u64 g{key} = __ldg(chunk + {});", 2 + columns * 4 + self.tests.len() + key);
         }
     }
 
     fn loads(&self, out: &mut String) {
+        let deleted = if self.signature.has_deleted { "kv_marks(bitmap, row, 0u)" } else { "0u" };
+        let _ = writeln!(out, "          u32 deleted = {deleted};");
         for (column, (layout, has_gaps)) in self.signature.columns.iter().enumerate() {
-            let at = 2 + column * 4;
-            let bits = match layout {
-                Layout::Words => 64,
-                Layout::Packed(bits) | Layout::Distinct(bits) => *bits,
+            let (bits, decoded) = match *layout {
+                Layout::Words => (64, format!("c{column}[r]")),
+                Layout::Packed(bits) => (bits, format!("base{column} + c{column}[r]")),
+                Layout::Distinct(bits) => (bits, format!("__ldg((const u64*)values{column} + c{column}[r])")),
             };
+            let marks = if *has_gaps { format!("kv_marks(present{column}, row, ~0u)") } else { "~0u".to_owned() };
             let _ = writeln!(
                 out,
-                "          u64 c{column}[KV_ROWS]; kv_unpack<{bits}>((const u64*)__ldg(chunk + {at}), row, c{column});"
-            );
-            match layout {
-                Layout::Words => {}
-                Layout::Packed(_) => {
-                    let _ = writeln!(
-                        out,
-                        "          for (u32 r = 0; r < KV_ROWS; r++) c{column}[r] += __ldg(chunk + {});",
-                        at + 2
-                    );
-                }
-                Layout::Distinct(_) => {
-                    let _ = writeln!(
-                        out,
-                        "          for (u32 r = 0; r < KV_ROWS; r++)\n\
-                            c{column}[r] = __ldg((const u64*)__ldg(chunk + {}) + c{column}[r]);",
-                        at + 3
-                    );
-                }
-            }
-            let marks = if *has_gaps {
-                format!("kv_marks(__ldg(chunk + {}), row)", at + 1)
-            } else {
-                "((1u << KV_ROWS) - 1u)".to_owned()
-            };
-            let _ = writeln!(
-                out,
-                "          bool k{column}[KV_ROWS];\n\
+                "          u64 c{column}[KV_ROWS]; kv_unpack<{bits}>((const u64*)numbers{column}, row, c{column});\n\
+                    for (u32 r = 0; r < KV_ROWS; r++) c{column}[r] = {decoded};\n\
+                    bool k{column}[KV_ROWS];\n\
                     {{ u32 marks = {marks}; for (u32 r = 0; r < KV_ROWS; r++) k{column}[r] = (marks >> r) & 1u; }}"
             );
         }

@@ -43,12 +43,15 @@ static char* global(const Allocation* allocations, u64 count, u64 address, u64 b
     return within(allocations[index], address % (1ull << OFFSET_BITS), bytes, "an allocation");
 }
 
-// What tests may ask about the atomics on shared memory.
+// What tests may ask about atomics and shuffles.
 struct Counters {
-    // The most lanes of one instruction that addressed the same word.
+    // The most lanes of one instruction that addressed the same word of shared memory.
     u64 shared_contention_max;
-    // 64-bit additions, which a device runs as compare-and-swap loops.
+    // 64-bit additions there, which a device runs as compare-and-swap loops.
     u64 shared_wide_additions;
+    // The most lanes of one instruction that added to the same word of global memory.
+    u64 global_contention_max;
+    u64 shuffles;
 };
 
 struct Type {
@@ -142,14 +145,17 @@ static void atomic(Warp& w, const Instruction& i) {
         char* at = resolve(w, i, lane, R(1));
         u64 old = get(at, i.type), operand = i.type.extend(R(2));
         u64 value = OPERATOR == '+' ? old + operand : i.type.less(old, operand) == (OPERATOR == '<') ? old : operand;
+        if (OPERATOR == '=') value = old == operand ? R(3) : old;
         std::memcpy(at, &value, i.type.bits / 8);
         R(0) = old;
-        if (at < w.shared.data || at >= w.shared.data + w.shared.bytes) continue;
+        bool is_shared = at >= w.shared.data && at < w.shared.data + w.shared.bytes;
+        if (!is_shared && OPERATOR != '+') continue;
         addressed[count++] = at;
         u64 lanes = 0;
         for (int other = 0; other < count; other++) lanes += addressed[other] == at;
-        if (lanes > w.counters->shared_contention_max) w.counters->shared_contention_max = lanes;
-        w.counters->shared_wide_additions += OPERATOR == '+' && i.type.bits == 64;
+        u64& lanes_max = is_shared ? w.counters->shared_contention_max : w.counters->global_contention_max;
+        lanes_max = std::max(lanes_max, lanes);
+        w.counters->shared_wide_additions += is_shared && OPERATOR == '+' && i.type.bits == 64;
     }
 }
 
@@ -157,6 +163,7 @@ template <bool IS_BUTTERFLY>
 static void shuffle(Warp& w, const Instruction& i) {
     u64 given[32];
     LANES given[lane] = R(1);
+    w.counters->shuffles++;
     LANES {
         if ((u32)R(3) != 31) fail("unknown instruction: a shuffle within part of a warp");
         R(0) = given[(IS_BUTTERFLY ? lane ^ R(2) : R(2)) % 32];
@@ -238,6 +245,7 @@ static const Definition DEFINITIONS[] = {
     {"atom.add.i", atomic<'+'>},
     {"atom.min.i", atomic<'<'>},
     {"atom.max.i", atomic<'>'>},
+    {"atom.cas.i", atomic<'='>},
     {"cvta.i", INTEGER(i.space == FIRST_ALLOCATION ? a : a + ((u64)i.space << OFFSET_BITS))},
     {"cvta.to.i", INTEGER(i.space == FIRST_ALLOCATION ? a : a - ((u64)i.space << OFFSET_BITS))},
 
