@@ -2,6 +2,7 @@
 //
 // Every register holds 64 bits, and an instruction extends its operands by its own type. Every access to memory is
 // checked for bounds, alignment and lifetime. A fault is thrown as a string.
+#include <algorithm>
 #include <cmath>
 #include <cstdio>
 #include <cstdlib>

@@ -192,6 +192,8 @@ static u32 run_warp(const Kernel& kernel, Warp& w, u32 start) {
                 waiting |= w.active;
                 runnable &= ~w.active;
                 lanes &= ~w.active;
+                // The last lanes may come from further down, while the others already wait here.
+                if (waiting == ALL_LANES && std::count(places, places + 32, at - 1) == 32) runnable = ALL_LANES;
             } else if (i.flow == BLOCK_SYNC) {
                 return at;
             } else try {

@@ -202,6 +202,8 @@ mod tests {
         assert_eq!(run(interpreter, sum), Ok(2 * (0..256).sum::<u64>()));
         let shuffle = "shfl.sync.bfly.b32 %r2, %r1, 1, 31, -1;";
         let skip = |threads: u32, body: &str| format!("setp.lt.u32 %p1, %r1, {threads}; @%p1 bra END; {body} END:");
+        let late = format!("{} bra BACK;", skip(5, &format!("BACK: {shuffle} ret;")));
+        assert_eq!(run(interpreter, &late), Ok(0), "five lanes reach the shuffle by a backward branch");
         for (body, fault) in [
             (skip(256, "sin.approx.f32 %r2, %r1;"), "unknown instruction sin.approx.f32"),
             ("add.sat.s32 %r2, %r1, 1;".to_owned(), "unknown instruction add.sat.s32"),
