@@ -19,7 +19,7 @@ static COMPACT: Code = Code::Embedded("compact_groups");
 const COPIED_WORDS_MAX: usize = 2_048;
 
 /// Kernels index the table with 32 bits.
-const WORDS_MAX: usize = u32::MAX as usize;
+const WORDS_MAX: usize = 1 << 31;
 
 /// Slots for each expected group. Linear probing needs two, and the estimate may be low.
 const SLOTS_PER_GROUP: usize = 4;
@@ -81,8 +81,10 @@ impl<'a> GroupTable<'a> {
     ) -> Result<Output, DeviceError> {
         let plan = self.plan;
         let words = plan.shape.words();
-        // Each slot also needs room among the compacted groups.
-        let fitting = (engine.output_bytes_max() as usize / 8).min(WORDS_MAX) / (2 * words + 1);
+        let room = (engine.output_bytes_max() as usize / 8).min(WORDS_MAX);
+        // The compacted groups need room too. There is at most one for each slot, and one for each row.
+        let beside_all_groups = room.saturating_sub(self.compacted_words(plan.keys.groups_max)) / words;
+        let fitting = beside_all_groups.max(room / (2 * words + 1));
         let slots_max = match plan.keys.dense {
             Some(slots) if self.is_compacted() && slots > fitting => return Ok(Output::TableFull),
             Some(slots) => slots,

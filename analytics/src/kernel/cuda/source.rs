@@ -370,8 +370,8 @@ impl<'a> KernelGenerator<'a> {
         match (self.group_memory, self.columns.len(), self.shape.words()) {
             (GroupMemory::Thread, ..=2, ..=4) if self.signature.columns.iter().all(is_narrow) => 4,
             (GroupMemory::Thread, ..=2, ..=6) => 2,
-            (GroupMemory::Table, ..=2, _) => 4,
-            (GroupMemory::Table, ..=4, _) => 2,
+            (GroupMemory::Table, ..=2, ..=8) => 4,
+            (GroupMemory::Table, ..=4, ..=16) => 2,
             _ => 1,
         }
     }
