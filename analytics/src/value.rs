@@ -116,6 +116,16 @@ impl Value {
         }
     }
 
+    /// Estimated bytes of memory.
+    pub(crate) fn bytes(&self) -> usize {
+        let heap = match self {
+            Value::Text(text) => 16 + text.len(),
+            Value::List(values) => values.iter().map(Value::bytes).sum(),
+            _ => 0,
+        };
+        size_of::<Value>() + heap
+    }
+
     fn rank(&self) -> u8 {
         match self {
             Value::Bool(_) => 0,

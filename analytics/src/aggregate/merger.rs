@@ -1,6 +1,6 @@
 //! Merges a long sequence of partials in order, without copying a large result once for every small input.
 
-use super::{Distinct, Group, Partial, State};
+use super::{Distinct, Partial, State};
 use crate::{limits::Limits, query::QueryError, value::Value};
 
 /// Estimated overhead of one entry of a B-tree, as a factor.
@@ -35,6 +35,11 @@ impl Merger {
         self.stack.iter().map(|(_, bytes)| bytes).sum()
     }
 
+    /// A lower bound of the number of groups.
+    pub(crate) fn groups_min(&self) -> usize {
+        self.stack.iter().map(|(partial, _)| partial.len()).max().unwrap_or(0)
+    }
+
     /// The partial of all rows; `None` if nothing was pushed.
     ///
     /// # Errors
@@ -49,19 +54,6 @@ impl Merger {
     }
 }
 
-impl Partial {
-    /// Estimated bytes of memory.
-    #[must_use]
-    pub fn bytes(&self) -> usize {
-        let group = |group: &Group| {
-            size_of::<Group>()
-                + group.key.iter().map(value_bytes).sum::<usize>()
-                + group.states.iter().map(State::bytes).sum::<usize>()
-        };
-        self.groups().iter().map(group).sum()
-    }
-}
-
 impl State {
     /// Estimated bytes of memory.
     #[must_use]
@@ -70,10 +62,10 @@ impl State {
             State::Count(_) | State::Whole { .. } | State::Float(_) | State::Moments(_) => 0,
             State::Distinct(Distinct::Exact(hashes)) => tree_bytes(hashes.len(), 8),
             State::Distinct(Distinct::Registers(registers)) => registers.len(),
-            State::Extreme { best, .. } => value_bytes(best) - size_of::<Value>(),
+            State::Extreme { best, .. } => best.bytes() - size_of::<Value>(),
             State::Quantile(quantile) => tree_bytes(quantile.cells.len(), 12),
             State::Top(counts) => {
-                let texts: usize = counts.keys().map(|value| value_bytes(value) - size_of::<Value>()).sum();
+                let texts: usize = counts.keys().map(|value| value.bytes() - size_of::<Value>()).sum();
                 tree_bytes(counts.len(), size_of::<Value>() + 8) + texts
             }
             State::Histogram(histogram) => histogram.counts.len() * 8,
@@ -86,8 +78,4 @@ impl State {
 /// The first entry allocates a whole node of eleven.
 fn tree_bytes(entries: usize, entry_bytes: usize) -> usize {
     if entries == 0 { 0 } else { (entries * TREE_FACTOR).max(11) * entry_bytes }
-}
-
-fn value_bytes(value: &Value) -> usize {
-    size_of::<Value>() + if let Value::Text(text) = value { 16 + text.len() } else { 0 }
 }

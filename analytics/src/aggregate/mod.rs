@@ -10,6 +10,7 @@
 //! and sketches do not depend on the merge order. f64 sums do, within their error bound, so states are always merged in
 //! row order and the same query gives bit-identical results.
 
+mod columns;
 mod correlation;
 mod distinct;
 mod histogram;
@@ -26,7 +27,7 @@ pub use distinct::Distinct;
 pub use histogram::{Histogram, bin_of};
 pub use merger::Merger;
 pub use moments::Moments;
-pub use partial::{Group, Partial, check_groups, states};
+pub use partial::{Group, Partial, PartialBuilder, check_groups, group_bytes, states};
 pub use quantile::{Quantile, cell_of as quantile_cell};
 pub use sum::FloatSum;
 pub(crate) use sum::two_sum;

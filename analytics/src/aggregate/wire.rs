@@ -9,7 +9,7 @@
 //!
 //! **Invariant.** Decoding any bytes gives an error or a partial that has the shape of the query.
 
-use super::{Distinct, Group, Partial, State, distinct::REGISTERS};
+use super::{Distinct, Partial, PartialBuilder, State, distinct::REGISTERS};
 use crate::{
     query::Query,
     value::{Value, ValueType},
@@ -38,10 +38,10 @@ impl Partial {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![VERSION];
-        put(&mut out, [self.groups().len() as u64]);
-        for group in self.groups() {
-            group.key.iter().for_each(|value| put_value(&mut out, value));
-            group.states.iter().for_each(|state| put_state(&mut out, state));
+        put(&mut out, [self.len() as u64]);
+        for group in 0..self.len() {
+            self.key(group).for_each(|value| put_value(&mut out, &value));
+            self.states(group).for_each(|state| put_state(&mut out, &state));
         }
         out
     }
@@ -154,17 +154,18 @@ impl<'a> Reader<'a> {
         if query.groups.is_empty() && count != 1 {
             return None;
         }
-        let mut groups: Vec<Group> = Vec::new();
+        let mut builder = PartialBuilder::default();
+        let mut key = Vec::new();
+        let mut states = Vec::new();
         for _ in 0..count {
-            let key: Vec<Value> = query.groups.iter().map(|_| self.value()).collect::<Option<_>>()?;
-            if groups.last().is_some_and(|last| last.key >= key) {
-                return None;
+            for _ in &query.groups {
+                key.push(self.value()?);
             }
-            let mut states = super::states(query);
+            states.extend(query.aggregates.iter().map(State::new));
             states.iter_mut().try_for_each(|state| self.fill(state))?;
-            groups.push(Group { key, states });
+            builder.push(key.drain(..), states.drain(..));
         }
-        self.0.is_empty().then(|| Partial::of_groups(groups))
+        (self.0.is_empty() && builder.is_ascending()).then(|| builder.finish())
     }
 
     fn value(&mut self) -> Option<Value> {

@@ -44,10 +44,10 @@ impl ResultSet {
     pub fn new(query: &Query, schema: &Schema, partial: &Partial) -> ResultSet {
         let groups = query.groups.iter().map(|column| schema.fields()[*column].name.clone());
         let names = groups.chain(query.aggregates.iter().map(|aggregate| aggregate.name.clone())).collect();
-        let rows = partial.groups().iter().map(|group| {
-            let finished = group.states.iter().zip(&query.aggregates);
+        let rows = (0..partial.len()).map(|group| {
+            let finished = partial.states(group).zip(&query.aggregates);
             let finished = finished.map(|(state, aggregate)| state.finish(&aggregate.function));
-            group.key.iter().cloned().chain(finished).collect()
+            partial.key(group).chain(finished).collect()
         });
         ResultSet::of_rows(names, rows.collect())
     }
