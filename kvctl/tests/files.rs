@@ -238,6 +238,17 @@ fn quantiles_and_distinct_counts_are_exact_or_marked() {
 }
 
 #[test]
+fn over_a_million_groups_are_limited_only_by_memory() {
+    let ids: Vec<String> = (1..=1_100_000).map(|id| id.to_string()).collect();
+    let visits = format!("id\n{}\n7\n", ids.join("\n"));
+    let top = "SELECT id, count(*) FROM t GROUP BY 1 ORDER BY 2 DESC LIMIT 3";
+    query(&visits, &format!("{top}|-q")).gives("7,2 1,1 2,1", &[]);
+    query(&visits, &format!("{top}|--memory-max|10MiB")).refused(&["memory_max (10485760)", "raise --memory-max"]);
+    let few = format!("id\n{}\n", ids[..1_000].join("\n"));
+    query(&few, &format!("{top}|-q|--memory-max|1KiB")).gives("1,1 2,1 3,1", &[]);
+}
+
+#[test]
 fn sql_beyond_one_table_is_refused_by_name() {
     for (statement, expected) in [
         ("SELECT 1 FROM t JOIN u ON 1 = 1", "joins are not supported"),

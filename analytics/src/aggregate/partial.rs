@@ -3,7 +3,10 @@
 //! **Invariant.** Groups are sorted by key and keys are unique. Without `group by` there is exactly one group, even for
 //! no rows.
 
-use super::{State, columns::{StateColumn, ValueColumn}};
+use super::{
+    State,
+    columns::{StateColumn, ValueColumn},
+};
 use crate::{
     limits::Limits,
     query::{Query, QueryError},

@@ -10,7 +10,7 @@ use super::{
     typing::{Declaration, Evidence},
 };
 use crate::{
-    aggregate::{Group, State},
+    aggregate::group_bytes,
     limits::CHUNK_ROWS,
     logical::LogicalType,
     query::{
@@ -20,7 +20,7 @@ use crate::{
     result::ResultSet,
     schema::{Schema, SchemaError},
     text::quoted,
-    value::{Value, ValueType},
+    value::ValueType,
 };
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -573,7 +573,6 @@ impl BoundQuery {
     /// Bytes that each group takes from its first row on.
     #[must_use]
     pub fn group_bytes(&self) -> usize {
-        let states = self.program.query().aggregates.iter().map(|aggregate| State::new(aggregate).bytes());
-        size_of::<Group>() + self.program.query().groups.len() * size_of::<Value>() + states.sum::<usize>()
+        group_bytes(self.program.query())
     }
 }

@@ -23,7 +23,7 @@ use crate::{
 use sqlparser::ast::{
     self, DuplicateTreatment, Expr as Syntax, FunctionArg, FunctionArgExpr, FunctionArguments, OrderBySort,
 };
-use std::collections::BTreeMap;
+use std::{borrow::Cow, collections::BTreeMap};
 
 const NAMES: &str = "count count_distinct count_if countif sum min max avg mean variance var_samp var_pop stddev \
     stddev_samp stddev_pop median quantile quantile_disc quantile_cont percentile_disc percentile_cont mode top_k \
@@ -441,8 +441,9 @@ impl Call {
     }
 
     /// `None` beyond 38 digits.
-    fn wide_sum(&self, states: &[State], scale: u8, factor: i64) -> Option<Value> {
-        let (count, sum) = match &states[..self.arguments.len()] {
+    fn wide_sum(&self, states: &[Cow<'_, State>], scale: u8, factor: i64) -> Option<Value> {
+        let own: Vec<&State> = states[..self.arguments.len()].iter().map(|state| &**state).collect();
+        let (count, sum) = match own.as_slice() {
             [State::Whole { count, sum }] => (*count, sum.checked_mul(factor.into())?),
             [State::Whole { count, sum: low }, State::Whole { sum: high, .. }] => {
                 (*count, high.checked_mul(1 << 64)?.checked_add(*low)?)
@@ -462,8 +463,8 @@ impl Call {
     }
 
     /// Its value for one group. `states` begins with its own.
-    pub fn value(&self, states: &[State]) -> Result<Value, QueryError> {
-        let state = &states[0];
+    pub fn value(&self, states: &[Cow<'_, State>]) -> Result<Value, QueryError> {
+        let state = &*states[0];
         let kind = self.result.expr.kind();
         let value = match (&self.finish, state) {
             (Finish::Joined(join), State::Top(entries)) => return join.of(entries),

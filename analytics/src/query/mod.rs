@@ -49,6 +49,7 @@ mod temporal;
 #[cfg(test)]
 mod tests;
 mod text;
+mod top_rows;
 mod translate;
 mod typed;
 

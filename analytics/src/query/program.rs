@@ -13,6 +13,7 @@ use super::{
     computed::ComputedColumns,
     decimal, json,
     rows::RowReader,
+    top_rows::{TopRows, row_bytes},
 };
 use crate::{
     aggregate::Partial,
@@ -197,37 +198,19 @@ impl Program {
     /// # Errors
     /// An expression fails for one of the groups.
     pub fn finish(&self, partial: &Partial) -> Result<ResultSet, QueryError> {
-        let mut rows = Vec::new();
-        let mut seen = BTreeSet::new();
-        let mut joined_bytes = 0;
-        for group in partial.groups() {
-            let mut inputs = group.key.clone();
-            for (_, call, state) in &self.calls {
-                let value = call.value(&group.states[*state..])?;
-                if let (Finish::Joined(_), Value::Text(text)) = (&call.finish, &value) {
-                    joined_bytes += text.len();
-                }
-                if joined_bytes > JOINED_TOTAL_BYTES_MAX {
-                    let what = "the bytes of string_agg and list in all groups";
-                    return Err(QueryError::Limit {
-                        what,
-                        limit: "joined_total_bytes_max",
-                        limit_value: JOINED_TOTAL_BYTES_MAX,
-                    });
-                }
-                inputs.push(value);
-            }
-            let value = |expr: &Expr| self.output(expr, &inputs);
-            if self.having.as_ref().map(value).transpose()?.is_some_and(|passes| passes != Value::Bool(true)) {
-                continue;
-            }
-            let row: Vec<Value> = self.outputs.iter().map(|output| value(&output.expr)).collect::<Result<_, _>>()?;
-            if !self.is_distinct || seen.insert(row.clone()) {
-                rows.push((self.order.iter().map(|key| value(&key.expr)).collect::<Result<Vec<_>, _>>()?, row));
-            }
-        }
-        rows.sort_by(|one, other| self.compare(&one.0, &other.0));
-        let mut rows: Vec<_> = rows.into_iter().skip(self.offset).take(self.limit).map(|(_, row)| row).collect();
+        self.finish_within(partial, |_| Ok(()))
+    }
+
+    /// Like [`Program::finish`], and passes the bytes of the rows that it holds to `reserve` whenever they grow.
+    ///
+    /// # Errors
+    /// As [`Program::finish`], or the error of `reserve`.
+    pub fn finish_within<E: From<QueryError>>(
+        &self,
+        partial: &Partial,
+        reserve: impl FnMut(usize) -> Result<(), E>,
+    ) -> Result<ResultSet, E> {
+        let mut rows = self.result_rows(partial, reserve)?;
         let mut types = Vec::new();
         let mut warnings = Vec::new();
         for (column, output) in self.outputs.iter().enumerate() {
@@ -240,6 +223,64 @@ impl Program {
             });
         }
         Ok(ResultSet::of_rows(self.names.clone(), rows).with_types(types).with_warnings(warnings))
+    }
+
+    fn result_rows<E: From<QueryError>>(
+        &self,
+        partial: &Partial,
+        mut reserve: impl FnMut(usize) -> Result<(), E>,
+    ) -> Result<Vec<Vec<Value>>, E> {
+        let mut first = TopRows::new(self.offset.saturating_add(self.limit), |one, other| self.compare(one, other));
+        let mut seen = BTreeSet::new();
+        let mut seen_bytes = 0;
+        let mut joined_bytes = 0;
+        let mut reserved = 0;
+        let mut states = Vec::new();
+        let mut inputs = Vec::new();
+        let mut row = Vec::new();
+        let mut order = Vec::new();
+        for group in 0..partial.len() {
+            states.clear();
+            states.extend(partial.states(group));
+            inputs.clear();
+            inputs.extend(partial.key(group));
+            for (_, call, state) in &self.calls {
+                let value = call.value(&states[*state..])?;
+                if let (Finish::Joined(_), Value::Text(text)) = (&call.finish, &value) {
+                    joined_bytes += text.len();
+                }
+                if joined_bytes > JOINED_TOTAL_BYTES_MAX {
+                    let what = "the bytes of string_agg and list in all groups";
+                    let limit = "joined_total_bytes_max";
+                    return Err(QueryError::Limit { what, limit, limit_value: JOINED_TOTAL_BYTES_MAX }.into());
+                }
+                inputs.push(value);
+            }
+            let value = |expr: &Expr| self.output(expr, &inputs);
+            if self.having.as_ref().map(value).transpose()?.is_some_and(|passes| passes != Value::Bool(true)) {
+                continue;
+            }
+            row.clear();
+            for output in &self.outputs {
+                row.push(value(&output.expr)?);
+            }
+            if self.is_distinct {
+                if !seen.insert(row.clone()) {
+                    continue;
+                }
+                seen_bytes += row_bytes(&row);
+            }
+            order.clear();
+            for key in &self.order {
+                order.push(value(&key.expr)?);
+            }
+            first.offer(&order, &row);
+            if first.bytes() + seen_bytes > reserved {
+                reserved = first.bytes() + seen_bytes;
+                reserve(reserved)?;
+            }
+        }
+        Ok(first.finish().skip(self.offset).collect())
     }
 
     /// Turns a column of loose decimals into doubles, and returns its type. If that drops digits, a statement with

@@ -86,7 +86,7 @@ pub struct Execution {
     /// CPU threads, for a file [default: all cores]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub threads: Option<u16>,
-    /// Memory for exact medians, quantiles and distinct counts of a file; beyond it they are estimates [default: 1GiB]
+    /// Memory for a file's groups; beyond it medians, quantiles and distinct counts are estimates [default: 1GiB]
     #[arg(long, value_name = "SIZE", value_parser = parse::size)]
     pub memory_max: Option<u64>,
     /// Print on stderr the node, access path, executor, rows and time of each shard, or the stages of a file

@@ -327,6 +327,26 @@ async fn types_and_errors_are_the_same_for_every_sharding_and_source() {
 }
 
 #[tokio::test]
+async fn groups_and_result_rows_are_limited_by_their_bytes() {
+    let fixture = Fixture::start(3, "[query]\nmemory_max = \"512KiB\"\n").await;
+    fixture.create("visits", "--shard-by hash:3").await;
+    let file = fixture.cluster.root().join("visits.jsonl");
+    let row = |n: u64| format!("{{\"id\":{n},\"visitor\":{}}}\n", n % 6_000 * 1_000_003);
+    std::fs::write(&file, (0..7_000).chain([12_007]).map(row).collect::<String>()).unwrap();
+    fixture.run(&format!("-k|visits|import|{}|--key|{{id}}", file.display())).await.ok();
+    let ask = async |column: &str, limit: &str| {
+        let statement = format!("SELECT {column} AS k, count(*) AS n FROM visits GROUP BY 1 ORDER BY 2 DESC {limit}");
+        fixture.run(&format!("query|{statement}|-q|-o|json")).await
+    };
+    let top = ask("visitor", "LIMIT 2").await.ok();
+    assert_eq!(top.json(), json!([{ "k": 7_000_021, "n": 3 }, { "k": 0, "n": 2 }]));
+    // Too many rows, then too many groups.
+    ask("visitor", "").await.refused(&["query.memory_max"]);
+    ask("id", "LIMIT 2").await.refused(&["query.memory_max"]);
+    wait_until("free memory", || async { (fixture.metric("kv_query_memory_bytes") == 0.0).then_some(()) }).await;
+}
+
+#[tokio::test]
 async fn limits_are_named_and_the_node_survives_oversized_queries() {
     let config = "[query]\ngroups_max = 1000\nmemory_max = \"4MiB\"\nmirror_bytes_max = \"100KiB\"\ngpu = false\n";
     let fixture = Fixture::start(1, config).await;

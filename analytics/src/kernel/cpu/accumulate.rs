@@ -15,7 +15,7 @@ use super::{
     loops,
 };
 use crate::{
-    aggregate::{FloatSum, Group, Moments, Partial, State},
+    aggregate::{FloatSum, Moments, Partial, PartialBuilder, State},
     chunk::{Encoding, Lanes},
     limits::{CHUNK_ROWS, Limits},
     query::{Aggregate, Expr, Function, Query, QueryError},
@@ -198,9 +198,9 @@ impl<'a> GroupAccumulators<'a> {
     }
 
     /// The groups that have rows.
-    pub fn finish(mut self, keys: &GroupKeys, numbering: &GroupNumbering<'_>) -> Partial {
+    pub fn finish(mut self, keys: &GroupKeys, numbering: GroupNumbering<'_>) -> Partial {
         self.carry();
-        let mut groups = Vec::new();
+        let mut builder = PartialBuilder::default();
         for slot in 1..self.slots {
             let indices = slot * self.copies..(slot + 1) * self.copies;
             let rows: u64 = self.rows[indices.clone()].iter().sum();
@@ -208,11 +208,14 @@ impl<'a> GroupAccumulators<'a> {
             if rows == 0 && !keys.is_ungrouped() {
                 continue;
             }
-            let states = self.sums.iter().zip(&self.query.aggregates);
-            let states = states.map(|(sums, aggregate)| sums.state(slot, indices.clone(), rows, aggregate)).collect();
-            groups.push(Group { key: keys.key(slot as u32 - 1, numbering.chains()), states });
+            let states = self.sums.iter_mut().zip(&self.query.aggregates);
+            let states = states.map(|(sums, aggregate)| sums.take_state(slot, indices.clone(), rows, aggregate));
+            builder.push(keys.key(slot as u32 - 1, numbering.tables()), states);
         }
-        Partial::of_groups(groups)
+        // The sort needs their memory.
+        drop(self);
+        drop(numbering);
+        builder.finish()
     }
 }
 
@@ -408,7 +411,7 @@ impl Accumulator {
         Ok(())
     }
 
-    fn state(&self, slot: usize, indices: std::ops::Range<usize>, rows: u64, aggregate: &Aggregate) -> State {
+    fn take_state(&mut self, slot: usize, indices: std::ops::Range<usize>, rows: u64, aggregate: &Aggregate) -> State {
         let present_count = |missing: &[u64]| rows - missing[indices.clone()].iter().sum::<u64>();
         match self {
             Accumulator::Rows => State::Count(rows),
@@ -438,7 +441,7 @@ impl Accumulator {
                 };
                 State::Extreme { is_max: *is_max, best: value }
             }
-            Accumulator::States(states) => states[slot].clone(),
+            Accumulator::States(states) => std::mem::replace(&mut states[slot], State::Count(0)),
         }
     }
 }

@@ -2,16 +2,17 @@
 //!
 //! - Dense: the code range of every key column is known in advance (from dictionaries for text, from zone maps for
 //!   integers). The number is `code + range × (code + range × …)`.
-//! - Chained: otherwise each column interns the pair (number so far, value).
+//! - Hashed: otherwise, column by column. A hash table turns the values of a column without such a range into codes,
+//!   and another one numbers the pairs (number so far, code). A single column of ids needs only the first.
 //!
 //! **Invariant.** Two rows have the same number if and only if their keys are equal; missing values are equal to each
 //! other. Dense numbers are the same in every span.
 
-use super::{decode, eval::Batch, loops};
+use super::{decode, eval::Batch, hash_table::HashTable, loops};
 use crate::{
     aggregate::check_groups,
     chunk::{Chunk, Encoding},
-    intern::{TextInterner, WordInterner},
+    intern::TextInterner,
     limits::Limits,
     query::{Query, QueryError},
     value::{Value, ValueType},
@@ -50,7 +51,7 @@ pub struct KeyColumn {
 #[derive(Debug)]
 pub struct GroupKeys {
     columns: Vec<(usize, ValueType, Codes)>,
-    /// How many dense numbers there are; `None` = chained.
+    /// How many dense numbers there are; `None` = hashed.
     dense: Option<usize>,
 }
 
@@ -136,7 +137,7 @@ impl GroupKeys {
     }
 
     /// The key of a group number.
-    pub fn key(&self, number: u32, chains: &[WordInterner]) -> Vec<Value> {
+    pub fn key(&self, number: u32, tables: &[KeyTables]) -> Vec<Value> {
         let mut key = Vec::with_capacity(self.columns.len());
         if self.dense.is_some() {
             let mut rest = u64::from(number);
@@ -147,20 +148,23 @@ impl GroupKeys {
             }
         } else {
             let mut number = number;
-            for ((_, kind, codes), chain) in self.columns.iter().zip(chains).rev() {
-                let (value, marks) = chain.keys()[number as usize];
-                let is_missing = marks & MISSING != 0;
-                key.push(if is_missing { Value::Missing } else { codes.value(*kind, value) });
-                number = (marks >> 1) as u32;
+            for ((_, kind, codes), tables) in self.columns.iter().zip(tables).rev() {
+                let mut code = number;
+                if let Some(pair) = tables.pairs.as_ref().and_then(|pairs| pairs.word(number)) {
+                    number = (pair >> 32) as u32;
+                    code = pair as u32;
+                }
+                let word = match codes {
+                    Codes::Patterns => tables.patterns.word(code),
+                    Codes::Texts(_) | Codes::Range { .. } => Some(u64::from(code)),
+                };
+                key.push(word.map_or(Value::Missing, |word| codes.value(*kind, word)));
             }
         }
         key.reverse();
         key
     }
 }
-
-/// Flag for a missing value, stored below the previous number in the second word of a chained key.
-const MISSING: u64 = 1;
 
 impl Codes {
     /// The number of codes, including one for a missing value; `None` if unknown.
@@ -183,28 +187,41 @@ impl Codes {
     }
 }
 
+/// The hash tables of one key column.
+#[derive(Debug)]
+pub struct KeyTables {
+    /// For [`Codes::Patterns`], each value's code. That of a missing value is 0.
+    patterns: HashTable,
+    /// `None` for a first column of patterns, whose codes are the numbers so far.
+    pairs: Option<HashTable>,
+}
+
 /// Per-span state for numbering groups.
 #[derive(Debug)]
 pub struct GroupNumbering<'a> {
     keys: &'a GroupKeys,
-    chains: Vec<WordInterner>,
+    tables: Vec<KeyTables>,
     /// Per text key column, the mapping from the current chunk's codes to scan-wide codes.
     translations: Vec<Vec<u32>>,
 }
 
 impl<'a> GroupNumbering<'a> {
     pub fn new(keys: &'a GroupKeys) -> GroupNumbering<'a> {
-        let chains = keys.columns.iter().map(|_| WordInterner::default()).collect();
-        GroupNumbering { keys, chains, translations: Vec::new() }
+        let tables = keys.columns.iter().enumerate().map(|(position, (_, _, codes))| KeyTables {
+            patterns: HashTable::default(),
+            pairs: (position > 0 || codes.size().is_some()).then(HashTable::default),
+        });
+        GroupNumbering { keys, tables: tables.collect(), translations: Vec::new() }
     }
 
-    pub fn chains(&self) -> &[WordInterner] {
-        &self.chains
+    pub fn tables(&self) -> &[KeyTables] {
+        &self.tables
     }
 
-    /// The number of group numbers assigned so far, or of all possible ones if dense.
+    /// One more than the highest group number so far, or than the highest possible one if dense.
     pub fn count(&self) -> usize {
-        self.keys.dense.unwrap_or_else(|| self.chains.last().map_or(1, WordInterner::len))
+        let highest = |tables: &KeyTables| tables.pairs.as_ref().unwrap_or(&tables.patterns).count();
+        self.keys.dense.unwrap_or_else(|| self.tables.last().map_or(0, highest) + 1)
     }
 
     /// Prepares for the batches of `chunk`.
@@ -228,7 +245,10 @@ impl<'a> GroupNumbering<'a> {
         out.resize(batch.rows, 0);
         match self.keys.dense {
             Some(_) => self.dense_numbers(batch, out),
-            None => self.chained_numbers(batch, selected, limits, out)?,
+            None => {
+                self.hashed_numbers(batch, selected, out);
+                check_groups(self.count() - 1, limits)?;
+            }
         }
         Ok(())
     }
@@ -272,32 +292,30 @@ impl<'a> GroupNumbering<'a> {
         out
     }
 
-    fn chained_numbers(
-        &mut self,
-        batch: &Batch<'_>,
-        selected: &[u8],
-        limits: &Limits,
-        out: &mut [u32],
-    ) -> Result<(), QueryError> {
-        for position in 0..self.keys.columns.len() {
-            let (index, _, codes) = &self.keys.columns[position];
-            let values: Vec<u64> = match codes {
-                Codes::Patterns => batch.patterns(*index).into_owned(),
-                codes => {
-                    let missing = codes.size().expect("listed codes have a size") as u32 - 1;
-                    self.codes(batch, position, missing).iter().map(|code| u64::from(*code)).collect()
+    fn hashed_numbers(&mut self, batch: &Batch<'_>, selected: &[u8], out: &mut [u32]) {
+        let keys = self.keys;
+        for (position, (index, _, codes)) in keys.columns.iter().enumerate() {
+            let codes = match codes.size() {
+                Some(size) => self.codes(batch, position, size as u32 - 1),
+                None => {
+                    let mut known = batch.present(*index);
+                    if let Some(known) = &mut known {
+                        loops::and(batch.level, known, selected);
+                    }
+                    let mask = known.as_deref().unwrap_or(selected);
+                    let mut codes = vec![0; batch.rows];
+                    self.tables[position].patterns.number(&batch.patterns(*index), mask, &mut codes);
+                    codes
                 }
             };
-            // Text and range codes reserve one for a missing value; bit patterns need a separate flag.
-            let known = if matches!(codes, Codes::Patterns) { batch.present(*index) } else { None };
-            let chain = &mut self.chains[position];
-            for (row, number) in out.iter_mut().enumerate().filter(|(row, _)| selected[*row] != 0) {
-                let is_missing = known.as_ref().is_some_and(|known| known[row] == 0);
-                let value = if is_missing { 0 } else { values[row] };
-                *number = chain.intern(value, u64::from(*number) << 1 | u64::from(is_missing));
+            match &mut self.tables[position].pairs {
+                Some(table) => {
+                    let pair = |(number, code): (&u32, u32)| (u64::from(*number) << 32) | u64::from(code);
+                    let pairs: Vec<u64> = out.iter().zip(codes).map(pair).collect();
+                    table.number(&pairs, selected, out);
+                }
+                None => out.copy_from_slice(&codes),
             }
-            check_groups(chain.len(), limits)?;
         }
-        Ok(())
     }
 }

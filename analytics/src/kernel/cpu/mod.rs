@@ -14,6 +14,7 @@ pub mod dispatch;
 mod eval;
 mod fused;
 pub(in crate::kernel) mod groups;
+mod hash_table;
 pub mod loops;
 mod select;
 
@@ -45,6 +46,9 @@ const GROUPS_WIDE: usize = 65_536;
 /// Allocating this many group slots costs about as much as scanning one chunk. Spans are made long enough to amortize
 /// that.
 const GROUPS_PER_CHUNK: usize = 512;
+
+/// With more possible groups than this for each row, hashing costs less than allocating a slot for each.
+const DENSE_GROUPS_PER_ROW_MAX: usize = 2;
 
 /// Chunks per span. Does not depend on the thread count.
 fn span_chunks(chunks: usize, dense: Option<usize>) -> usize {
@@ -119,11 +123,21 @@ impl Kernel for Cpu {
         let chunks: Vec<&Arc<Chunk>> = read.iter().map(|(chunk, _)| *chunk).collect();
         let is_compensated: Vec<bool> =
             query.aggregates.iter().map(|aggregate| compensated::is_needed(aggregate, &chunks)).collect();
-        let keys = GroupKeys::new(query, chunks.iter().copied()).dense_up_to(limits.groups_max);
+        let dense_max = GROUPS_WIDE.max(cost.rows as usize * DENSE_GROUPS_PER_ROW_MAX).min(limits.groups_max);
+        let keys = GroupKeys::new(query, chunks.iter().copied()).dense_up_to(dense_max);
         let spans: Vec<&[ChunkToScan<'_>]> = read.chunks(span_chunks(read.len(), keys.dense())).collect();
         let scan = Scan { query, limits, keys: &keys, is_compensated: &is_compensated, level: self.level };
-        let parts = self.on_threads(&spans, |span| scan.span(span));
-        let partial = scan.merge(parts)?;
+        if keys.dense().is_some() {
+            let parts = self.on_threads(&spans, |span| scan.span(span));
+            return Ok((scan.merge_dense(parts)?, cost));
+        }
+        let mut partial = Partial::new(query);
+        // Each span may have all groups, so only one for each thread is in memory.
+        for spans in spans.chunks(self.threads) {
+            for part in self.on_threads(spans, |span| scan.hashed_span(span)) {
+                partial.merge(part?, limits)?;
+            }
+        }
         Ok((partial, cost))
     }
 }
@@ -193,6 +207,11 @@ impl<'a> Scan<'a> {
         Ok((totals, numbering))
     }
 
+    fn hashed_span(&self, chunks: &[ChunkToScan<'_>]) -> Result<Partial, QueryError> {
+        let (totals, numbering) = self.span(chunks)?;
+        Ok(totals.finish(self.keys, numbering))
+    }
+
     /// Runs a fused loop over the chunk if one applies, and returns whether it did.
     fn fused(&self, totals: &mut GroupAccumulators<'_>, chunk: &Chunk) -> bool {
         if self.is_compensated.contains(&true) {
@@ -223,29 +242,21 @@ impl<'a> Scan<'a> {
     }
 
     /// Merges the spans' results in order. Returns the error of the first failed span.
-    fn merge(
+    fn merge_dense(
         &self,
         parts: Vec<Result<(GroupAccumulators<'a>, GroupNumbering<'a>), QueryError>>,
     ) -> Result<Partial, QueryError> {
-        if self.keys.dense().is_some() {
-            let mut whole: Option<(GroupAccumulators<'_>, GroupNumbering<'_>)> = None;
-            for part in parts {
-                let (totals, numbering) = part?;
-                match &mut whole {
-                    Some((sum, _)) => sum.merge(totals)?,
-                    None => whole = Some((totals, numbering)),
-                }
-            }
-            let Some((totals, numbering)) = whole else { return Ok(Partial::new(self.query)) };
-            let partial = totals.finish(self.keys, &numbering);
-            crate::aggregate::check_groups(partial.groups().len(), self.limits)?;
-            return Ok(partial);
-        }
-        let mut partial = Partial::new(self.query);
+        let mut whole: Option<(GroupAccumulators<'_>, GroupNumbering<'_>)> = None;
         for part in parts {
             let (totals, numbering) = part?;
-            partial.merge(totals.finish(self.keys, &numbering), self.limits)?;
+            match &mut whole {
+                Some((sum, _)) => sum.merge(totals)?,
+                None => whole = Some((totals, numbering)),
+            }
         }
+        let Some((totals, numbering)) = whole else { return Ok(Partial::new(self.query)) };
+        let partial = totals.finish(self.keys, numbering);
+        crate::aggregate::check_groups(partial.len(), self.limits)?;
         Ok(partial)
     }
 }
@@ -253,7 +264,11 @@ impl<'a> Scan<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kernel::suite;
+    use crate::{
+        aggregate::group_bytes,
+        kernel::{Scalar, sample::difference, suite},
+        query::Text,
+    };
 
     #[test]
     fn every_instruction_set_passes_the_suite() {
@@ -267,6 +282,22 @@ mod tests {
     fn random_row_scans_select_the_right_rows() {
         suite::check_row_seeds(&Cpu::new(1), 0..200);
         suite::check_row_seeds(&Cpu::new(2), 200..240);
+    }
+
+    #[test]
+    fn hashed_keys_agree_with_scalar_up_to_the_exact_limit() {
+        let (schema, chunks) = suite::chunks(5, &[4_200, 49, 2_100]);
+        for groups in ["wide", "x", "far", "name", "byte, few", "few, x, far", "half, place", "flag, wide, at"] {
+            for filter in [None, Some("byte < 40")] {
+                let text = Text { aggregates: "count(), sum(y), max(name), variance(y)", filter, groups: Some(groups) };
+                let query = Query::parse(text, &schema, &Limits::default()).unwrap();
+                let (expected, _) = Scalar.scan(&query, &chunks, &Limits::default()).unwrap();
+                let bytes = expected.len() * group_bytes(&query);
+                let scan = |bytes| Cpu::new(2).scan(&query, &chunks, &Limits::for_memory(&query, bytes));
+                assert_eq!(difference(&query, &scan(bytes).unwrap().0, &expected), None, "{text:?}");
+                assert!(matches!(scan(bytes - 1), Err(ScanError::Query(QueryError::Limit { .. }))), "{text:?}");
+            }
+        }
     }
 
     #[test]

@@ -10,10 +10,10 @@ use crate::{
 use anyhow::Context as _;
 use kvorum_analytics::{
     chunk::write_chunks,
-    executor::{Executor, Explain, KernelChoice, open_device},
+    executor::{ExecuteError, Executor, Explain, KernelChoice, open_device},
     kernel::Cpu,
     load::Dataset,
-    query::{Bindings, Clauses, Statement, described_select},
+    query::{Bindings, Clauses, QueryError, Statement, described_select},
     store::Store,
 };
 use std::{
@@ -31,7 +31,7 @@ const TERMS_MAX: usize = 2_048;
 /// Enough for the recursion over an expression of that many terms.
 pub const STACK_BYTES: usize = 64 << 20;
 
-/// Bytes for exact quantiles and distinct counts, unless `--memory-max` is given.
+/// Bytes for groups, exact quantiles and distinct counts, unless `--memory-max` is given.
 const MEMORY_DEFAULT: u64 = 1 << 30;
 
 /// How a chunk file begins.
@@ -75,7 +75,12 @@ pub(super) fn run(globals: &Globals, output: &Output, path: &Path, job: Job<'_>)
     let memory_max = flags.memory_max.unwrap_or(MEMORY_DEFAULT);
     let outcome =
         dataset.run(&statement, (&executor, choice(flags.executor)), memory_max as usize, &|| start.elapsed());
-    let mut outcome = outcome.map_err(usage)?;
+    let mut outcome = outcome.map_err(|error| match error {
+        ExecuteError::Query(QueryError::Limit { limit: "memory_max", .. }) => {
+            usage(format!("{error}: filter, use fewer groups or a smaller LIMIT, or raise --memory-max"))
+        }
+        _ => usage(error),
+    })?;
     if described.is_some() {
         outcome.answer = outcome.answer.description();
     }

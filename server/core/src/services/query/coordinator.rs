@@ -202,7 +202,16 @@ fn merge(
         shards.push((receipt, stats));
     }
     let partial = merger.finish(&limits).map_err(|error| runner.explain(error))?;
-    let answer = bound.program.finish(&partial.unwrap_or_else(|| Partial::new(query)))?;
+    let partial = partial.unwrap_or_else(|| Partial::new(query));
+    // The rows take over the partial's reservation.
+    let partial_bytes = partial.bytes();
+    let mut answer_bytes = 0;
+    let answer = bound.program.finish_within(&partial, |bytes| {
+        answer_bytes = bytes;
+        runner.reserve(&mut memory, bytes.max(partial_bytes))
+    })?;
+    drop(partial);
+    runner.reserve(&mut memory, answer_bytes)?;
     let result_warnings = answer.warnings().to_vec();
     let (answer, star_warnings) = plan.expand_star(answer)?;
     let estimates = if plan.is_approximate() { bound.program.approximable() } else { Vec::new() };

@@ -60,7 +60,7 @@ impl QueryFailure {
     pub(super) fn memory(max: u64) -> Self {
         let message = format!(
             "the query needs more memory than query.memory_max ({max} bytes, shared by the queries on a node): use \
-             fewer groups or aggregates, or raise the limit"
+             fewer groups or aggregates, a smaller LIMIT, or raise the limit"
         );
         QueryFailure::Limit { message, limit: MEMORY_LIMIT.to_owned(), max: Some(max) }
     }

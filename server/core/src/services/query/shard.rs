@@ -165,7 +165,7 @@ impl Payload {
     #[must_use]
     pub fn is_large(&self) -> bool {
         match self {
-            Payload::Partial(partial) => partial.groups().len() > 1_024 || partial.bytes() > LARGE_PARTIAL_BYTES,
+            Payload::Partial(partial) => partial.len() > 1_024 || partial.bytes() > LARGE_PARTIAL_BYTES,
             Payload::Encoded(bytes) => bytes.len() > LARGE_PARTIAL_BYTES / 4,
             Payload::None | Payload::Failed(_) | Payload::Page(..) => false,
         }
@@ -239,12 +239,10 @@ impl ShardRunner {
         if reservation.resize(bytes as u64) { Ok(()) } else { Err(QueryFailure::memory(self.config.memory_max)) }
     }
 
-    /// The kernel limits of a query. Kernels count groups, not bytes, so the memory limit becomes one on groups.
+    /// The kernel limits of a query. What they leave open is bounded by its reservations.
     pub(super) fn limits(&self, bound: &BoundQuery) -> Limits {
-        let affordable = (self.config.memory_max / bound.group_bytes() as u64).max(1);
-        let groups_max = self.config.groups_max.min(affordable as usize);
-        // Value counts are bounded by their reservations instead.
-        Limits { groups_max, top_values_max: usize::MAX, ..Limits::default() }
+        let limits = Limits::for_memory(bound.program.query(), self.config.memory_max as usize);
+        Limits { groups_max: limits.groups_max.min(self.config.groups_max), ..limits }
     }
 
     /// Names the limit that was really met.
