@@ -9,7 +9,7 @@ use crate::{
     limits::{CHUNK_ROWS, Limits},
     logical::LogicalType,
     query::{
-        CompileOptions, Program, QueryError, Rules, Statement,
+        CompileOptions, Program, Query, QueryError, Rules, Statement,
         references::{self, Reference},
     },
     result::ResultSet,
@@ -21,8 +21,47 @@ use std::sync::Arc;
 /// Chunks of one kernel call if its memory grows with the rows. It does not depend on the threads, so neither do sums.
 const CHUNKS_PER_CALL: usize = 4;
 
-/// Bytes that the empty states of all groups may take: large histograms lower the limit on groups.
-const GROUP_BYTES_MAX: usize = 1 << 30;
+/// Groups or rows that a statement may have whatever its memory limit, if their empty states fit into these bytes.
+const FREE_GROUPS_MAX: usize = 1 << 20;
+const FREE_GROUP_BYTES_MAX: usize = 1 << 30;
+
+/// The memory limit of a statement.
+#[derive(Clone, Copy)]
+struct Memory {
+    bytes_max: usize,
+    /// Whether an aggregate keeps every value, so that few groups do not bound the bytes.
+    keeps_values: bool,
+}
+
+impl Memory {
+    fn limits(self, query: &Query) -> Limits {
+        let state_bytes: usize = query.aggregates.iter().map(|it| State::new(it).bytes()).sum();
+        let free = FREE_GROUPS_MAX.min(FREE_GROUP_BYTES_MAX / state_bytes);
+        let limits = Limits::for_memory(query, self.bytes_max);
+        Limits { groups_max: limits.groups_max.max(free), ..limits }
+    }
+
+    fn check_groups(self, merger: &Merger) -> Result<(), QueryError> {
+        let is_limited = self.keeps_values || merger.groups_min() > FREE_GROUPS_MAX;
+        if is_limited && merger.bytes() > self.bytes_max { Err(self.exceeded()) } else { Ok(()) }
+    }
+
+    fn check_result(self, groups: usize, bytes: usize) -> Result<(), QueryError> {
+        if groups > FREE_GROUPS_MAX && bytes > self.bytes_max { Err(self.exceeded()) } else { Ok(()) }
+    }
+
+    /// Names the limit from which that of the kernels was derived.
+    fn explain(self, error: ExecuteError) -> ExecuteError {
+        match error {
+            ExecuteError::Query(QueryError::Limit { limit: "groups_max", .. }) => self.exceeded().into(),
+            error => error,
+        }
+    }
+
+    fn exceeded(self) -> QueryError {
+        QueryError::Limit { what: "the bytes", limit: "memory_max", limit_value: self.bytes_max }
+    }
+}
 
 /// The result of a statement.
 #[derive(Debug)]
@@ -111,7 +150,7 @@ impl Dataset {
     }
 
     /// Answers a statement that [`Dataset::check`] accepted. If its exact aggregates need more than `memory_max` bytes,
-    /// sketches answer.
+    /// sketches answer. More than 1,048,576 groups or rows must fit into these bytes too.
     ///
     /// # Errors
     /// An expression fails in some row, or the query exceeds a limit even with sketches.
@@ -124,23 +163,24 @@ impl Dataset {
     ) -> Result<Outcome, ExecuteError> {
         let types = self.types(statement)?;
         let rows = if statement.rules() == Rules::V4 { self.store().chunks() } else { self.typed_chunks(&types) };
-        let attempt = |is_approximate| {
+        let attempt = |is_approximate: bool| {
             let options = CompileOptions { is_approximate, ..CompileOptions::default() };
             let program = self.compile(statement, &types, options)?;
-            // Sketches and plain aggregates are bounded by the limit on groups.
-            let is_bounded = (is_approximate || !statement.is_approximable()) && !statement.joins_values();
-            let memory_max = if is_bounded { usize::MAX } else { memory_max };
+            let keeps_values = (!is_approximate && statement.is_approximable()) || statement.joins_values();
+            let memory = Memory { bytes_max: memory_max, keeps_values };
             let fetches_few = program.selects_rows() && program.rows_wanted() <= CHUNK_ROWS;
             let chunks = if statement.grows_with_rows() && !fetches_few { CHUNKS_PER_CALL } else { usize::MAX };
-            let (partial, mut explain) =
-                Dataset::scan(rows.chunks(chunks), &program, executor, choice, memory_max, clock)?;
+            let (partial, mut explain) = Dataset::scan(rows.chunks(chunks), &program, executor, choice, memory, clock)
+                .map_err(|error| memory.explain(error))?;
             let started = clock();
-            let answer = program.finish(&partial)?;
+            let answer = program.finish_within(&partial, |bytes| memory.check_result(partial.len(), bytes))?;
             explain.stages.push(("finish", clock().saturating_sub(started)));
             Ok(Outcome { answer, explain, estimates: if is_approximate { program.approximable() } else { Vec::new() } })
         };
         match attempt(false) {
-            Err(ExecuteError::Query(QueryError::Limit { limit: "memory_max", .. })) => attempt(true),
+            Err(ExecuteError::Query(QueryError::Limit { limit: "memory_max", .. })) if statement.is_approximable() => {
+                attempt(true)
+            }
             outcome => outcome,
         }
     }
@@ -150,23 +190,17 @@ impl Dataset {
         program: &Program,
         executor: &Executor,
         choice: KernelChoice,
-        memory_max: usize,
+        memory: Memory,
         clock: Clock<'_>,
     ) -> Result<(Partial, Explain), ExecuteError> {
-        let group_bytes: usize = program.query().aggregates.iter().map(|it| State::new(it).bytes()).sum();
-        let groups_max = Limits::default().groups_max.min(GROUP_BYTES_MAX / group_bytes);
-        let limits = Limits { groups_max, top_values_max: usize::MAX, ..Limits::default() };
+        let limits = memory.limits(program.query());
         let mut merger = Merger::default();
         let mut total: Option<Explain> = None;
         let is_empty = batches.len() == 0;
         for batch in batches.chain(is_empty.then_some(&[][..])) {
             let (partial, mut explain) = executor.execute_program(program, batch, choice, &limits, clock)?;
             merger.push(partial, &limits)?;
-            if merger.bytes() > memory_max {
-                return Err(
-                    QueryError::Limit { what: "the bytes", limit: "memory_max", limit_value: memory_max }.into()
-                );
-            }
+            memory.check_groups(&merger)?;
             if let Some(Explain { cost, stages, fallbacks, .. }) = total {
                 explain.cost.include(cost);
                 explain.fallbacks.extend(fallbacks);
