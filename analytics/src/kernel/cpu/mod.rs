@@ -1,11 +1,10 @@
 //! Vectorized, multi-threaded CPU kernel: decodes, filters and aggregates in one pass.
 //!
-//! The chunks are split into spans, independently of the thread count. A span is processed in cache-sized batches of
-//! 2,048 rows: filter (`eval`), group numbers (`groups`), then aggregation (`accumulate`), all built on `loops`. Spans
-//! are merged in order.
+//! The chunks are split into spans. A span is processed in cache-sized batches of 2,048 rows: filter (`eval`), group
+//! numbers (`groups`), then aggregation (`accumulate`), all built on `loops`. Spans are merged in order.
 //!
-//! **Invariant.** The thread count affects only when a span is computed, not its content or merge order, so aggregates
-//! are bit-identical on any number of threads.
+//! **Invariant.** If an aggregate rounds, the thread count affects only when a span is computed, not its content or
+//! merge order. So aggregates are bit-identical on any number of threads.
 
 mod accumulate;
 mod compensated;
@@ -20,10 +19,10 @@ mod select;
 
 use super::{Cost, Kernel, RowScan, ScanError, pruned};
 use crate::{
-    aggregate::Partial,
+    aggregate::{Partial, State},
     chunk::{Chunk, Selection},
     limits::Limits,
-    query::{Expr, Query, QueryError},
+    query::{Aggregate, Expr, Query, QueryError},
 };
 use accumulate::GroupAccumulators;
 use dispatch::Level;
@@ -55,6 +54,10 @@ fn span_chunks(chunks: usize, dense: Option<usize>) -> usize {
     let spans_max = if dense.is_none_or(|groups| groups >= GROUPS_WIDE) { SPANS_WIDE_MAX } else { SPANS_MAX };
     let worth_it = dense.map_or(1, |groups| groups / GROUPS_PER_CHUNK);
     chunks.div_ceil(spans_max).max(worth_it.min(chunks.div_ceil(SPANS_WIDE_MAX))).max(1)
+}
+
+fn depends_on_merge_order(aggregate: &Aggregate) -> bool {
+    matches!(State::new(aggregate), State::Float(_) | State::Moments(_) | State::Correlation(_))
 }
 
 /// The vectorized CPU kernel.
@@ -125,7 +128,12 @@ impl Kernel for Cpu {
             query.aggregates.iter().map(|aggregate| compensated::is_needed(aggregate, &chunks)).collect();
         let dense_max = GROUPS_WIDE.max(cost.rows as usize * DENSE_GROUPS_PER_ROW_MAX).min(limits.groups_max);
         let keys = GroupKeys::new(query, chunks.iter().copied()).dense_up_to(dense_max);
-        let spans: Vec<&[ChunkToScan<'_>]> = read.chunks(span_chunks(read.len(), keys.dense())).collect();
+        let mut span = span_chunks(read.len(), keys.dense());
+        if keys.dense().is_none() && !query.aggregates.iter().any(depends_on_merge_order) {
+            // Each span sorts its groups, so more spans than threads only cost time.
+            span = span.max(read.len().div_ceil(self.threads));
+        }
+        let spans: Vec<&[ChunkToScan<'_>]> = read.chunks(span).collect();
         let scan = Scan { query, limits, keys: &keys, is_compensated: &is_compensated, level: self.level };
         if keys.dense().is_some() {
             let parts = self.on_threads(&spans, |span| scan.span(span));
@@ -288,8 +296,8 @@ mod tests {
     fn hashed_keys_agree_with_scalar_up_to_the_exact_limit() {
         let (schema, chunks) = suite::chunks(5, &[4_200, 49, 2_100]);
         for groups in ["wide", "x", "far", "name", "byte, few", "few, x, far", "half, place", "flag, wide, at"] {
-            for filter in [None, Some("byte < 40")] {
-                let text = Text { aggregates: "count(), sum(y), max(name), variance(y)", filter, groups: Some(groups) };
+            for (aggregates, filter) in [("count(), max(name)", None), ("sum(y), variance(y)", Some("byte < 40"))] {
+                let text = Text { aggregates, filter, groups: Some(groups) };
                 let query = Query::parse(text, &schema, &Limits::default()).unwrap();
                 let (expected, _) = Scalar.scan(&query, &chunks, &Limits::default()).unwrap();
                 let bytes = expected.len() * group_bytes(&query);
