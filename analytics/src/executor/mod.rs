@@ -10,12 +10,14 @@
 //! **Invariant.** The choice of a kernel changes at most the rounding of an f64 result. Requesting an unavailable
 //! kernel by name is an error; a kernel that fails during a scan is replaced.
 
+pub(crate) mod call_queue;
 mod cost;
 mod device;
 #[cfg(test)]
 mod row_tests;
 
 pub use crate::kernel::offload::{CheckError, DeviceStats};
+pub use call_queue::CallQueue;
 pub use cost::{Estimate, Rates};
 
 use crate::{

@@ -270,7 +270,7 @@ impl Plan {
     }
 
     /// Rows to hand to a kernel at once. Cancellation and the memory limit are checked between such calls, so they are
-    /// fewer if a state grows with its input.
+    /// fewer if a state grows with its input. For a GPU, a [`CallQueue`](crate::executor::CallQueue) joins them.
     #[must_use]
     pub fn rows_per_call(&self) -> usize {
         if self.statement.grows_with_rows() { CHUNK_ROWS } else { 16 * CHUNK_ROWS }

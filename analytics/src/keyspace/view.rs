@@ -125,6 +125,11 @@ impl View {
         views
     }
 
+    /// Adds the rows of another piece of the same [split](View::split).
+    pub(crate) fn append(&mut self, piece: &View) {
+        self.parts.extend_from_slice(&piece.parts);
+    }
+
     /// Rows, deleted ones included.
     #[must_use]
     pub fn rows(&self) -> usize {

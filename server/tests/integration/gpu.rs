@@ -13,10 +13,13 @@ fn check_gpu_compares_every_kernel_and_prints_bandwidth() {
     assert!(output.status.success(), "{output:?}");
     let report = String::from_utf8(output.stdout).unwrap();
     let has_bandwidth = |case: &str| report.lines().any(|line| line.starts_with(case) && line.contains(" GB/s"));
-    for case in ["memory    copy", "memory    upload", "embedded  10 groups", "embedded  correlation"] {
+    for case in
+        ["memory    copy", "memory    upload", "embedded  10 groups", "embedded  rows, top", "embedded  correlation"]
+    {
         assert!(has_bandwidth(case), "{case}: {report}");
     }
     assert_eq!(has_bandwidth("generated 10 groups"), report.contains("compiler  NVRTC"), "{report}");
+    assert!(report.contains("\nshard     ") && report.contains(" ms for the whole call\n"), "{report}");
     assert!(report.ends_with("every kernel agrees with the CPU\n"), "{report}");
 }
 

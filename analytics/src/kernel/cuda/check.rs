@@ -1,7 +1,8 @@
 //! Self-check of a GPU: runs every kernel, compares its results with the CPU's, and reports bandwidth.
 //!
-//! Scans run twice: over a small table with every encoding, missing values and deleted rows, and over columns that are
-//! large enough to occupy the whole device, where a race between threads would show.
+//! Scans run over a small table with every encoding, missing values and deleted rows, and over tables of the size of
+//! a small and of a large shard, each in one call as on a node. Those occupy the whole device, so a race between
+//! threads would show.
 
 use super::{
     Cuda, Measured,
@@ -10,9 +11,10 @@ use super::{
 use crate::{
     chunk::{Chunk, Column, Selection},
     correlate::Series,
+    executor::CallQueue,
     intern::mix,
     kernel::{
-        Cpu, Kernel,
+        Cost, Cpu, Kernel, RowScan, ScanError, TopN,
         offload::{CheckError, Offload as _},
         sample,
     },
@@ -20,10 +22,14 @@ use crate::{
     query::{Query, Text},
     schema::Schema,
 };
-use std::{io::Write, sync::Arc, time::Duration};
+use std::{
+    io::Write,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
-/// Rows of the large table: its f64 column exceeds any device's cache.
-const ROWS_MAX: u64 = 1 << 24;
+/// Chunks of the small shard: a million rows.
+const SMALL_SHARD_CHUNKS: usize = 16;
 
 /// Bytes of the budget for each row of the large table, so that a small device gets a small one.
 const BUDGET_BYTES_PER_ROW: u64 = 512;
@@ -42,11 +48,12 @@ const SMALL: [Case; 4] = [
 ];
 
 /// Over [`large_table`]: one for each kind of group memory.
-const LARGE: [Case; 4] = [
+const LARGE: [Case; 5] = [
     ("sum", "sum(v)", None, None),
     ("filter, min and max", "min(v), max(v)", Some("few < 5"), None),
     ("10 groups", "sum(v), min(v)", None, Some("few")),
     ("10,000 groups", "sum(v), max(v)", None, Some("many")),
+    ("sparse groups", "count(), max(v)", None, Some("id")),
 ];
 
 /// Checks a device, and writes one line for each kernel and case.
@@ -59,7 +66,7 @@ pub(crate) fn check(cuda: &Cuda, out: &mut dyn Write) -> Result<(), CheckError> 
         stats.compiler,
         stats.budget_bytes >> 20
     )?;
-    let rows = (stats.budget_bytes / BUDGET_BYTES_PER_ROW).clamp(1_024, ROWS_MAX) as usize;
+    let rows = (stats.budget_bytes / BUDGET_BYTES_PER_ROW).clamp(1_024, CallQueue::ROWS_MAX as u64) as usize;
     let mut report = Report { out, checks: 0, failures: 0 };
     report.line("memory", "copy", transfer(cuda, Measured::Copy(rows * 8), rows * 16))?;
     report.line("memory", "upload", transfer(cuda, Measured::Upload(rows * 8), rows * 8))?;
@@ -68,14 +75,24 @@ pub(crate) fn check(cuda: &Cuda, out: &mut dyn Write) -> Result<(), CheckError> 
     if cuda.target.kernels == Kernels::Generated {
         kernels.push(("generated", cuda));
     }
-    let small = sample::chunks(1, &[2_100]);
-    let large = large_table(rows);
-    for (kind, cuda) in kernels {
+    let (schema, chunks) = sample::chunks(1, &[2_100]);
+    for (kind, cuda) in &kernels {
         for case in SMALL {
-            report.line(kind, case.0, scan(cuda, &small, case).map(|_| "ok".to_owned()))?;
+            report.line(kind, case.0, scan(cuda, &schema, &chunks, case).map(|_| "ok".to_owned()))?;
         }
-        for case in LARGE {
-            report.line(kind, case.0, scan(cuda, &large, case).map(|rate| format!("ok  {rate}")))?;
+    }
+    let (schema, chunks) = large_table(rows);
+    let mut sizes = vec![chunks.len().min(SMALL_SHARD_CHUNKS), chunks.len()];
+    sizes.dedup();
+    for size in sizes {
+        let shard = &chunks[..size];
+        writeln!(report.out, "shard     {} rows", rows.min(size * CHUNK_ROWS))?;
+        for (kind, cuda) in &kernels {
+            for case in LARGE {
+                report.line(kind, case.0, scan(cuda, &schema, shard, case))?;
+            }
+            report.line(kind, "rows, 1 %", select(cuda, &schema, shard, Some("many < 100"), None))?;
+            report.line(kind, "rows, top 100", select(cuda, &schema, shard, None, Some(TopN::new(0, 100))))?;
         }
     }
     report.line("embedded", "correlation", correlate(cuda, rows / SERIES))?;
@@ -115,9 +132,13 @@ fn transfer(cuda: &Cuda, what: Measured, bytes: usize) -> Result<String, String>
 }
 
 fn large_table(rows: usize) -> (Schema, Vec<Arc<Chunk>>) {
-    let schema = Schema::parse("v:f64,few:i64,many:i64").expect("the schema is valid");
-    let patterns: [fn(u64) -> u64; 3] =
-        [|random| ((random >> 11) as f64 / 1e12).to_bits(), |random| random % 10, |random| (random >> 8) % 10_000];
+    let schema = Schema::parse("v:f64,few:i64,many:i64,id:i64").expect("the schema is valid");
+    let patterns: [fn(u64) -> u64; 4] = [
+        |random| ((random >> 11) as f64 / 1e12).to_bits(),
+        |random| random % 10,
+        |random| (random >> 8) % 10_000,
+        |random| mix(random % 1_000),
+    ];
     let mut chunks = Vec::new();
     for first in (0..rows).step_by(CHUNK_ROWS) {
         let random: Vec<u64> = (first..rows.min(first + CHUNK_ROWS)).map(|row| mix(row as u64 + 1)).collect();
@@ -129,25 +150,68 @@ fn large_table(rows: usize) -> (Schema, Vec<Arc<Chunk>>) {
     (schema, chunks)
 }
 
-/// Compares a scan with the CPU's, and returns its bandwidth by the device's clock.
-fn scan(cuda: &Cuda, (schema, chunks): &(Schema, Vec<Arc<Chunk>>), case: Case) -> Result<String, String> {
-    let (_, aggregates, filter, groups) = case;
-    let limits = Limits::default();
-    let query =
-        Query::parse(Text { aggregates, filter, groups }, schema, &limits).map_err(|error| error.to_string())?;
-    let (expected, _) = Cpu::default().scan(&query, chunks, &limits).map_err(|error| error.to_string())?;
+fn parse(schema: &Schema, text: Text<'_>) -> Result<Query, String> {
+    Query::parse(text, schema, &Limits::default()).map_err(|error| error.to_string())
+}
+
+/// Makes a call twice, and reports on the second, which finds its kernel compiled and its columns resident: the
+/// bandwidth by the device's clock, and how long the caller waited.
+fn timed<T>(cuda: &Cuda, call: impl Fn() -> Result<(T, Cost), ScanError>) -> Result<(T, String), String> {
+    call().map_err(|error| error.to_string())?;
     // Discards the times of earlier launches.
     cuda.measure(Measured::Launches)?;
-    let (found, cost) = cuda.scan(&query, chunks, &limits).map_err(|error| error.to_string())?;
+    #[expect(clippy::disallowed_methods, reason = "the check of a real device is never simulated")]
+    let started = Instant::now();
+    let (output, cost) = call().map_err(|error| error.to_string())?;
+    let milliseconds = started.elapsed().as_secs_f64() * 1e3;
+    let rate = bandwidth(cost.bytes, cuda.measure(Measured::Launches)?.took);
+    Ok((output, format!("ok  {rate}, {milliseconds:.2} ms for the whole call")))
+}
+
+/// Compares an aggregate with the CPU's.
+fn scan(cuda: &Cuda, schema: &Schema, chunks: &[Arc<Chunk>], case: Case) -> Result<String, String> {
+    let (_, aggregates, filter, groups) = case;
+    let limits = Limits::default();
+    let query = parse(schema, Text { aggregates, filter, groups })?;
+    let (expected, _) = Cpu::default().scan(&query, chunks, &limits).map_err(|error| error.to_string())?;
+    let (found, line) = timed(cuda, || cuda.scan(&query, chunks, &limits))?;
     match sample::difference(&query, &found, &expected) {
         Some(difference) => Err(difference),
-        None => Ok(bandwidth(cost.bytes, cuda.measure(Measured::Launches)?.took)),
+        None => Ok(line),
     }
+}
+
+/// Compares selected rows with the CPU's.
+fn select(
+    cuda: &Cuda,
+    schema: &Schema,
+    chunks: &[Arc<Chunk>],
+    filter: Option<&str>,
+    top: Option<TopN>,
+) -> Result<String, String> {
+    let scan = RowScan::new(parse(schema, Text { aggregates: "count()", filter, groups: None })?.filter, top);
+    let (expected, _) = Cpu::default().select_rows(&scan, chunks).map_err(|error| error.to_string())?;
+    let (found, line) = timed(cuda, || cuda.select_rows(&scan, chunks))?;
+    // A kernel may select more than the top.
+    let chosen = |selections: &[Selection]| {
+        let mut rows: Vec<(usize, usize)> = Vec::new();
+        for (chunk, selection) in selections.iter().enumerate() {
+            rows.extend(selection.iter().map(|row| (chunk, row)));
+        }
+        if let Some(top) = top {
+            let value = |(chunk, row): (usize, usize)| chunks[chunk].columns()[top.column].get(row);
+            rows.sort_by(|one, other| top.compare(&value(*one), &value(*other)));
+            rows.truncate(top.rows);
+        }
+        rows
+    };
+    if chosen(&found) == chosen(&expected) { Ok(line) } else { Err("it selects other rows than the CPU".to_owned()) }
 }
 
 fn correlate(cuda: &Cuda, rows: usize) -> Result<String, String> {
     let column = |series: usize| (0..rows).map(|row| (mix((series * rows + row) as u64) >> 40) as f64).collect();
     let series = Series::new((0..SERIES).map(column).collect()).map_err(|error| error.to_string())?;
+    cuda.measure(Measured::Launches)?;
     let found = series.matrix_on(cuda, 0, rows)?;
     let took = cuda.measure(Measured::Launches)?.took;
     for (found, expected) in found.coefficients().iter().zip(series.matrix(0, rows, 1).coefficients()) {

@@ -4,7 +4,10 @@
 
 use super::*;
 use crate::{
-    kernel::{Scalar, suite},
+    executor::{Executor, call_queue::tests::run_queued},
+    intern::mix,
+    kernel::{Cpu, Scalar, suite},
+    keyspace::Table,
     query::Text,
 };
 use std::process::Command;
@@ -192,6 +195,51 @@ fn scratch_space_stays_pooled_and_a_scan_synchronizes_once() {
     })]);
 }
 
+/// A mirror of two segments, with 16 columns of 64 bits. `c0` has to be converted to f64, and one row is deleted.
+fn wide_mirror() -> Table {
+    let mut table = Table::new(None, 0);
+    for row in 0..16_000_u64 {
+        let field = |column: u64| match (column, row % 100) {
+            (0, 0) => r#""c0":0.5"#.to_owned(),
+            _ => format!(r#""c{column}":{}"#, mix(row * 16 + column) >> 20),
+        };
+        let fields: Vec<String> = (0..16).map(field).collect();
+        table.put(row.to_string().as_bytes(), format!("{{{}}}", fields.join(",")).as_bytes(), None);
+    }
+    table.settle(0);
+    table.delete(b"1");
+    table
+}
+
+#[test]
+fn twenty_different_queries_upload_under_a_hundredth_and_launch_once_each() {
+    run_on_mock(&[(EMBEDDED_KERNEL, || {
+        let cuda = open().unwrap();
+        let executor = Executor::new(Cpu::new(1), Ok(Arc::new(cuda.clone())));
+        let mut table = wide_mirror();
+        let uploaded_bytes = |table: &Table, sql: &str| {
+            let before = cuda.stats().uploaded_bytes;
+            let launches = counters().launches;
+            run_queued(&executor, table, sql);
+            assert_eq!(counters().launches - launches, 1, "{sql}");
+            cuda.stats().uploaded_bytes - before
+        };
+        let all: Vec<String> = (0..16).map(|column| format!("max(c{column})")).collect();
+        uploaded_bytes(&table, &format!("select {}", all.join(", ")));
+        let resident = cuda.stats().resident_bytes;
+        let query = |n: usize| format!("select max(c{}) where c{} > {n}", n % 16, n / 2 + 3);
+        let total: u64 = (0..20).map(|n| uploaded_bytes(&table, &query(n))).sum();
+        assert!(total < resident / 100, "{total} of {resident} bytes");
+
+        // Only the computed key is uploaded, with one bit for a row.
+        let computed = uploaded_bytes(&table, "select max(c0) group by c1 % 2");
+        assert!(computed < resident / 100, "{computed} of {resident} bytes");
+        // The resident bitmap must not hide a later delete.
+        table.delete(b"2");
+        uploaded_bytes(&table, "select count(c1)");
+    })]);
+}
+
 #[test]
 fn self_check_finds_wrong_results() {
     run_on_mock(&[(EMBEDDED_KERNEL, || {
@@ -203,7 +251,7 @@ fn self_check_finds_wrong_results() {
         let mut report = Vec::new();
         let error = check(&cuda, &mut report).unwrap_err();
         let report = String::from_utf8(report).unwrap();
-        assert!(error.to_string().contains("of 11 GPU checks failed"), "{error}\n{report}");
+        assert!(error.to_string().contains("of 14 GPU checks failed"), "{error}\n{report}");
         assert!(report.contains("embedded  sum                  FAILED: sum(v) of []"), "{report}");
         assert!(report.contains("embedded  correlation          FAILED: a coefficient is"), "{report}");
     })]);

@@ -341,6 +341,27 @@ async fn rows_are_selected_by_the_reported_kernel_also_at_a_snapshot_and_after_t
     assert!(report.starts_with("cpu") && report.contains("lost"), "{report}");
 }
 
+#[tokio::test]
+async fn device_gets_a_shard_in_one_call_and_the_cpu_in_pieces() {
+    const ROWS: i64 = 66_000;
+    let emulator = Emulator::new(16 << 20);
+    let fixture = OneShard::start(Executor::new(Cpu::new(1), emulator.open_device())).await;
+    fixture.put(0..ROWS).await;
+    let mut tasks = JoinSet::new();
+    tasks.spawn(fixture.mirror.clone().run());
+    fixture.ready().await;
+    let scans = async |choice| {
+        assert!(fixture.sum("case when a > 9 then a end", choice, (10..ROWS).sum()).await.is_mirror);
+        assert_eq!(fixture.runner.memory().used(), 0);
+        let stats = fixture.runner.executor().stats();
+        (stats.device_scans, stats.cpu_scans)
+    };
+    assert_eq!(scans(KernelChoice::Cuda).await, (1, 0));
+    emulator.lose_device();
+    assert_eq!(scans(KernelChoice::Cuda).await, (1, 1), "the CPU repeats the call");
+    assert_eq!(scans(KernelChoice::Auto).await, (1, 3));
+}
+
 #[tokio::test(start_paused = true)]
 async fn mirror_answers_at_a_snapshot_on_the_cpu_and_the_device_until_too_much_has_changed() {
     let emulator = Emulator::new(1 << 20);

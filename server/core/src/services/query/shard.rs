@@ -331,8 +331,13 @@ impl ShardRunner {
         rows_max: usize,
     ) -> Result<ShardOutput, QueryFailure> {
         let MirrorRows { view, overlay, receipt } = rows;
-        for piece in view.split(rows_max) {
+        let pieces = view.split(rows_max);
+        let count = pieces.len();
+        for (index, piece) in pieces.into_iter().enumerate() {
             fold = self.pool.run(move || fold.add_mirrored(piece).map(|()| fold)).await?;
+            while fold.is_call_due(index + 1 == count) {
+                fold = self.pool.run(move || fold.run_queue().map(|()| fold)).await?;
+            }
         }
         if let Some(overlay) = overlay {
             fold = self.pool.run(move || fold.add_overlay(overlay).map(|()| fold)).await?;

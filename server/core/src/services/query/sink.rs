@@ -14,7 +14,7 @@ use crate::frontend::convert::to_proto;
 use bytes::Bytes;
 use kvorum_analytics::{
     aggregate::Merger,
-    executor::{ExecuteError, KernelChoice},
+    executor::{CallQueue, ExecuteError, KernelChoice},
     keyspace::{Batch, ColumnType, Profile, Projection, View},
     limits::{CHUNK_ROWS, Limits},
     query::QueryError,
@@ -54,6 +54,8 @@ pub struct Fold {
     /// Fixed by the first rows. The coordinator repeats the request if they turn out to be wrong.
     kinds: Vec<ColumnType>,
     limits: Limits,
+    /// Pieces of a mirror that a GPU gets in one call.
+    queue: CallQueue,
     merger: Merger,
     /// After an error only types are counted: the error may be due to wrong types.
     error: Option<QueryError>,
@@ -66,23 +68,53 @@ impl Fold {
         let sharding = shard.sharding;
         let keys = shard.keys.clone();
         let memory = runner.memory().reservation();
-        let (batch, profile, kinds, limits, merger, error, stats) = Default::default();
-        Fold { runner, task, sharding, keys, batch, profile, kinds, limits, merger, error, stats, memory }
+        let (batch, profile, kinds, limits, queue, merger, error, stats) = Default::default();
+        Fold { runner, task, sharding, keys, batch, profile, kinds, limits, queue, merger, error, stats, memory }
     }
 
-    /// Adds a piece of a mirror's view.
+    /// Adds a piece of a mirror's view. It may only be queued: see [`Fold::is_call_due`].
     pub fn add_mirrored(&mut self, view: View) -> Result<(), QueryFailure> {
         if self.task.plan.selects_rows() {
             self.stats.rows += view.rows() as u64;
             let selected = view.select(&self.task.plan);
-            return self.add(&selected);
+            return self.add_with(&selected, Fold::enqueue);
         }
-        self.add(&view)?;
+        self.add_with(&view, Fold::enqueue)?;
         self.stats.rows = self.profile.rows;
         Ok(())
     }
 
+    /// Whether [`Fold::run_queue`] must be called now.
+    pub fn is_call_due(&self, is_last_piece: bool) -> bool {
+        // Queues leave most of the memory to results, which cannot do with less.
+        let budget = self.runner.memory();
+        let bytes = self.queue.bytes() as u64;
+        let is_memory_short = bytes > 0 && budget.used() + bytes > budget.max() / 4;
+        !self.queue.is_empty() && (is_last_piece || is_memory_short || self.queue.is_full())
+    }
+
+    pub fn run_queue(&mut self) -> Result<(), QueryFailure> {
+        self.error = self.aggregate(None).err();
+        self.reserve()
+    }
+
+    fn enqueue(&mut self, view: &View) -> Result<(), QueryError> {
+        let bound = self.task.plan.bind_types(&self.kinds)?;
+        if CallQueue::is_worthwhile(self.runner.executor(), self.task.executor, &bound, view) {
+            return self.queue.push(&bound, view);
+        }
+        self.aggregate(Some(view))
+    }
+
     fn add(&mut self, view: &View) -> Result<(), QueryFailure> {
+        self.add_with(view, |fold, view| fold.aggregate(Some(view)))
+    }
+
+    fn add_with(
+        &mut self,
+        view: &View,
+        aggregate: fn(&mut Fold, &View) -> Result<(), QueryError>,
+    ) -> Result<(), QueryFailure> {
         let is_first = self.profile.rows == 0;
         let profile = view.profile();
         self.profile.add(&profile);
@@ -90,10 +122,19 @@ impl Fold {
             self.kinds = self.task.plan.types(&self.profile, &self.task.kinds);
         }
         if self.task.job == Job::Aggregate && self.error.is_none() && profile.rows > 0 {
-            self.error = self.aggregate(view).err();
+            self.error = aggregate(self, view).err();
         }
+        self.reserve()
+    }
+
+    /// A queue for which there is no room fails no query: it is due instead.
+    fn reserve(&mut self) -> Result<(), QueryFailure> {
         if self.error.is_some() {
             self.merger = Merger::default();
+            self.queue = CallQueue::default();
+        }
+        if self.memory.resize((self.merger.bytes() + self.queue.bytes()) as u64) {
+            return Ok(());
         }
         self.runner.reserve(&mut self.memory, self.merger.bytes())
     }
@@ -112,14 +153,20 @@ impl Fold {
         Ok(())
     }
 
-    fn aggregate(&mut self, view: &View) -> Result<(), QueryError> {
+    /// Runs the kernel over `view`, or else over the queue.
+    fn aggregate(&mut self, view: Option<&View>) -> Result<(), QueryError> {
         let bound = self.task.plan.bind_types(&self.kinds)?;
         let started = Instant::now();
         self.limits = self.runner.limits(&bound);
         let clock = || started.elapsed();
         let mut choice = self.task.executor;
         let (partial, explain) = loop {
-            match self.runner.executor().execute_view(&bound, view, choice, &self.limits, &clock) {
+            let executor = self.runner.executor();
+            let outcome = match view {
+                Some(view) => executor.execute_view(&bound, view, choice, &self.limits, &clock),
+                None => self.queue.run(executor, &bound, choice, &self.limits, &clock),
+            };
+            match outcome {
                 Ok(result) => break result,
                 Err(ExecuteError::Query(error)) => return Err(error),
                 Err(ExecuteError::NotThere { name, reason }) => {
