@@ -201,6 +201,7 @@ impl<'a> GroupAccumulators<'a> {
     pub fn finish(mut self, keys: &GroupKeys, numbering: GroupNumbering<'_>) -> Partial {
         self.carry();
         let mut builder = PartialBuilder::default();
+        let mut key = Vec::new();
         for slot in 1..self.slots {
             let indices = slot * self.copies..(slot + 1) * self.copies;
             let rows: u64 = self.rows[indices.clone()].iter().sum();
@@ -210,7 +211,8 @@ impl<'a> GroupAccumulators<'a> {
             }
             let states = self.sums.iter_mut().zip(&self.query.aggregates);
             let states = states.map(|(sums, aggregate)| sums.take_state(slot, indices.clone(), rows, aggregate));
-            builder.push(keys.key(slot as u32 - 1, numbering.tables()), states);
+            keys.key(slot as u32 - 1, numbering.tables(), &mut key);
+            builder.push(key.drain(..), states);
         }
         // The sort needs their memory.
         drop(self);

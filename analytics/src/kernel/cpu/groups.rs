@@ -33,20 +33,6 @@ enum Codes {
     Patterns,
 }
 
-/// One column of a dense key.
-#[derive(Clone, Copy, Debug)]
-#[cfg(feature = "gpu")]
-pub struct KeyColumn {
-    /// The column's index in the schema.
-    pub index: usize,
-    /// What its codes are multiplied by.
-    pub stride: u64,
-    /// The code of a missing value.
-    pub missing: u64,
-    /// Subtracted from values to give codes; `None` = a text's code is translated.
-    pub min: Option<i64>,
-}
-
 /// How rows are grouped; the same for all spans.
 #[derive(Debug)]
 pub struct GroupKeys {
@@ -112,19 +98,6 @@ impl GroupKeys {
         }
     }
 
-    /// The columns of a dense key, for the GPU kernel.
-    #[cfg(feature = "gpu")]
-    pub fn dense_columns(&self) -> Vec<KeyColumn> {
-        let size = |codes: &Codes| codes.size().expect("dense columns have a size");
-        let columns = self.columns.iter().enumerate().map(|(position, (index, _, codes))| KeyColumn {
-            index: *index,
-            stride: self.columns[position + 1..].iter().map(|(_, _, codes)| size(codes)).product(),
-            missing: size(codes) - 1,
-            min: if let Codes::Range { min, .. } = codes { Some(*min) } else { None },
-        });
-        columns.collect()
-    }
-
     /// For a text key column, maps the chunk's dictionary codes to scan-wide codes.
     pub fn translation(&self, position: usize, chunk: &Chunk) -> Vec<u32> {
         let (index, _, codes) = &self.columns[position];
@@ -136,9 +109,8 @@ impl GroupKeys {
         }
     }
 
-    /// The key of a group number.
-    pub fn key(&self, number: u32, tables: &[KeyTables]) -> Vec<Value> {
-        let mut key = Vec::with_capacity(self.columns.len());
+    /// Writes the key of a group number into `key`, which is empty.
+    pub fn key(&self, number: u32, tables: &[KeyTables], key: &mut Vec<Value>) {
         if self.dense.is_some() {
             let mut rest = u64::from(number);
             for (_, kind, codes) in self.columns.iter().rev() {
@@ -162,7 +134,6 @@ impl GroupKeys {
             }
         }
         key.reverse();
-        key
     }
 }
 

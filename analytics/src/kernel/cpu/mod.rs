@@ -12,7 +12,7 @@ mod decode;
 pub mod dispatch;
 mod eval;
 mod fused;
-pub(in crate::kernel) mod groups;
+mod groups;
 mod hash_table;
 pub mod loops;
 mod select;
