@@ -11,7 +11,7 @@ use super::{
     source::KernelGenerator,
 };
 use crate::{
-    aggregate::{Group, Partial, check_groups},
+    aggregate::{Partial, PartialBuilder, check_groups},
     chunk::Chunk,
     kernel::{ScanError, offload::Unsupported},
     limits::Limits,
@@ -127,7 +127,7 @@ impl Plan {
                 return Err(ScanError::Unable("the groups do not fit into the GPU memory budget".to_owned()));
             }
         };
-        let mut groups = Vec::new();
+        let mut groups = PartialBuilder::default();
         for group in words.chunks_exact(1 + self.shape.words()) {
             let Some(key) = self.keys.decode(group[0], &group[1..]) else {
                 return Err(ScanError::Unable("the GPU returned a group key that no row has".to_owned()));
@@ -137,8 +137,8 @@ impl Plan {
                 let name = &query.aggregates[index].name;
                 return Err(ScanError::Unable(format!("{name} is too small beside the largest value of its column")));
             }
-            groups.push(Group { key, states });
+            groups.push(key, states);
         }
-        Ok(Partial::of_groups(groups))
+        Ok(groups.finish())
     }
 }
