@@ -1,7 +1,7 @@
 # The gpu command of `./dev`, which sources this file.
 
 # NVRTC is the oldest supported version, which built embedded.ptx; .ci/run installs the same. The assembler is a recent
-# one, like that in a current driver.
+# one, like that in a current driver, and from the same release as the NVRTC in deploy/Containerfile.gpu.
 readonly NVRTC_VERSION=12.0.140 PTXAS_VERSION=12.9.86
 
 # PACKAGE VERSION FILE: prints the path of a file in one of NVIDIA's wheels, which is installed if need be.
@@ -24,4 +24,7 @@ test_gpu() {
   cargo test --locked "${BUILD[@]}" --lib --no-run
   LD_LIBRARY_PATH="${nvrtc%/*}${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}" KVORUM_TEST_PTXAS=$ptxas \
     cargo test --locked "${BUILD[@]}" --lib kernel::cuda -- --include-ignored --show-output
+  nvrtc=$(nvidia_file nvidia-cuda-nvrtc-cu12 "$PTXAS_VERSION" nvidia/cuda_nvrtc/lib/libnvrtc.so.12) || exit
+  LD_LIBRARY_PATH="${nvrtc%/*}${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}" \
+    cargo test --locked "${BUILD[@]}" --lib kernels_compile_to_machine_code_without_spills -- --show-output
 }
