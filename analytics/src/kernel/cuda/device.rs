@@ -13,6 +13,7 @@
 
 use super::{
     Call, Code, Device, DeviceError, Measured, Measurement,
+    group_table::COMPACT,
     layout::shared_bytes_max,
     nvrtc::{Nvrtc, OLDEST_ARCH},
     plan::{Kernels, Target},
@@ -407,8 +408,12 @@ impl Device for Driver {
         self.compute.join(&self.staging.stream)?;
         let shared_bytes = call.kept_words as usize * 8;
         // Blocks loop over the tiles, so more than are resident at once would only run as a second, partial wave.
-        self.last_blocks = kernel.occupancy_max_active_blocks_per_multiprocessor(THREADS, shared_bytes, None)?.max(1);
-        let grid_dim = (self.multiprocessors * self.last_blocks, 1, 1);
+        let blocks = kernel.occupancy_max_active_blocks_per_multiprocessor(THREADS, shared_bytes, None)?.max(1);
+        // A scan reports the occupancy of the kernel that reads its rows.
+        if *code != COMPACT {
+            self.last_blocks = blocks;
+        }
+        let grid_dim = (self.multiprocessors * blocks, 1, 1);
         let config = LaunchConfig { grid_dim, block_dim: (THREADS, 1, 1), shared_mem_bytes: shared_bytes as u32 };
         self.has_launched = true;
         let begin = timestamp(&self.compute)?;

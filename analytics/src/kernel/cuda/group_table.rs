@@ -13,7 +13,7 @@ use super::{
 };
 
 pub static CLEAR: Code = Code::Embedded("clear_groups");
-static COMPACT: Code = Code::Embedded("compact_groups");
+pub static COMPACT: Code = Code::Embedded("compact_groups");
 
 /// A table of up to 16 KiB is copied both ways, which saves two launches and a wait.
 const COPIED_WORDS_MAX: usize = 2_048;

@@ -5,7 +5,7 @@
 //! mixed radix. A *dense* key is one word with few unused values, and is itself the slot in the group table. Any other
 //! key is *hashed*, and its words are stored plus one, because zero marks a free slot.
 //!
-//! **Invariant.** Two rows have the same words if and only if their keys are equal. The estimate never changes a result.
+//! **Invariant.** Two rows have the same words if and only if their keys are equal. The estimate changes no result.
 
 use crate::{
     chunk::Chunk,
