@@ -12,7 +12,7 @@ use crate::{
     text::quoted,
     tls::{ClientCertificate, ClientConnection, TlsIdentity},
 };
-use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
+use base64::{Engine as _, engine::general_purpose::STANDARD_NO_PAD as BASE64};
 use kvorum_api::proto::Grant;
 use parking_lot::Mutex;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
@@ -120,6 +120,8 @@ impl Caller {
     }
 
     async fn check_password(&self, encoded: &str) -> Result<Credential, Denial> {
+        // Arrow's Go client, and so ADBC, sends no padding.
+        let encoded = encoded.trim_end_matches('=');
         let decoded = BASE64.decode(encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default();
         let (user, password) = decoded.split_once(':').unwrap_or_default();
         let (_, policy) = self.access.policy();
