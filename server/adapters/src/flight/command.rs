@@ -289,7 +289,7 @@ impl Read {
     }
 }
 
-fn level(text: &str) -> Result<proto::ReadLevel, Refused> {
+pub fn level(text: &str) -> Result<proto::ReadLevel, Refused> {
     let fix = "is unknown: write linearizable, session, bounded:<time>, local, one, local_quorum, quorum or all";
     let unknown = || malformed("level", fix);
     if let Some(bound) = text.strip_prefix("bounded:") {

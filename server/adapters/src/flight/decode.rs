@@ -1,4 +1,4 @@
-//! Decodes uploaded Arrow record batches into keys and values.
+//! Decodes uploaded Arrow record batches into keys and values, or into the parameters of a statement.
 //!
 //! Arrow's own reader panics on buffers and types that it does not expect, so this reads the verified flatbuffers.
 //!
@@ -47,6 +47,10 @@ pub enum DecodeError {
     NotJson(&'static str),
     #[error("has a row of more than value_bytes_max ({0} bytes)")]
     TooLarge(usize),
+    #[error("has more than one row: run the statement once for each, or pass a list to `IN ?`")]
+    ManyRows,
+    #[error("has more than statement_bytes_max ({0} bytes): split it into several queries")]
+    ParametersTooLarge(usize),
 }
 
 type Result<T> = std::result::Result<T, DecodeError>;
@@ -220,14 +224,7 @@ pub struct Upload {
 impl Upload {
     /// Reads the first message.
     pub fn new(header: &[u8], load: &Load, value_bytes_max: usize) -> Result<Upload> {
-        let schema =
-            ipc::root_as_message(header).ok().and_then(|it| it.header_as_schema()).ok_or(DecodeError::Corrupt)?;
-        if schema.endianness() != ipc::Endianness::Little {
-            return Err(DecodeError::Encoding);
-        }
-        let count = &mut 0;
-        let fields = schema.fields().into_iter().flatten().map(|field| Field::new(field, count));
-        let fields: Vec<Field> = fields.collect::<Result<_>>()?;
+        let fields = read_fields(header)?;
         let find = |name: &str| fields.iter().position(|field| field.name == name);
         let key_name = load.key.as_deref().unwrap_or(if load.raw { "key" } else { KEY_COLUMN });
         let key = find(key_name).filter(|key| fields[*key].can_be_key());
@@ -243,23 +240,7 @@ impl Upload {
 
     /// Reads a later message. Returns its columns, and how many rows it claims to have.
     pub fn batch(&self, header: &[u8], body: &Bytes) -> Result<(Vec<Column>, usize)> {
-        let batch = ipc::root_as_message(header).ok().and_then(|message| message.header_as_record_batch());
-        let batch = batch.ok_or(DecodeError::Corrupt)?;
-        if batch.compression().is_some() {
-            return Err(DecodeError::Encoding);
-        }
-        let slice = |buffer: &ipc::Buffer| {
-            let start = usize::try_from(buffer.offset()).ok()?;
-            let end = start.checked_add(usize::try_from(buffer.length()).ok()?)?;
-            if end <= body.len() { Some(body.slice(start..end)) } else { None }
-        };
-        let mut parts = Parts {
-            null_counts: &mut batch.nodes().into_iter().flatten().map(ipc::FieldNode::null_count),
-            buffers: &mut batch.buffers().into_iter().flatten().map_while(slice).fuse(),
-            view_buffers: &mut batch.variadicBufferCounts().into_iter().flatten(),
-        };
-        let columns: Option<Vec<Column>> = self.fields.iter().map(|field| parts.column(field)).collect();
-        columns.zip(usize::try_from(batch.length()).ok()).ok_or(DecodeError::Corrupt)
+        read_batch(&self.fields, header, body)
     }
 
     /// The key and the value of one row.
@@ -287,6 +268,71 @@ impl Upload {
         }
         Ok((key, json.out.into()))
     }
+}
+
+/// The values of a statement's placeholders: one row, with a column for each.
+pub struct Parameters {
+    fields: Vec<Field>,
+    bytes_max: usize,
+    /// The JSON of each, as a query takes it. Empty until the row has arrived.
+    pub values: Vec<String>,
+}
+
+impl Parameters {
+    /// Reads the first message.
+    pub fn new(header: &[u8], bytes_max: usize) -> Result<Parameters> {
+        Ok(Parameters { fields: read_fields(header)?, bytes_max, values: Vec::new() })
+    }
+
+    /// Reads a later message.
+    pub fn with_batch(mut self, header: &[u8], body: &Bytes) -> Result<Parameters> {
+        let (columns, rows) = read_batch(&self.fields, header, body)?;
+        if rows == 0 {
+            return Ok(self);
+        }
+        if rows > 1 || !self.values.is_empty() {
+            return Err(DecodeError::ManyRows);
+        }
+        let mut json = Json { out: Vec::new(), bytes_max: self.bytes_max };
+        for (field, column) in self.fields.iter().zip(&columns) {
+            let start = json.out.len();
+            match json.parameter(field, column, 0) {
+                Ok(()) => self.values.push(String::from_utf8_lossy(&json.out[start..]).into_owned()),
+                Err(DecodeError::TooLarge(max)) => return Err(DecodeError::ParametersTooLarge(max)),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(self)
+    }
+}
+
+fn read_fields(header: &[u8]) -> Result<Vec<Field>> {
+    let schema = ipc::root_as_message(header).ok().and_then(|it| it.header_as_schema()).ok_or(DecodeError::Corrupt)?;
+    if schema.endianness() != ipc::Endianness::Little {
+        return Err(DecodeError::Encoding);
+    }
+    let count = &mut 0;
+    schema.fields().into_iter().flatten().map(|field| Field::new(field, count)).collect()
+}
+
+fn read_batch(fields: &[Field], header: &[u8], body: &Bytes) -> Result<(Vec<Column>, usize)> {
+    let batch = ipc::root_as_message(header).ok().and_then(|message| message.header_as_record_batch());
+    let batch = batch.ok_or(DecodeError::Corrupt)?;
+    if batch.compression().is_some() {
+        return Err(DecodeError::Encoding);
+    }
+    let slice = |buffer: &ipc::Buffer| {
+        let start = usize::try_from(buffer.offset()).ok()?;
+        let end = start.checked_add(usize::try_from(buffer.length()).ok()?)?;
+        if end <= body.len() { Some(body.slice(start..end)) } else { None }
+    };
+    let mut parts = Parts {
+        null_counts: &mut batch.nodes().into_iter().flatten().map(ipc::FieldNode::null_count),
+        buffers: &mut batch.buffers().into_iter().flatten().map_while(slice).fuse(),
+        view_buffers: &mut batch.variadicBufferCounts().into_iter().flatten(),
+    };
+    let columns: Option<Vec<Column>> = fields.iter().map(|field| parts.column(field)).collect();
+    columns.zip(usize::try_from(batch.length()).ok()).ok_or(DecodeError::Corrupt)
 }
 
 /// The flat lists of a record batch, which its fields consume depth first.
@@ -470,18 +516,63 @@ impl Json {
                     self.serialize(str::from_utf8(text).map_err(|_| DecodeError::NotJson("bytes that are not UTF-8"))?)
                 }
             },
-            Kind::List { offset_bytes } => {
-                self.out.push(b'[');
-                for (index, item) in column.span(row, offset_bytes)?.enumerate() {
-                    if index > 0 {
-                        self.out.push(b',');
-                    }
-                    self.value(&field.children[0], &column.children[0], item)?;
-                }
-                self.out.push(b']');
-            }
+            Kind::List { offset_bytes } => self.list(field, column, column.span(row, offset_bytes)?, Json::value)?,
             Kind::Struct => self.object(field.children.iter().zip(&column.children), row)?,
         }
+        self.check_size()
+    }
+
+    fn list(
+        &mut self,
+        field: &Field,
+        column: &Column,
+        items: Range<usize>,
+        write: impl Fn(&mut Json, &Field, &Column, usize) -> Result<()>,
+    ) -> Result<()> {
+        self.out.push(b'[');
+        for (index, item) in items.enumerate() {
+            if index > 0 {
+                self.out.push(b',');
+            }
+            write(self, &field.children[0], &column.children[0], item)?;
+        }
+        self.out.push(b']');
+        Ok(())
+    }
+
+    /// As [`Json::value`], but what JSON has no exact form for is an object that names its type.
+    fn parameter(&mut self, field: &Field, column: &Column, row: usize) -> Result<()> {
+        let (before, after) = match field.kind {
+            _ if column.is_null(row)? => ("", ""),
+            Kind::List { offset_bytes } => {
+                self.list(field, column, column.span(row, offset_bytes)?, Json::parameter)?;
+                return self.check_size();
+            }
+            Kind::Float { bytes } => {
+                let bits = column.integer(row, bytes, false)?;
+                let number =
+                    if bytes == 4 { f64::from(f32::from_bits(bits as u32)) } else { f64::from_bits(bits as u64) };
+                self.serialize(serde_json::json!({ "double": format!("{number:e}") }));
+                return self.check_size();
+            }
+            Kind::Duration { nanos } => {
+                let micros = column.integer(row, 8, true)? * nanos / 1_000;
+                self.serialize(serde_json::json!({ "interval": format!("{micros} microseconds") }));
+                return self.check_size();
+            }
+            Kind::Decimal { .. } => ("{\"decimal\":\"", "\"}"),
+            Kind::Timestamp { nanos: DAY_NANOS, .. } => ("{\"date\":", "}"),
+            Kind::Timestamp { .. } => ("{\"timestamp\":", "}"),
+            Kind::TimeOfDay { .. } => ("{\"time\":", "}"),
+            _ => ("", ""),
+        };
+        self.push(before);
+        self.value(field, column, row)?;
+        self.push(after);
+        Ok(())
+    }
+
+    fn check_size(&self) -> Result<()> {
         if self.out.len() > self.bytes_max { Err(DecodeError::TooLarge(self.bytes_max)) } else { Ok(()) }
     }
 }

@@ -5,13 +5,13 @@
 
 use super::{
     command::{Read, Ticket, malformed, scope_json, shown},
+    ipc,
     proto::FlightData,
 };
 use arrow_array::{
     ArrayRef, BinaryArray, BooleanArray, Float64Array, Int64Array, RecordBatch, StringArray, TimestampMicrosecondArray,
     TimestampMillisecondArray, builder::StringBuilder, new_empty_array,
 };
-use arrow_ipc::writer::{DictionaryTracker, EncodedData, IpcDataGenerator, IpcWriteOptions, write_message};
 use arrow_schema::{DataType, Field, SchemaRef, TimeUnit};
 use bytes::Bytes;
 use kvorum_analytics::{
@@ -193,32 +193,20 @@ impl Layout {
         Ok(Layout { plan, outputs, schema, options })
     }
 
-    fn encoded_schema(&self) -> EncodedData {
-        let tracker = &mut DictionaryTracker::new(false);
-        let options = IpcWriteOptions::default();
-        IpcDataGenerator::default().schema_to_bytes_with_dictionary_tracker(&self.schema, tracker, &options)
-    }
-
     /// The schema as `GetFlightInfo` and `GetSchema` return it.
     pub fn schema_bytes(&self) -> Bytes {
-        let mut bytes = Vec::new();
-        write_message(&mut bytes, self.encoded_schema(), &IpcWriteOptions::default()).expect("writing to memory");
-        bytes.into()
+        ipc::schema_bytes(&self.schema_message())
     }
 
     /// The first message of a stream.
     pub fn schema_message(&self) -> FlightData {
-        FlightData { header: self.encoded_schema().ipc_message.into(), ..FlightData::default() }
+        ipc::schema_message(&self.schema)
     }
 
     fn message(&self, arrays: Vec<ArrayRef>) -> FlightData {
         let batch = RecordBatch::try_new(self.schema.clone(), arrays).expect("the arrays follow the schema");
         metrics::counter!("kv_flight_rows_total", "op" => "get").increment(batch.num_rows() as u64);
-        let tracker = &mut DictionaryTracker::new(false);
-        let options = IpcWriteOptions::default();
-        let encoded = IpcDataGenerator::default().encode(&batch, tracker, &options, &mut Default::default());
-        let (_, encoded) = encoded.expect("arrays without compression always encode");
-        FlightData { header: encoded.ipc_message.into(), body: encoded.arrow_data.into(), ..FlightData::default() }
+        ipc::batch_message(&batch)
     }
 
     /// A batch without rows. Released clients expect `not_json` and `mismatched` in all metadata.

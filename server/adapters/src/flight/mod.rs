@@ -7,7 +7,8 @@
 //!   DoPut ─────────▶ put ──▶ decode ─▶ frontend writes
 //! ```
 //!
-//! Every call but `ListFlights` is admitted as a query.
+//! A descriptor or a ticket of Flight SQL goes to [`sql`] instead. Every call that reads or stores rows is admitted as
+//! a query.
 //!
 //! **Invariant.** Every call is authorized by its own credentials: a ticket grants nothing.
 
@@ -16,10 +17,12 @@ mod decode;
 mod encode;
 mod get;
 mod holds;
+mod ipc;
 mod lookup;
 mod plan;
 mod proto;
 mod put;
+mod sql;
 
 use crate::rpc::{self, FLIGHT_PATH, REQUEST_BYTES_MAX};
 use command::{GetRequest, Read};
@@ -34,7 +37,8 @@ use kvorum_server_core::{
     },
 };
 use plan::Purpose;
-use proto::{FlightData, FlightDescriptor, FlightInfo, Opaque};
+use proto::{Action, FlightData, FlightDescriptor, FlightInfo, Opaque};
+use sql::{Command, Execution};
 use std::{
     convert::Infallible,
     future::ready,
@@ -44,7 +48,7 @@ use std::{
 use tonic::{
     Extensions, Request, Response, Status, Streaming,
     body::Body,
-    codegen::http,
+    codegen::http::{self, header::AUTHORIZATION},
     server::{Grpc, NamedService},
 };
 use tonic_prost::ProstCodec;
@@ -85,6 +89,17 @@ impl FlightService {
         Ok(stream::iter(flights).map(Ok).boxed())
     }
 
+    fn execution<T>(&self, request: &Request<T>) -> Result<Execution, Error> {
+        Execution::new(self.context.queries.clone(), self.caller(request.extensions()), request.metadata())
+    }
+
+    fn info(&self, request: Request<FlightDescriptor>, scheme: &'static str) -> Result<Replies<FlightInfo>, Error> {
+        if Command::parse(&request.get_ref().cmd)?.is_some() {
+            return Ok(stream::iter([sql::flight_info(request.into_inner())]).map(Ok).boxed());
+        }
+        self.plan(request, Purpose::Rows, scheme)
+    }
+
     /// Plans a read. The reply is a stream of one.
     fn plan(
         &self,
@@ -108,10 +123,17 @@ impl FlightService {
     }
 
     fn schema(&self, request: Request<FlightDescriptor>, scheme: &'static str) -> Result<Replies<Opaque>, Error> {
+        if let Some(command) = Command::parse(&request.get_ref().cmd)? {
+            let replies = self.execution(&request)?.run(command, Purpose::Schema);
+            return Ok(replies.map_ok(|message| Opaque { bytes: ipc::schema_bytes(&message) }).boxed());
+        }
         Ok(self.plan(request, Purpose::Schema, scheme)?.map_ok(|info| Opaque { bytes: info.schema }).boxed())
     }
 
     fn get(&self, request: Request<Opaque>) -> Result<Replies<FlightData>, Error> {
+        if let Some(command) = Command::parse(&request.get_ref().bytes)? {
+            return Ok(self.execution(&request)?.run(command, Purpose::Rows));
+        }
         let (metadata, extensions, ticket) = request.into_parts();
         let mut request = GetRequest::parse(&ticket.bytes)?;
         // The columns of a shard's ticket are those that were planned.
@@ -129,14 +151,22 @@ impl FlightService {
     /// Replies once, at the end: a client that reads no replies while it sends could otherwise block itself.
     async fn put(self, request: Request<Streaming<FlightData>>) -> Result<Response<Opaque>, Status> {
         let loader = put::Loader::new(self.context.queries.clone(), self.caller(request.extensions()));
-        let rows = loader.run(request.into_inner()).await?;
+        let mut messages = request.into_inner();
+        let (first, waiting) = loader.open(&mut messages).await?;
+        let cmd = first.descriptor.as_ref().map(|descriptor| descriptor.cmd.clone()).unwrap_or_default();
+        if let Some(command) = Command::parse(&cmd)? {
+            let bytes = sql::bind(&self.context.queries, command, first, messages).await.map_err(Error::from)?;
+            return Ok(Response::new(Opaque { bytes }));
+        }
+        drop(waiting);
+        let rows = Box::pin(loader.run(first, messages)).await?;
         Ok(Response::new(Opaque { bytes: serde_json::json!({ "rows": rows }).to_string().into() }))
     }
 
     async fn route(self, request: http::Request<Body>) -> http::Response<Body> {
         let scheme = if request.uri().scheme_str() == Some("https") { "grpc+tls" } else { "grpc+tcp" };
         match request.uri().path().strip_prefix(FLIGHT_PATH).unwrap_or_default() {
-            "GetFlightInfo" => answer(request, move |request| self.plan(request, Purpose::Rows, scheme)).await,
+            "GetFlightInfo" => answer(request, move |request| self.info(request, scheme)).await,
             "GetSchema" => answer(request, move |request| self.schema(request, scheme)).await,
             "DoGet" => answer(request, move |request| self.get(request)).await,
             "ListFlights" => answer(request, move |request| self.list(request)).await,
@@ -144,13 +174,30 @@ impl FlightService {
                 let mut grpc = Grpc::new(ProstCodec::default()).max_decoding_message_size(REQUEST_BYTES_MAX);
                 grpc.client_streaming(service_fn(move |request| self.clone().put(request).boxed()), request).await
             }
-            "Handshake" => {
-                Status::unimplemented("there is no handshake: send `authorization` with each call").into_http()
+            "DoAction" => answer(request, act).await,
+            "Handshake" => handshake(request.headers()),
+            _ => {
+                let served =
+                    "only Handshake, ListFlights, GetFlightInfo, GetSchema, DoGet, DoPut and DoAction are served";
+                Status::unimplemented(served).into_http()
             }
-            _ => Status::unimplemented("only ListFlights, GetFlightInfo, GetSchema, DoGet and DoPut are served")
-                .into_http(),
         }
     }
+}
+
+fn act(request: Request<Action>) -> Result<Replies<Opaque>, Error> {
+    Ok(stream::iter(sql::act(request.get_ref())?).map(Ok).boxed())
+}
+
+/// Returns the header that the client must send from now on. There are no sessions, so that is the one it has sent,
+/// which the access layer has checked.
+fn handshake(headers: &http::HeaderMap) -> http::Response<Body> {
+    let mut response: http::Response<Body> = Status::ok("").into_http();
+    if let Some(mut credential) = headers.get(AUTHORIZATION).cloned() {
+        credential.set_sensitive(true);
+        response.headers_mut().insert(AUTHORIZATION, credential);
+    }
+    response
 }
 
 /// Serves a method with one request. On the wire, a single reply is a stream of one.

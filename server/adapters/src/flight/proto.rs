@@ -60,11 +60,19 @@ impl Message for FlightDescriptor {
     }
 }
 
-/// The wire form of `Ticket`, `Criteria`, `SchemaResult` and `PutResult`: one field of bytes.
+/// The wire form of `Ticket`, `Criteria`, `SchemaResult`, `Result` and `PutResult`: one field of bytes.
 #[derive(Clone, Message)]
 pub struct Opaque {
     #[prost(bytes = "bytes", tag = "1")]
     pub bytes: Bytes,
+}
+
+#[derive(Clone, Message)]
+pub struct Action {
+    #[prost(string, tag = "1")]
+    pub name: String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub body: Bytes,
 }
 
 #[derive(Clone, Message)]

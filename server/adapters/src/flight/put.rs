@@ -17,7 +17,9 @@ use kvorum_api::{
 use kvorum_server_core::{
     access::Caller,
     error::Error,
-    frontend::{Intent, RequestHeader, Throttling, WriteRequest, convert::from_proto, router::Keyspace},
+    frontend::{
+        Frontend, Intent, Pass, RequestHeader, Throttling, WriteRequest, convert::from_proto, router::Keyspace,
+    },
     services::{query::Queries, session::is_ordered_by_stamp},
 };
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
@@ -56,28 +58,55 @@ fn undecodable(error: DecodeError) -> Refused {
     malformed("the upload", error.to_string())
 }
 
+fn nothing_stored(error: impl Into<Error>) -> Error {
+    let error: Error = error.into();
+    let message = format!("{error}; no row was stored");
+    error.with_message(message)
+}
+
+pub async fn next_message(
+    frontend: &Frontend,
+    messages: &mut Streaming<FlightData>,
+) -> Result<Option<FlightData>, Refused> {
+    let idle_max = frontend.limits.scan_timeout_max;
+    let problem = tokio::select! {
+        () = frontend.wait_for_drain() => return Err(Refused::Draining),
+        received = timeout(idle_max, messages.message()) => match received {
+            Ok(Ok(message)) => return Ok(message),
+            Ok(Err(status)) if status.code() == tonic::Code::ResourceExhausted => {
+                return Err(frontend.memory.refuse());
+            }
+            Ok(Err(status)) => format!("broke off: {}", rewrite_status(status).message()),
+            Err(_) => format!("sent nothing for limits.scan_timeout_max ({idle_max:?})"),
+        },
+    };
+    Err(malformed("the upload", problem))
+}
+
 impl Loader {
     pub fn new(queries: Arc<Queries>, caller: Arc<Caller>) -> Loader {
         Loader { queries, caller, rows: 0, has_effect: false, stamp: Stamp::default() }
     }
 
+    /// Waits for the message with the descriptor. That counts against the limits, although it names no keyspace yet.
+    pub async fn open(&self, messages: &mut Streaming<FlightData>) -> Result<(FlightData, Pass), Error> {
+        let waiting = self.queries.admit(&self.caller, "flight_put", None).map_err(nothing_stored)?;
+        let first = next_message(&self.queries.frontend, messages).await.map_err(nothing_stored)?;
+        Ok((first.unwrap_or_default(), waiting))
+    }
+
     /// Stores an upload, and returns its number of rows.
-    pub async fn run(mut self, mut messages: Streaming<FlightData>) -> Result<u64, Error> {
-        let Err(error) = self.load(&mut messages).await else { return Ok(self.rows) };
+    pub async fn run(mut self, first: FlightData, mut messages: Streaming<FlightData>) -> Result<u64, Error> {
+        let Err(error) = self.load(first, &mut messages).await else { return Ok(self.rows) };
         if !self.has_effect {
-            let message = format!("{error}; no row was stored");
-            return Err(error.with_message(message));
+            return Err(nothing_stored(error));
         }
         let message = format!("{error}; the first {} rows are stored, and later ones may be", self.rows);
         Err(error.with_message(message).with_unknown_effect().with_detail("rows", self.rows))
     }
 
-    async fn load(&mut self, messages: &mut Streaming<FlightData>) -> Result<(), Error> {
+    async fn load(&mut self, mut first: FlightData, messages: &mut Streaming<FlightData>) -> Result<(), Error> {
         let queries = self.queries.clone();
-        // The wait for the descriptor already counts against the limits, although it names no keyspace yet.
-        let waiting = queries.admit(&self.caller, "flight_put", None)?;
-        let mut first = self.next(messages).await?.unwrap_or_default();
-        drop(waiting);
         let load: Load = command::parse(&first.descriptor.take().unwrap_or_default())?;
         // Each write is authorized again by its keys.
         let _pass = queries.admit(&self.caller, "flight_put", Some(Intent::WriteSome(&load.keyspace)))?;
@@ -85,13 +114,13 @@ impl Loader {
         let ack = from_proto::write_ack(&load.ack)?;
         // Some clients send the descriptor in a message of its own.
         if first.header.is_empty() {
-            first = self.next(messages).await?.unwrap_or_default();
+            first = next_message(&queries.frontend, messages).await?.unwrap_or_default();
         }
         let upload = Upload::new(&first.header, &load, keyspace.row.limits.value_bytes_max).map_err(undecodable)?;
         let upload = Arc::new(upload);
         let mut header = RequestHeader::of(load.keyspace.as_str());
         header.locality.zone = load.zone.as_deref().map(Arc::from);
-        while let Some(message) = self.next(messages).await? {
+        while let Some(message) = next_message(&queries.frontend, messages).await? {
             if message.header.is_empty() {
                 continue;
             }
@@ -120,23 +149,6 @@ impl Loader {
             }
         }
         Ok(())
-    }
-
-    async fn next(&self, messages: &mut Streaming<FlightData>) -> Result<Option<FlightData>, Refused> {
-        let frontend = &self.queries.frontend;
-        let idle_max = frontend.limits.scan_timeout_max;
-        let problem = tokio::select! {
-            () = frontend.wait_for_drain() => return Err(Refused::Draining),
-            received = timeout(idle_max, messages.message()) => match received {
-                Ok(Ok(message)) => return Ok(message),
-                Ok(Err(status)) if status.code() == tonic::Code::ResourceExhausted => {
-                    return Err(frontend.memory.refuse());
-                }
-                Ok(Err(status)) => format!("broke off: {}", rewrite_status(status).message()),
-                Err(_) => format!("sent nothing for limits.scan_timeout_max ({idle_max:?})"),
-            },
-        };
-        Err(malformed("the upload", problem))
     }
 
     /// Stops after the first round of writes in which one fails. A write in doubt is reported before any other, so

@@ -50,8 +50,12 @@ const FLIGHT_METHODS: &[(&str, Judge)] = &[
     ("Flight/GetSchema", Judge::Stream),
     ("Flight/DoPut", Judge::Handler),
     ("Flight/ListFlights", Judge::Handler),
-    ("Flight/Handshake", Judge::Handler),
+    ("Flight/DoAction", Judge::Handler),
+    (FLIGHT_HANDSHAKE, Judge::Handler),
 ];
+
+/// The only method whose handler sees the credential, which it returns to the caller.
+const FLIGHT_HANDSHAKE: &str = "Flight/Handshake";
 
 /// Wraps a service in [`AccessService`].
 #[derive(Clone)]
@@ -129,6 +133,9 @@ async fn authenticate(layer: AccessLayer, head: &mut http::request::Parts) -> Re
     }
     if let Some(header) = head.headers.remove(AUTHORIZATION) {
         caller.sign_in(header.as_bytes()).await?;
+        if name == FLIGHT_HANDSHAKE {
+            head.headers.insert(AUTHORIZATION, header);
+        }
     }
     let authorizer = caller.authorizer()?;
     authorizer.record_sign_in();

@@ -429,7 +429,8 @@ async fn no_flight_method_lets_a_user_past_its_grants() {
         for (name, who) in [("other", &other), ("part", &part), ("reader", &reader)] {
             let reply = secured.try_method(who, method, request(method)).await;
             match (method, name) {
-                ("Flight/Handshake", _) => assert_eq!(reply.unwrap_err().code(), Code::Unimplemented),
+                ("Flight/Handshake", _) => assert!(reply.unwrap().is_empty()),
+                ("Flight/DoAction", _) => assert_eq!(reply.unwrap_err().code(), Code::Unimplemented),
                 ("Flight/ListFlights", _) => assert_eq!(contains(&reply.unwrap(), SHOP), name != "other"),
                 ("Flight/GetFlightInfo" | "Flight/GetSchema" | "Flight/DoGet", "reader") => drop(reply.expect(method)),
                 _ => assert_eq!(reply.expect_err(method).code(), Code::PermissionDenied, "{method} as {name}"),

@@ -24,10 +24,10 @@ use futures::{
 };
 use kvorum_analytics::{
     keyspace::star_needs_names,
-    query::{Statement, described_select},
+    query::{Rules, Statement, described_select},
 };
 use kvorum_api::{
-    ReadAt, ReadLevel, Refused, live,
+    KeyspaceId, ReadAt, ReadLevel, Refused, live,
     proto::{self, QueryDistribution, shard_query_request::Job},
 };
 use kvorum_consensus::snapshot::Race;
@@ -42,7 +42,7 @@ use tokio_stream::wrappers::ReceiverStream;
 pub const NO_AGGREGATES: &str = "count()";
 
 /// Finds the names that `*` stands for, where a statement cannot be planned without them.
-const STAR_SAMPLE: &str = "SELECT * LIMIT 1000";
+pub const STAR_SAMPLE: &str = "SELECT * LIMIT 1000";
 
 /// How long a query whose replies are not read keeps a slot that another one needs.
 const SLOT_STALL_MAX: Duration = Duration::from_secs(10);
@@ -63,6 +63,22 @@ pub struct SqlRequest {
     /// What `*` stands for; empty for the fields of the rows.
     pub star_columns: Vec<String>,
     pub parameters: Vec<proto::QueryParameter>,
+}
+
+impl SqlRequest {
+    fn into_aggregate(self) -> (proto::AggregateRequest, QueryOptions) {
+        let SqlRequest { header, level, at, statement, schema, star_columns, parameters } = self;
+        let request = proto::AggregateRequest {
+            header: Some(to_proto::read_header(&header)),
+            level: level.map(to_proto::read_level),
+            statement,
+            schema,
+            star_columns,
+            ..Default::default()
+        };
+        let RequestHeader { timeout, locality, .. } = header;
+        (request, QueryOptions { at, parameters, form: Form::Logical, timeout, locality })
+    }
 }
 
 /// What a call gives besides the request of `query.proto`.
@@ -108,17 +124,8 @@ pub async fn send<T>(sender: &Sender<T>, message: T) {
 /// Each call fails at once if the gate refuses it. Any later error ends its replies.
 impl Queries {
     pub fn sql(self: &Arc<Self>, caller: &Caller, request: SqlRequest) -> Result<Replies<proto::SelectReply>, Error> {
-        let SqlRequest { header, level, at, statement, schema, star_columns, parameters } = request;
-        let request = proto::AggregateRequest {
-            header: Some(to_proto::read_header(&header)),
-            level: level.map(to_proto::read_level),
-            statement,
-            schema,
-            star_columns,
-            ..Default::default()
-        };
-        let RequestHeader { timeout, locality, .. } = header;
-        self.aggregate(caller, request, QueryOptions { at, parameters, form: Form::Logical, timeout, locality })
+        let (request, options) = request.into_aggregate();
+        self.aggregate(caller, request, options)
     }
 
     pub fn aggregate(
@@ -129,7 +136,7 @@ impl Queries {
     ) -> Result<Replies<proto::SelectReply>, Error> {
         let keyspace = keyspace_of(&request.header).to_owned();
         let call = QueryCall { caller, name: "aggregate", need: Need::read(&keyspace, &[]), timeout: options.timeout };
-        self.start(call, |queries, sender| aggregate_across_pauses(queries, request, options, sender))
+        self.start(call, |queries, sender| send_aggregate(queries, request, options, sender))
     }
 
     pub fn filter(
@@ -250,19 +257,57 @@ impl Queries {
     }
 }
 
-/// An aggregate sends nothing before its end, so it can start again if a conversion interrupts it.
-async fn aggregate_across_pauses(
+/// A finished aggregate, with what its replies need.
+struct Answer {
+    result: AggregateResult,
+    scope: Scope,
+    keyspace: KeyspaceId,
+    rules: Rules,
+    locality: Locality,
+}
+
+/// The result of a statement, for an adapter that encodes it itself. It authorizes nothing: run it within
+/// [`Queries::start`].
+pub async fn select(queries: Arc<Queries>, request: SqlRequest) -> Result<(AggregateResult, Scope), QueryFailure> {
+    let (request, options) = request.into_aggregate();
+    let answer = aggregate_across_pauses(queries, request, options).await?;
+    Ok((answer.result, answer.scope))
+}
+
+async fn send_aggregate(
     queries: Arc<Queries>,
     request: proto::AggregateRequest,
     options: QueryOptions,
     sender: Sender<proto::SelectReply>,
 ) -> Result<(), QueryFailure> {
+    let form = options.form;
+    let answer = aggregate_across_pauses(queries.clone(), request, options).await?;
+    let Answer { result, scope, keyspace, rules, locality } = answer;
+    for mut reply in wire::aggregate_replies(&result, keyspace, rules, form) {
+        if let Some(summary) = reply.result.as_mut().and_then(|part| part.summary.as_mut()) {
+            label_receipts(&mut summary.shards, &locality);
+            reply.scope = Some(scope.clone().into());
+        }
+        send(&sender, reply).await;
+    }
+    queries.runner.pool().run_if(result.answer.rows().len() > 10_000, move || drop(result)).await;
+    Ok(())
+}
+
+/// An aggregate sends nothing before its end, so it can start again if a conversion interrupts it.
+async fn aggregate_across_pauses(
+    queries: Arc<Queries>,
+    request: proto::AggregateRequest,
+    options: QueryOptions,
+) -> Result<Answer, QueryFailure> {
     let frontend = &queries.frontend;
     loop {
         let table = frontend.router.table();
-        let attempt: BoxFuture<'_, _> =
-            Box::pin(aggregate(queries.clone(), request.clone(), options.clone(), sender.clone()));
-        let Err(failure) = attempt.await else { return Ok(()) };
+        let attempt: BoxFuture<'_, _> = Box::pin(aggregate(queries.clone(), request.clone(), options.clone()));
+        let failure = match attempt.await {
+            Ok(answer) => return Ok(answer),
+            Err(failure) => failure,
+        };
         let Ok(keyspace) = table.keyspace(keyspace_of(&request.header)) else { return Err(failure) };
         let error = Error::from(failure.clone());
         let expires_at = Instant::now() + frontend.limits.request_timeout_default;
@@ -276,8 +321,7 @@ async fn aggregate(
     queries: Arc<Queries>,
     request: proto::AggregateRequest,
     options: QueryOptions,
-    sender: Sender<proto::SelectReply>,
-) -> Result<(), QueryFailure> {
+) -> Result<Answer, QueryFailure> {
     let distribution = QueryDistribution::try_from(request.distribution);
     let distribution = distribution.map_err(|_| wire::unknown("distribution", request.distribution))?;
     let scan = Some(proto::ScanRequest { header: request.header, level: request.level, ..Default::default() });
@@ -295,7 +339,7 @@ async fn aggregate(
         star_columns: request.star_columns,
         ..Default::default()
     };
-    let QueryOptions { at, parameters, form, locality, .. } = options;
+    let QueryOptions { at, parameters, locality, .. } = options;
     if request.star_columns.is_empty() && needs_star_names(&queries, &request.statement).await {
         request.star_columns = Box::pin(star_names(&queries, &request, at.as_ref(), locality.clone())).await?;
     }
@@ -318,15 +362,7 @@ async fn aggregate(
         result.answer = result.answer.description();
     }
     metrics::aggregate_answered(&scope);
-    for mut reply in wire::aggregate_replies(&result, keyspace, rules, form) {
-        if let Some(summary) = reply.result.as_mut().and_then(|part| part.summary.as_mut()) {
-            label_receipts(&mut summary.shards, &locality);
-            reply.scope = Some(scope.clone().into());
-        }
-        send(&sender, reply).await;
-    }
-    queries.runner.pool().run_if(result.answer.rows().len() > 10_000, move || drop(result)).await;
-    Ok(())
+    Ok(Answer { result, scope, keyspace, rules, locality })
 }
 
 fn label_receipts(reports: &mut [proto::ShardReport], locality: &Locality) {

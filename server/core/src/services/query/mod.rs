@@ -31,7 +31,7 @@ mod spans;
 pub mod wire;
 
 pub use budget::Budget;
-pub use calls::{NO_AGGREGATES, QueryCall, QueryOptions, Replies, SqlRequest, need_of, send};
+pub use calls::{NO_AGGREGATES, QueryCall, QueryOptions, Replies, STAR_SAMPLE, SqlRequest, need_of, select, send};
 pub use error::QueryFailure;
 pub use pool::Pool;
 pub use wire::Form;

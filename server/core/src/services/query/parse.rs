@@ -9,11 +9,11 @@ use super::{QueryFailure, wire};
 use kvorum_analytics::{
     LogicalType,
     keyspace::{self, Plan, Profile, parse_schema},
-    query::{Bindings, Clauses, Parameter, Statement, Table},
+    query::{Bindings, Clauses, Parameter, Statement, Table, described_select},
     result::ResultSet,
     schema::Schema,
 };
-use kvorum_api::{Feature, feature::NotFinalized, live, proto};
+use kvorum_api::{Feature, Stamp, feature::NotFinalized, live, proto};
 use kvorum_storage::index::IndexSpec;
 
 /// What a coordinator makes of a request.
@@ -21,6 +21,29 @@ pub(super) struct Parsed {
     pub plan: Plan,
     /// The result of a statement that reads no rows.
     pub constant: Option<ResultSet>,
+}
+
+/// What a statement reads.
+pub enum Target {
+    Keyspace(String),
+    /// No rows; this is its result.
+    Constant(ResultSet),
+}
+
+/// The target of a statement whose request names no keyspace.
+pub fn target(text: &str, parameters: &[proto::QueryParameter], now: Stamp) -> Result<Target, QueryFailure> {
+    let outline = Statement::outline(text)?;
+    if let Some(Table::Keyspace(name)) = outline.table {
+        return Ok(Target::Keyspace(name));
+    }
+    if !outline.reads_no_table {
+        let problem = "FROM must name a keyspace, without a schema before it; for a file, use `kvctl query` or DuckDB";
+        return Err(QueryFailure::Invalid(problem.to_owned()));
+    }
+    let bindings = read_bindings(&wire::bindings(parameters.to_vec(), now, &[], true))?;
+    let described = described_select(text);
+    let rows = Statement::parse_with(described.as_deref().unwrap_or(text), &[], &bindings)?.evaluate()?;
+    Ok(Target::Constant(if described.is_some() { rows.description() } else { rows }))
 }
 
 /// The plan of a request for `keyspace`.

@@ -229,6 +229,13 @@ impl ShardRunner {
         &self.memory
     }
 
+    /// Takes `bytes` of that memory until the result is dropped.
+    pub fn reservation(&self, bytes: usize) -> Result<Reservation, QueryFailure> {
+        let mut reservation = self.memory.reservation();
+        self.reserve(&mut reservation, bytes)?;
+        Ok(reservation)
+    }
+
     /// The kernels, and the GPU if there is one.
     pub fn executor(&self) -> &Executor {
         &self.executor
