@@ -8,6 +8,7 @@ from contextlib import suppress
 
 import pyarrow as pa
 import pytest
+from adbc_driver_flightsql import dbapi
 from pyarrow import flight
 
 import kvorum
@@ -56,3 +57,7 @@ def test_shards_are_read_from_other_replicas_or_the_read_fails(
     assert seeded.to_arrow().num_rows == 101
     with pytest.raises(kvorum.Unavailable):
         unreplicated.to_arrow()
+    with dbapi.connect(f"grpc://{endpoints[0]}", autocommit=True) as connection, connection.cursor() as cursor:
+        with pytest.raises(dbapi.OperationalError, match="shard"):
+            cursor.execute(f'SELECT sum(n) FROM "{name}"')
+        assert cursor.execute("SELECT count(*) FROM flights").fetchall() == [(5_027,)]

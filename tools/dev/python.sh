@@ -32,7 +32,8 @@ test_engines() {
   say "installing Ray and Spark"
   python_environment "$engines" -r python/tests/requirements-engines.txt
   "${tests[@]}" --no-run
-  KVORUM_TEST_PYTHON="$engines/bin/python" KVORUM_TEST_PYTEST=tests/test_engines.py KVORUM_TEST_ENGINES=1 \
+  KVORUM_TEST_PYTHON="$engines/bin/python" KVORUM_TEST_ENGINES=1 \
+    KVORUM_TEST_PYTEST="tests/test_engines.py tests/test_flight_sql.py::test_pandas_gets_the_top_ten_users" \
     RAY_USAGE_STATS_ENABLED=0 SPARK_LOCAL_IP=127.0.0.1 PYSPARK_PYTHON="$engines/bin/python" \
     "${isolated[@]}" "${tests[@]}" --offline --test integration python:: -- --ignored --nocapture
 }
