@@ -117,6 +117,36 @@ fn generated_ptx_passes_the_suite() {
     run_on_mock(&[(GENERATED_KERNELS, || passes_the_suite("NVRTC"))]);
 }
 
+#[test]
+fn selections_pass_the_suite() {
+    fn case() {
+        let cuda = open().unwrap();
+        suite::check_rows(&cuda);
+        suite::check_row_seeds(&cuda, 0..200);
+        // So many columns leave a thread one row.
+        let (schema, chunks) = suite::chunks(1, &[2_100]);
+        let scan = select_tests::top_ten(&schema, "half < id or x < few", "y");
+        assert_eq!(cuda.select_rows(&scan, &chunks).unwrap().0, Scalar.select_rows(&scan, &chunks).unwrap().0);
+        assert_eq!(counters().shared_contention_max, 1);
+    }
+    run_on_mock(&[(EMBEDDED_KERNEL, case), (GENERATED_KERNELS, case)]);
+}
+
+#[test]
+fn each_launch_of_a_selection_covers_all_chunks_and_the_host_waits_once() {
+    run_on_mock(&[(EMBEDDED_KERNEL, || {
+        let cuda = open().unwrap();
+        let (ranked, chunks) = select_tests::numbers(&[300; 20]);
+        // A ranking clears its counts, counts eight bytes, and applies the last.
+        for (scan, launches) in [(RowScan::new(ranked.filter.clone(), None), 1), (ranked, 11)] {
+            let before = counters();
+            cuda.select_rows(&scan, &chunks).unwrap();
+            assert_eq!(counters().launches - before.launches, launches);
+            assert_eq!(counters().synchronizations - before.synchronizations, 1);
+        }
+    })]);
+}
+
 fn passes_the_suite(compiler: &str) {
     let cuda = open().unwrap();
     assert!(cuda.stats().compiler.starts_with(compiler), "{:?}", cuda.stats());

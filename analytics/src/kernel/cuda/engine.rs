@@ -70,6 +70,7 @@ impl Engine {
                 Ok(Request::Scan { plan, groups_max, reply }) => {
                     self.serve(&reply, move |engine| engine.scan(&plan, groups_max))
                 }
+                Ok(Request::Select { plan, reply }) => self.serve(&reply, move |engine| plan.run(engine)),
                 Ok(Request::Products { columns, reply }) => self.serve(&reply, |engine| products(engine, &columns)),
                 Ok(Request::Measure { what, reply }) => self.serve(&reply, |engine| engine.device()?.measure(what)),
                 Err(RecvTimeoutError::Timeout) => {
@@ -162,14 +163,9 @@ impl Engine {
 
     fn scan(&mut self, plan: &Plan, groups_max: usize) -> Result<Output, DeviceError> {
         let admitted = self.admit(plan);
-        GroupTable::new(plan).aggregate(self, groups_max, |engine, mut call| {
+        GroupTable::new(plan).aggregate(self, groups_max, |engine, call| {
             for pass in &plan.passes {
-                engine.load(&pass.code)?;
-                call.constants[..pass.constants.len()].copy_from_slice(&pass.constants);
-                if let Some(program) = &pass.program {
-                    call.constants[0] = engine.upload_scratch(program)?;
-                }
-                engine.run_pass(plan, pass, &admitted, call)?;
+                engine.run_pass(plan, pass, &admitted, call, |engine, batch| engine.launch(&pass.code, &batch))?;
             }
             Ok(())
         })
@@ -181,7 +177,7 @@ impl Engine {
     }
 
     /// Evicts to make room for the columns that this scan makes resident, and returns those columns.
-    fn admit(&mut self, plan: &Plan) -> BTreeSet<ColumnId> {
+    pub fn admit(&mut self, plan: &Plan) -> BTreeSet<ColumnId> {
         let chunks = plan.chunks();
         let mut state = self.shared.lock();
         let admission = state.residency.admission(&chunks, &plan.columns);
@@ -194,14 +190,20 @@ impl Engine {
         admission.admitted
     }
 
-    /// Launches the batches in order. Each is uploaded while the previous one runs.
-    fn run_pass(
+    /// Has `launch` start the batches in order, with the pass's kernel loaded. Each is uploaded while the previous one
+    /// runs.
+    pub fn run_pass(
         &mut self,
         plan: &Plan,
         pass: &Pass,
         admitted: &BTreeSet<ColumnId>,
-        call: Call,
+        mut call: Call,
+        mut launch: impl FnMut(&mut Engine, Call) -> Result<(), DeviceError>,
     ) -> Result<(), DeviceError> {
+        call.constants[..pass.constants.len()].copy_from_slice(&pass.constants);
+        if let Some(program) = &pass.program {
+            call.constants[0] = self.upload_scratch(program)?;
+        }
         let kept = self.scratch.len();
         let batch_bytes_max =
             self.pooled_free().max(scratch_reserve(self.budget) / 2).min(self.scratch_free).min(BATCH_BYTES_MAX);
@@ -209,11 +211,13 @@ impl Engine {
         for chunk in &pass.chunks {
             let next = Batch::of_chunk(plan, pass, chunk, &self.buffers(chunk, &plan.columns, admitted)?);
             if batch.chunks > 0 && batch.bytes() + next.bytes() > batch_bytes_max {
-                self.launch_batch(std::mem::take(&mut batch), &pass.code, call, kept)?;
+                let full = self.prepare_batch(std::mem::take(&mut batch), &pass.code, call, kept)?;
+                launch(self, full)?;
             }
             batch.append(next);
         }
-        self.launch_batch(batch, &pass.code, call, kept)?;
+        let last = self.prepare_batch(batch, &pass.code, call, kept)?;
+        launch(self, last)?;
         self.free_scratch(kept);
         Ok(())
     }
@@ -224,8 +228,10 @@ impl Engine {
         scratch_reserve(self.budget).saturating_sub(used).min(self.scratch_free)
     }
 
-    /// Uploads and launches a batch. If scratch space is short, first frees all allocations but the first `kept`.
-    fn launch_batch(&mut self, batch: Batch, code: &Code, call: Call, kept: usize) -> Result<(), DeviceError> {
+    /// Loads the kernel, uploads a batch and returns its call. If scratch space is short, first frees all allocations
+    /// but the first `kept`.
+    fn prepare_batch(&mut self, batch: Batch, code: &Code, call: Call, kept: usize) -> Result<Call, DeviceError> {
+        self.load(code)?;
         if batch.bytes() > self.pooled_free() {
             self.free_scratch(kept);
         }
@@ -233,7 +239,7 @@ impl Engine {
         let chunks = batch.chunks as u64;
         let (words, table) = batch.finish(address);
         self.write(address, &words)?;
-        self.launch(code, &Call { table, chunks, ..call })
+        Ok(Call { table, chunks, ..call })
     }
 
     /// Finds the resident inputs of a chunk, and uploads those that were just admitted.

@@ -28,7 +28,7 @@ const SLOTS_PER_GROUP: usize = 4;
 const GROWTH: usize = 16;
 
 /// The error word as long as nothing has failed, and `KV_FULL` of `groups.cu`.
-const NO_ERROR: u64 = i64::MAX.cast_unsigned();
+pub const NO_ERROR: u64 = i64::MAX.cast_unsigned();
 const FULL: u64 = u64::MAX;
 
 /// The error word and the number of groups, which precede the compacted groups.

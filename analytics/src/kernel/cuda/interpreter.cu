@@ -29,6 +29,7 @@
 #define KV_SUM_FLOAT 18
 #define KV_END 19
 #define KV_BINS 20
+#define KV_SELECT 21
 
 // Values that may wait on the stack.
 #define KV_DEPTH 8
@@ -182,6 +183,7 @@ extern "C" __global__ void __launch_bounds__(256, 4) interpret(const kv_call cal
                         top--;
                         in = in && known[top] && stack[top];
                         break;
+                    case KV_SELECT: kv_select<1>(call, tile % chunks, from + threadIdx.x, end, in); break;
                     case KV_KEY: {
                         // The next step holds the code of a missing value, and what codes are multiplied by.
                         step++;

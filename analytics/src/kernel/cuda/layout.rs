@@ -50,6 +50,17 @@ impl Signature {
         }
         parts
     }
+
+    /// A column's layout, as `kv_number` and `kv_present` in `interpreter.cu` take it.
+    pub fn encoded_layout(&self, place: usize) -> u64 {
+        let (layout, has_gaps) = self.columns[place];
+        let layout = match layout {
+            Layout::Words => 64,
+            Layout::Packed(bits) => u64::from(bits),
+            Layout::Distinct(bits) => u64::from(bits) | 0x100,
+        };
+        layout | if has_gaps { 0x200 } else { 0 }
+    }
 }
 
 /// Where a row's values are accumulated.
@@ -59,6 +70,8 @@ pub enum GroupMemory {
     Thread,
     /// In the table of groups, or in each block's copy of it if that fits shared memory.
     Table,
+    /// Nowhere: there are no words, and the kernel marks the rows that pass in their chunk's bitmap.
+    Bitmap,
 }
 
 /// The most words that a thread keeps; each takes two registers. `KV_THREAD_WORDS` in `interpreter.cu`.
@@ -77,7 +90,9 @@ impl GroupMemory {
     pub fn new(keys: &KeyLayout, shape: &GroupLayout) -> GroupMemory {
         // Histogram bins are indexed at run time, which registers do not support.
         let has_bins = shape.parts.iter().any(|(part, _)| matches!(part, AggregateLayout::Bins { .. }));
-        if keys.columns.is_empty() && !has_bins && shape.words() <= THREAD_WORDS_MAX {
+        if shape.words() == 0 {
+            GroupMemory::Bitmap
+        } else if keys.columns.is_empty() && !has_bins && shape.words() <= THREAD_WORDS_MAX {
             GroupMemory::Thread
         } else {
             GroupMemory::Table
@@ -87,6 +102,7 @@ impl GroupMemory {
     /// Defines `KV_INTO` (combine a value into a word) and `KV_COUNT` (count a row in a word).
     pub fn macros(self) -> &'static str {
         match self {
+            GroupMemory::Bitmap => "",
             GroupMemory::Thread => {
                 "#define KV_INTO(op, at, value) acc[at] = kv_join(op, acc[at], value)\n\
                 #define KV_COUNT(at, counts) acc[at] = (u32)acc[at] + (u32)(counts)\n"
@@ -101,6 +117,7 @@ impl GroupMemory {
     /// The CUDA source before the row loop.
     pub fn prologue(self) -> &'static str {
         match self {
+            GroupMemory::Bitmap => "",
             GroupMemory::Thread => {
                 "    u64 acc[KV_WORDS];\n\
                 #pragma unroll\n\
@@ -119,7 +136,7 @@ impl GroupMemory {
     pub fn row_loop(self) -> &'static str {
         match self {
             // Lanes exchange values, so a warp stays whole: lanes past the end load the first row and ignore it.
-            GroupMemory::Table => {
+            GroupMemory::Table | GroupMemory::Bitmap => {
                 "for (u32 next = first + threadIdx.x * KV_ROWS; next - threadIdx.x % KV_LANES * KV_ROWS < end;\n\
                 next += KV_THREADS * KV_ROWS) {\n\
                 u32 row = next < end ? next : first;\n"
@@ -134,6 +151,7 @@ impl GroupMemory {
     /// The CUDA source after the row loop, which merges the results into global memory.
     pub fn epilogue(self) -> &'static str {
         match self {
+            GroupMemory::Bitmap => "",
             GroupMemory::Thread => {
                 "#pragma unroll\n\
                 for (u32 w = 0; w < KV_WORDS; w++) {\n\

@@ -31,7 +31,9 @@ mod nvrtc;
 mod plan;
 mod products;
 mod program;
+mod rank;
 mod residency;
+mod select;
 mod shape;
 mod source;
 
@@ -44,17 +46,23 @@ pub use nvrtc::compile_embedded;
 pub(crate) use check::check;
 
 use super::{
-    Cost, Kernel, ScanError,
+    Cost, Kernel, RowScan, ScanError,
     offload::{DeviceStats, Forecast, Offload, Unsupported},
     pruned,
 };
-use crate::{aggregate::Partial, chunk::Chunk, limits::Limits, query::Query};
+use crate::{
+    aggregate::Partial,
+    chunk::{Chunk, Selection},
+    limits::Limits,
+    query::Query,
+};
 use backoff::Backoff;
 use engine::Engine;
 use group_table::GroupTable;
 use kernel_cache::KernelCache;
 use plan::{Output, Plan, Target};
 use residency::{Residency, column_id};
+use select::SelectPlan;
 use source::CONSTANTS_MAX;
 use std::{
     collections::BTreeSet,
@@ -175,6 +183,7 @@ impl Shared {
 /// Work for the device thread, and where the result goes.
 enum Request {
     Scan { plan: Arc<Plan>, groups_max: usize, reply: SyncSender<Result<Output, String>> },
+    Select { plan: Arc<SelectPlan>, reply: SyncSender<Result<Vec<u64>, String>> },
     Products { columns: Vec<Vec<f64>>, reply: SyncSender<Result<Vec<f64>, String>> },
     Measure { what: Measured, reply: SyncSender<Result<Measurement, String>> },
 }
@@ -237,6 +246,7 @@ pub(crate) const EMBEDDED: &str = concat!(
     include_str!("groups.cu"),
     include_str!("group_table.cu"),
     include_str!("interpreter.cu"),
+    include_str!("rank.cu"),
     include_str!("products.cu")
 );
 
@@ -407,6 +417,35 @@ impl Cuda {
         self.shared.check().map_err(Unsupported::Device)?;
         Plan::new(query, chunks, self.target)
     }
+
+    /// `embedded` is one of the further kernels that the scan needs: they are compiled when the first is loaded.
+    fn forecast_plan(
+        &self,
+        plan: &Plan,
+        embedded: Option<&Code>,
+        download_bytes: u64,
+    ) -> Result<Forecast, Unsupported> {
+        let codes: BTreeSet<&Code> = plan.passes.iter().map(|pass| &pass.code).chain(embedded).collect();
+        let mut state = self.shared.lock();
+        let admission = state.residency.admission(&plan.chunks(), &plan.columns);
+        let mut forecast = Forecast {
+            upload_bytes: admission.upload_bytes,
+            upload_bytes_amortized: admission.upload_bytes_amortized,
+            download_bytes,
+            requests_ahead: self.shared.pending.load(Ordering::Relaxed),
+            is_compiling: state.is_compiling,
+            ..Forecast::default()
+        };
+        for code in codes {
+            if let Some(outcome) = state.kernels.get(code) {
+                outcome.map_err(|reason| Unsupported::Device(DeviceError::Kernel(reason).to_string()))?;
+            } else {
+                forecast.compilations += 1;
+                forecast.compilations_amortized += 1.0 / f64::from(state.kernels.request(code));
+            }
+        }
+        Ok(forecast)
+    }
 }
 
 /// The chunks that zone maps do not rule out.
@@ -446,6 +485,18 @@ impl Kernel for Cuda {
         Ok((partial?, cost))
     }
 
+    fn select_rows(&self, scan: &RowScan, chunks: &[Arc<Chunk>]) -> Result<(Vec<Selection>, Cost), ScanError> {
+        self.shared.check().map_err(ScanError::Unable)?;
+        let (read, cost) = chunks_to_read(&scan.as_query(), chunks);
+        if read.is_empty() {
+            return Ok((chunks.iter().map(|chunk| Selection::none(chunk.rows())).collect(), cost));
+        }
+        let plan =
+            Arc::new(SelectPlan::new(scan, &read, self.target).map_err(|why| ScanError::Unable(why.to_string()))?);
+        let output = self.submit(|reply| Request::Select { plan: plan.clone(), reply }).map_err(ScanError::Unable)?;
+        Ok((plan.finish(&output, chunks)?, cost))
+    }
+
     fn offload(&self) -> Option<&dyn Offload> {
         Some(self)
     }
@@ -459,30 +510,14 @@ impl Offload for Cuda {
         let (chunks, _) = chunks_to_read(query, chunks);
         let plan = self.plan(query, &chunks)?;
         let table = GroupTable::new(&plan);
-        let mut codes: BTreeSet<&Code> = plan.passes.iter().map(|pass| &pass.code).collect();
-        if table.is_compacted() {
-            // The embedded kernels are compiled together, when the first is loaded.
-            codes.insert(&group_table::CLEAR);
-        }
-        let mut state = self.shared.lock();
-        let admission = state.residency.admission(&plan.chunks(), &plan.columns);
-        let mut forecast = Forecast {
-            upload_bytes: admission.upload_bytes,
-            upload_bytes_amortized: admission.upload_bytes_amortized,
-            download_bytes: table.download_bytes(),
-            requests_ahead: self.shared.pending.load(Ordering::Relaxed),
-            is_compiling: state.is_compiling,
-            ..Forecast::default()
-        };
-        for code in codes {
-            if let Some(outcome) = state.kernels.get(code) {
-                outcome.map_err(|reason| Unsupported::Device(DeviceError::Kernel(reason).to_string()))?;
-            } else {
-                forecast.compilations += 1;
-                forecast.compilations_amortized += 1.0 / f64::from(state.kernels.request(code));
-            }
-        }
-        Ok(forecast)
+        self.forecast_plan(&plan, table.is_compacted().then_some(&group_table::CLEAR), table.download_bytes())
+    }
+
+    fn forecast_rows(&self, scan: &RowScan, chunks: &[Arc<Chunk>]) -> Result<Forecast, Unsupported> {
+        self.shared.check().map_err(Unsupported::Device)?;
+        let (chunks, _) = chunks_to_read(&scan.as_query(), chunks);
+        let plan = SelectPlan::new(scan, &chunks, self.target)?;
+        self.forecast_plan(&plan.filter, plan.ranking_kernel(), plan.output_words() as u64 * 8)
     }
 
     fn record_cpu_scan(&self, query: &Query, chunks: &[Arc<Chunk>]) {
@@ -511,5 +546,7 @@ mod executor_tests;
 mod group_tests;
 #[cfg(test)]
 mod resource_tests;
+#[cfg(test)]
+mod select_tests;
 #[cfg(test)]
 mod tests;

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     aggregate::{Partial, PartialBuilder, check_groups},
     chunk::Chunk,
-    kernel::{ScanError, offload::Unsupported},
+    kernel::{RowScan, ScanError, offload::Unsupported},
     limits::Limits,
     query::{Expr, Query, QueryError, SourceLocation},
 };
@@ -51,6 +51,7 @@ pub struct Plan {
 /// The chunks whose columns have the same layouts, and the kernel that reads them.
 pub struct Pass {
     pub chunks: Vec<Arc<Chunk>>,
+    pub signature: Signature,
     pub code: Code,
     pub constants: Vec<u64>,
     /// Steps for the embedded kernel. Their device address replaces the first constant.
@@ -77,12 +78,35 @@ impl Plan {
     /// Plans a scan, or reports what the device has no kernel for.
     pub fn new(query: &Query, chunks: &[&Arc<Chunk>], target: Target) -> Result<Plan, Unsupported> {
         let mut shape = GroupLayout::new(query, chunks)?;
+        let keys = KeyLayout::new(&query.groups, chunks)?;
+        shape.append_key(keys.hashed_words);
+        Plan::with_layout(query, query.columns(), chunks, target, keys, shape)
+    }
+
+    /// Plans the filter of a row scan, which writes bitmaps. The chunk table has the sort column too.
+    pub fn of_filter(scan: &RowScan, chunks: &[&Arc<Chunk>], target: Target) -> Result<Plan, Unsupported> {
+        let query = Query { filter: scan.filter.clone(), groups: Vec::new(), aggregates: Vec::new() };
+        let mut columns = query.columns();
+        if let Some(top) = scan.top
+            && !columns.contains(&top.column)
+        {
+            columns.push(top.column);
+        }
+        let shape = GroupLayout { parts: Vec::new(), ops: Vec::new() };
+        Plan::with_layout(&query, columns, chunks, target, KeyLayout::new(&[], chunks)?, shape)
+    }
+
+    fn with_layout(
+        query: &Query,
+        columns: Vec<usize>,
+        chunks: &[&Arc<Chunk>],
+        target: Target,
+        keys: KeyLayout,
+        shape: GroupLayout,
+    ) -> Result<Plan, Unsupported> {
         if chunks.iter().map(|chunk| chunk.rows() as u64).sum::<u64>() > ROWS_MAX {
             return Err(Unsupported::TooManyRows(ROWS_MAX));
         }
-        let keys = KeyLayout::new(&query.groups, chunks)?;
-        shape.append_key(keys.hashed_words);
-        let columns = query.columns();
         let mut passes = Vec::new();
         for (signature, chunks) in Signature::partition(chunks, &columns) {
             let layout = (&columns[..], &signature);
@@ -93,12 +117,12 @@ impl Plan {
             };
             passes.push(if target.kernels == Kernels::Generated {
                 let KernelGenerator { constants, locations: places, tests, .. } = writer;
-                Pass { chunks, code, constants, program: None, tests, places }
+                Pass { chunks, signature, code, constants, program: None, tests, places }
             } else {
                 let program = Program::new(query, &shape, layout, &keys)?;
                 let constants = program.constants(0, &shape, &keys);
                 let Program { words, locations: places, tests, .. } = program;
-                Pass { chunks, code, constants, program: Some(words), tests, places }
+                Pass { chunks, signature, code, constants, program: Some(words), tests, places }
             });
         }
         Ok(Plan { columns, passes, keys, shape, shared_bytes_max: target.shared_bytes_max })

@@ -12,7 +12,7 @@ struct kv_call {
     u64* error;
     // Words of `out` that each block accumulates in shared memory first: all of them, or none.
     u64 kept_words;
-    // Groups that `out` has room for.
+    // Groups that `out` has room for. If it holds bitmaps, the words from one chunk's to the next.
     u64 slots;
     u64 constants[32];
 };
@@ -88,4 +88,14 @@ static __device__ __forceinline__ void kv_limbs(u64 bits, u32 exponent_max, u64*
     if ((i64)bits < 0) fixed = -fixed;
     *high = (u64)(fixed >> 31);
     *low = (u64)fixed & 0x7FFFFFFFull;
+}
+
+// Writes to a chunk's bitmap the bits of a thread's ROWS rows from `row` on. Every lane must call this, with rows that
+// follow those of the lane before it. The lanes that share a 32-bit word combine it, and the first one stores it.
+template <u32 ROWS>
+static __device__ __forceinline__ void kv_select(const kv_call& call, u32 chunk, u32 row, u32 end, u32 bits) {
+    u32 word = bits << row % 32;
+    if (ROWS == 1) word = __ballot_sync(KV_WARP, bits);
+    else for (u32 lanes = 1; lanes < 32 / ROWS; lanes *= 2) word |= __shfl_xor_sync(KV_WARP, word, lanes);
+    if (row % 32 == 0 && row < end) ((u32*)(call.out + chunk * call.slots))[row / 32] = word;
 }

@@ -9,7 +9,7 @@
 
 use super::{
     keys::KeyLayout,
-    layout::{GroupMemory, Layout, Signature, table_words},
+    layout::{GroupMemory, Signature, table_words},
     shape::{AggregateLayout, GroupLayout, Op, exponent_max},
 };
 use crate::{
@@ -45,6 +45,7 @@ enum Step {
     SumFloat,
     End,
     Bins,
+    Select,
 }
 
 /// Flag on a key step: translate the text code before computing the group number.
@@ -81,6 +82,10 @@ impl<'a> Program<'a> {
         if let Some(filter) = &query.filter {
             program.expr(filter)?;
             program.pop(Step::Filter, 0, 0, 0);
+        }
+        if GroupMemory::new(keys, shape) == GroupMemory::Bitmap {
+            program.step(Step::Select, 0, 0, 0);
+            return Ok(program);
         }
         program.keys(keys)?;
         for (aggregate, (part, at)) in query.aggregates.iter().zip(&shape.parts) {
@@ -150,13 +155,7 @@ impl<'a> Program<'a> {
     fn layout(&self, column: usize) -> (u64, u64) {
         let place =
             self.columns.iter().position(|other| *other == column).expect("every column that is read is listed");
-        let (layout, has_gaps) = &self.signature.columns[place];
-        let layout = match layout {
-            Layout::Words => 64,
-            Layout::Packed(bits) => u64::from(*bits),
-            Layout::Distinct(bits) => u64::from(*bits) | 0x100,
-        };
-        (place as u64, layout | if *has_gaps { 0x200 } else { 0 })
+        (place as u64, self.signature.encoded_layout(place))
     }
 
     /// Records the source location of a possible overflow and returns its index.

@@ -55,6 +55,13 @@ fn shapes() -> Vec<Case> {
         let plan = Plan::new(&query, &[&chunks[0]], target()).unwrap();
         cases.extend(generated(plan).map(|source| (format!("{text:?}"), source, registers_max)));
     }
+    // Selections with four, two and one rows a thread.
+    for (filter, registers_max) in
+        [("x < 1", LIGHT), ("x / byte > 1 and name <> 'JFK'", MEDIUM), ("wide % half > id or x < few", MEDIUM)]
+    {
+        let plan = Plan::of_filter(&select_tests::top_ten(&schema, filter, "y"), &[&chunks[0]], target()).unwrap();
+        cases.extend(generated(plan).map(|source| (filter.to_owned(), source, registers_max)));
+    }
     cases
 }
 
@@ -115,6 +122,13 @@ impl Kernel for Recorder {
             assert_eq!(sample::difference(query, &found, &expected.0), None, "{query:?}");
         }
         Ok(expected)
+    }
+
+    fn select_rows(&self, scan: &RowScan, chunks: &[Arc<Chunk>]) -> Result<(Vec<Selection>, Cost), ScanError> {
+        if let Ok(plan) = Plan::of_filter(scan, &chunks.iter().collect::<Vec<_>>(), target()) {
+            self.sources.lock().unwrap().extend(generated(plan));
+        }
+        self.cuda.select_rows(scan, chunks)
     }
 }
 

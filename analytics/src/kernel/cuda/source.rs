@@ -2,7 +2,7 @@
 //!
 //! Blocks take tiles of 2,048 rows round-robin: the first tile of every chunk, then the second, so that short chunks
 //! spread over all blocks too. Each thread handles one, two or four rows at a time, as registers allow: load, decode,
-//! filter (branch-free), find the group, update its words.
+//! filter (branch-free), find the group, update its words. A selection writes a bitmap instead.
 //!
 //! **Invariant.** The arithmetic matches [`Expr::value`]: three-valued logic, with overflows reported instead of
 //! wrapped. Fused multiply-add is disabled.
@@ -79,7 +79,11 @@ impl<'a> KernelGenerator<'a> {
         if self.group_memory == GroupMemory::Table {
             self.slot();
         }
-        self.words()?;
+        if self.group_memory == GroupMemory::Bitmap {
+            self.line("selected |= (u32)in << r;");
+        } else {
+            self.words()?;
+        }
         Ok(self.assemble())
     }
 
@@ -370,8 +374,8 @@ impl<'a> KernelGenerator<'a> {
         match (self.group_memory, self.columns.len(), self.shape.words()) {
             (GroupMemory::Thread, ..=2, ..=4) if self.signature.columns.iter().all(is_narrow) => 4,
             (GroupMemory::Thread, ..=2, ..=6) => 2,
-            (GroupMemory::Table, ..=2, ..=8) => 4,
-            (GroupMemory::Table, ..=4, ..=16) => 2,
+            (GroupMemory::Table | GroupMemory::Bitmap, ..=2, ..=8) => 4,
+            (GroupMemory::Table | GroupMemory::Bitmap, ..=4, ..=16) => 2,
             _ => 1,
         }
     }
@@ -404,13 +408,20 @@ impl<'a> KernelGenerator<'a> {
         self.pointers(&mut out);
         out.push_str(group_memory.row_loop());
         self.loads(&mut out);
+        if group_memory == GroupMemory::Bitmap {
+            out.push_str("          u32 selected = 0;\n");
+        }
         out.push_str(
             "#pragma unroll\n\
                 for (u32 r = 0; r < KV_ROWS; r++) {\n\
                 bool alive = next + r < end && !(deleted >> r & 1u);\n",
         );
         out.push_str(&self.body);
-        out.push_str("          }\n        }\n    }\n");
+        out.push_str("          }\n");
+        if group_memory == GroupMemory::Bitmap {
+            out.push_str("          kv_select<KV_ROWS>(call, tile % (u32)call.chunks, next, end, selected);\n");
+        }
+        out.push_str("        }\n    }\n");
         out.push_str(group_memory.epilogue());
         out.push_str("}\n");
         out
@@ -436,7 +447,9 @@ impl<'a> KernelGenerator<'a> {
     fn loads(&self, out: &mut String) {
         let deleted = if self.signature.has_deleted { "kv_marks(bitmap, row, 0u)" } else { "0u" };
         let _ = writeln!(out, "          u32 deleted = {deleted};");
-        for (column, (layout, has_gaps)) in self.signature.columns.iter().enumerate() {
+        // A sort column may follow the query's own. It is left out, so that one kernel serves every order.
+        let read = &self.signature.columns[..self.query.columns().len()];
+        for (column, (layout, has_gaps)) in read.iter().enumerate() {
             let (bits, decoded) = match *layout {
                 Layout::Words => (64, format!("c{column}[r]")),
                 Layout::Packed(bits) => (bits, format!("base{column} + c{column}[r]")),

@@ -101,7 +101,7 @@ fn embedded_ptx_matches_its_sources() {
     let hash = format!("{:016x}", crate::intern::text_hash(EMBEDDED));
     assert!(device::PTX.contains(&hash), "embedded.ptx lacks the hash {hash} of its sources: {REGENERATE_HINT}");
     assert!(device::PTX.contains(".version 8.0\n.target sm_75\n"), "CUDA 12.0 must load it on a T4: {REGENERATE_HINT}");
-    for kernel in ["interpret", "clear_groups", "compact_groups", "multiply", "gather"] {
+    for kernel in ["interpret", "clear_groups", "compact_groups", "rank_rows", "multiply", "gather"] {
         assert!(device::PTX.contains(&format!(".entry {kernel}(")), "{kernel} is not in embedded.ptx");
     }
 }
