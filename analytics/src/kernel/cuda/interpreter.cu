@@ -30,6 +30,7 @@
 #define KV_END 19
 #define KV_BINS 20
 #define KV_SELECT 21
+#define KV_DATE_PART 22
 
 // Values that may wait on the stack.
 #define KV_DEPTH 8
@@ -149,6 +150,7 @@ extern "C" __global__ void __launch_bounds__(256, 4) interpret(const kv_call cal
                         break;
                     case KV_ABSOLUTE_FLOAT: stack[top - 1] &= ~(1ull << 63); break;
                     case KV_TO_FLOAT: stack[top - 1] = kv_bits((double)(i64)stack[top - 1]); break;
+                    case KV_DATE_PART: stack[top - 1] = (u64)kv_date_part(a, (i64)stack[top - 1]); break;
                     case KV_COMPARE: {
                         top--;
                         known[top - 1] = known[top - 1] && known[top];

@@ -90,6 +90,22 @@ static __device__ __forceinline__ void kv_limbs(u64 bits, u32 exponent_max, u64*
     *low = (u64)fixed & 0x7FFFFFFFull;
 }
 
+// The year, month, day or hour of a timestamp, for `part` 0 to 3, as `DatePart::of` computes them.
+static __device__ __forceinline__ i64 kv_date_part(u32 part, i64 micros) {
+    const i64 day_micros = 86400000000ll;
+    i64 rest = micros % day_micros;
+    if (part == 3) return (rest < 0 ? rest + day_micros : rest) / 3600000000ll;
+    // Years begin in March, and days are counted from 1,000 eras of 400 years before the year 0, so none is negative.
+    u32 days = (u32)(micros / day_micros) - (rest < 0) + 719468u + 1000u * 146097u;
+    u32 day_of_era = days % 146097u;
+    u32 year_of_era = (day_of_era - day_of_era / 1460u + day_of_era / 36524u - day_of_era / 146096u) / 365u;
+    u32 day_of_year = day_of_era - (365u * year_of_era + year_of_era / 4u - year_of_era / 100u);
+    u32 month = (5u * day_of_year + 2u) / 153u;
+    if (part == 0) return (i64)(days / 146097u * 400u + year_of_era + (month >= 10u)) - 400000;
+    if (part == 1) return month < 10u ? month + 3u : month - 9u;
+    return day_of_year - (153u * month + 2u) / 5u + 1u;
+}
+
 // Writes to a chunk's bitmap the bits of a thread's ROWS rows from `row` on. Every lane must call this, with rows that
 // follow those of the lane before it. The lanes that share a 32-bit word combine it, and the first one stores it.
 template <u32 ROWS>

@@ -46,6 +46,7 @@ enum Step {
     End,
     Bins,
     Select,
+    DatePart,
 }
 
 /// Flag on a key step: translate the text code before computing the group number.
@@ -208,8 +209,12 @@ impl<'a> Program<'a> {
                 self.expr(inner)?;
                 self.step(Step::ToFloat, 0, 0, 0);
             }
+            Expr::Part(part, inner) => {
+                self.expr(inner)?;
+                self.step(Step::DatePart, *part as u64, 0, 0);
+            }
             Expr::Micros(inner) => self.expr(inner)?,
-            Expr::TextCompare { .. } | Expr::ToWhole(..) | Expr::Part(..) => {
+            Expr::TextCompare { .. } | Expr::ToWhole(..) => {
                 return Err(Unsupported::Feature("this expression".to_owned()));
             }
             condition => self.condition(condition)?,

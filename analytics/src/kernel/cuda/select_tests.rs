@@ -4,7 +4,7 @@ use super::{tests::open_or_skip, *};
 use crate::{
     chunk::Column,
     intern::mix,
-    kernel::{Scalar, TopN, suite},
+    kernel::{Scalar, TopN, sample, suite},
     limits::CHUNK_ROWS,
     query::Text,
     schema::Schema,
@@ -77,6 +77,27 @@ fn another_constant_or_sort_column_needs_no_new_kernel() {
         let scan = top_ten(&schema, filter, column);
         assert_eq!(cuda.select_rows(&scan, &chunks).unwrap().0, Scalar.select_rows(&scan, &chunks).unwrap().0);
         assert_eq!(cuda.stats().compilations, 3, "the filter, and two embedded kernels");
+    }
+}
+
+#[test]
+fn date_parts_match_the_cpu_at_any_time() {
+    let schema = Schema::parse("at:timestamp").unwrap();
+    // The last is February 29, 2000.
+    let mut times = vec![i64::MIN, i64::MAX, -1, 0, -86_400_000_000, 951_782_400_000_000];
+    times.extend((0..500_u64).map(|seed| mix(seed).cast_signed() >> (seed % 16)));
+    let rows = times.len();
+    let patterns = times.into_iter().map(i64::cast_unsigned).collect();
+    let column = Column::of_patterns(ValueType::Timestamp, patterns, Selection::all(rows));
+    let chunks = [Arc::new(Chunk::new(0, rows, vec![column]))];
+    let aggregates = "sum(year(at)), sum(month(at)), sum(day(at)), sum(hour(at))";
+    let limits = Limits::default();
+    let query = Query::parse(Text { aggregates, filter: None, groups: None }, &schema, &limits).unwrap();
+    let (expected, _) = Scalar.scan(&query, &chunks, &limits).unwrap();
+    for emulator in [Emulator::new(1 << 20), Emulator::new(1 << 20).with_compiler()] {
+        let Some(cuda) = open_or_skip(&emulator, Settings::default()) else { return };
+        let (found, _) = cuda.scan(&query, &chunks, &limits).unwrap();
+        assert_eq!(sample::difference(&query, &found, &expected), None);
     }
 }
 

@@ -196,8 +196,13 @@ impl<'a> KernelGenerator<'a> {
                 let (of, of_known) = self.expr(inner, counts)?;
                 self.line(&format!("double {value} = (double){of}; bool {known} = {of_known};"));
             }
+            Expr::Part(part, inner) => {
+                let (of, of_known) = self.expr(inner, counts)?;
+                let part = *part as u32;
+                self.line(&format!("i64 {value} = kv_date_part({part}u, {of}); bool {known} = {of_known};"));
+            }
             Expr::Micros(inner) => return self.expr(inner, counts),
-            Expr::TextCompare { .. } | Expr::ToWhole(..) | Expr::Part(..) => {
+            Expr::TextCompare { .. } | Expr::ToWhole(..) => {
                 return Err(Unsupported::Feature("this expression".to_owned()));
             }
             condition => self.condition(condition, counts, (&value, &known))?,
