@@ -75,7 +75,8 @@ pub(crate) fn check(cuda: &Cuda, out: &mut dyn Write) -> Result<(), CheckError> 
     if cuda.target.kernels == Kernels::Generated {
         kernels.push(("generated", cuda));
     }
-    let (schema, chunks) = sample::chunks(1, &[2_100]);
+    // Some columns have the same layout in both chunks, and some do not.
+    let (schema, chunks) = sample::chunks(1, &[2_100, 65]);
     for (kind, cuda) in &kernels {
         for case in SMALL {
             report.line(kind, case.0, scan(cuda, &schema, &chunks, case).map(|_| "ok".to_owned()))?;

@@ -147,6 +147,33 @@ fn each_launch_of_a_selection_covers_all_chunks_and_the_host_waits_once() {
     })]);
 }
 
+#[test]
+fn chunks_of_different_layouts_share_one_kernel_and_one_launch() {
+    fn case() {
+        let cuda = open().unwrap();
+        let limits = Limits::default();
+        // The short chunks have narrower numbers, shorter lists of values or none, and no deleted rows.
+        let (schema, chunks) = suite::chunks(1, &[2_100, 1, 2, 3, 15, 200]);
+        for (aggregates, groups) in [
+            ("sum(id), sum(far)", None),
+            ("max(at)", Some("place")),
+            ("sum(wide), max(few), sum(sorted)", Some("flag")),
+        ] {
+            let query = Query::parse(Text { aggregates, filter: None, groups }, &schema, &limits).unwrap();
+            // One chunk alone gets a kernel for its own layouts.
+            for chunks in [&chunks[..], &chunks[..1]] {
+                let launches = counters().launches;
+                let (found, _) = cuda.scan(&query, chunks, &limits).unwrap();
+                assert_eq!(found, Scalar.scan(&query, chunks, &limits).unwrap().0, "{aggregates}");
+                assert_eq!(counters().launches - launches, 1, "{aggregates}");
+            }
+        }
+        let (selections, _) = cuda.select_rows(&select_tests::top_ten(&schema, "id >= 0", "wide"), &chunks).unwrap();
+        assert_eq!(selections.iter().map(Selection::count).sum::<u64>(), 10, "all chunks are ranked together");
+    }
+    run_on_mock(&[(EMBEDDED_KERNEL, case), (GENERATED_KERNELS, case)]);
+}
+
 fn passes_the_suite(compiler: &str) {
     let cuda = open().unwrap();
     assert!(cuda.stats().compiler.starts_with(compiler), "{:?}", cuda.stats());

@@ -12,7 +12,7 @@ use super::{
     Call, Code, Device, DeviceError, Request, Shared,
     group_table::GroupTable,
     image::{Batch, Image},
-    plan::{Output, Pass, Plan},
+    plan::{Output, Plan},
     products::products,
     residency::{Buffer, ChunkBuffers, ColumnId, Input, Residency},
 };
@@ -164,10 +164,7 @@ impl Engine {
     fn scan(&mut self, plan: &Plan, groups_max: usize) -> Result<Output, DeviceError> {
         let admitted = self.admit(plan);
         GroupTable::new(plan).aggregate(self, groups_max, |engine, call| {
-            for pass in &plan.passes {
-                engine.run_pass(plan, pass, &admitted, call, |engine, batch| engine.launch(&pass.code, &batch))?;
-            }
-            Ok(())
+            engine.run_batches(plan, &admitted, call, |engine, batch| engine.launch(&plan.code, &batch))
         })
     }
 
@@ -190,33 +187,32 @@ impl Engine {
         admission.admitted
     }
 
-    /// Has `launch` start the batches in order, with the pass's kernel loaded. Each is uploaded while the previous one
+    /// Has `launch` start the batches in order, with the plan's kernel loaded. Each is uploaded while the previous one
     /// runs.
-    pub fn run_pass(
+    pub fn run_batches(
         &mut self,
         plan: &Plan,
-        pass: &Pass,
         admitted: &BTreeSet<ColumnId>,
         mut call: Call,
         mut launch: impl FnMut(&mut Engine, Call) -> Result<(), DeviceError>,
     ) -> Result<(), DeviceError> {
-        call.constants[..pass.constants.len()].copy_from_slice(&pass.constants);
-        if let Some(program) = &pass.program {
+        call.constants[..plan.constants.len()].copy_from_slice(&plan.constants);
+        if let Some(program) = &plan.program {
             call.constants[0] = self.upload_scratch(program)?;
         }
         let kept = self.scratch.len();
         let batch_bytes_max =
             self.pooled_free().max(scratch_reserve(self.budget) / 2).min(self.scratch_free).min(BATCH_BYTES_MAX);
         let mut batch = Batch::default();
-        for chunk in &pass.chunks {
-            let next = Batch::of_chunk(plan, pass, chunk, &self.buffers(chunk, &plan.columns, admitted)?);
+        for chunk in &plan.chunks {
+            let next = Batch::of_chunk(plan, chunk, &self.buffers(chunk, &plan.columns, admitted)?);
             if batch.chunks > 0 && batch.bytes() + next.bytes() > batch_bytes_max {
-                let full = self.prepare_batch(std::mem::take(&mut batch), &pass.code, call, kept)?;
+                let full = self.prepare_batch(std::mem::take(&mut batch), &plan.code, call, kept)?;
                 launch(self, full)?;
             }
             batch.append(next);
         }
-        let last = self.prepare_batch(batch, &pass.code, call, kept)?;
+        let last = self.prepare_batch(batch, &plan.code, call, kept)?;
         launch(self, last)?;
         self.free_scratch(kept);
         Ok(())

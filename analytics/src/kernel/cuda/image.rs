@@ -4,8 +4,8 @@
 //! 16 aligned bytes at once and may read past the last row.
 
 use super::{
-    layout::table_words,
-    plan::{Pass, Plan},
+    layout::{Layout, table_words},
+    plan::Plan,
     residency::{ChunkBuffers, Input},
 };
 use crate::{
@@ -99,7 +99,7 @@ pub struct Batch {
 
 impl Batch {
     /// A batch of one chunk.
-    pub fn of_chunk(plan: &Plan, pass: &Pass, chunk: &Chunk, resident: &ChunkBuffers) -> Batch {
+    pub fn of_chunk(plan: &Plan, chunk: &Chunk, resident: &ChunkBuffers) -> Batch {
         let mut batch = Batch { table: vec![chunk.rows() as u64], chunks: 1, ..Batch::default() };
         let deleted = match resident.deleted {
             Some(buffer) => Some(buffer.offsets.numbers),
@@ -110,19 +110,22 @@ impl Batch {
             let column = &chunk.columns()[*index];
             let address = buffer.map(|buffer| buffer.address);
             let offsets = buffer.map_or_else(|| batch.data.push_column(column), |buffer| buffer.offsets);
-            let base = if let Encoding::Packed { base, .. } = column.encoding() { base.cast_unsigned() } else { 0 };
             batch.push_address(address, Some(offsets.numbers));
             batch.push_address(address, offsets.present);
-            batch.table.push(base);
-            batch.push_address(address, offsets.values);
+            match column.encoding() {
+                Encoding::Packed { base, .. } => batch.table.push(base.cast_unsigned()),
+                // Without a list of values this is a base of zero.
+                _ => batch.push_address(address, offsets.values),
+            }
+            batch.table.push(Layout::of(column).encoded());
         }
-        let tests = pass.tests.iter().map(|test| test_results(test, chunk));
+        let tests = plan.tests.iter().map(|test| test_results(test, chunk));
         let translations = plan.keys.columns.iter().map(|key| pairs(key.translation(chunk)));
         for part in tests.chain(translations) {
             let offset = batch.data.push(&part);
             batch.push_address(None, Some(offset));
         }
-        debug_assert_eq!(batch.table.len(), table_words(plan.columns.len(), pass.tests.len(), plan.keys.columns.len()));
+        debug_assert_eq!(batch.table.len(), table_words(plan.columns.len(), plan.tests.len(), plan.keys.columns.len()));
         batch
     }
 

@@ -32,28 +32,26 @@
 #define KV_SELECT 21
 #define KV_DATE_PART 22
 
+#define KV_TEXT_KEY 1
+#define KV_FLOAT_KEY 2
+
 // Values that may wait on the stack.
 #define KV_DEPTH 8
 
 // `THREAD_WORDS_MAX` of `layout.rs`.
 #define KV_THREAD_WORDS 32
 
-// The number of a row in a column: `layout` is its bits, then whether they are places in a list.
-static __device__ __forceinline__ u64 kv_number(const u64* column, u32 row, u32 layout) {
-    const u64* words = (const u64*)__ldg(column);
-    u32 bits = layout & 0xFF;
-    if (bits == 64) return __ldg(words + row);
-    u64 number = bits == 0 ? 0 : (__ldg(words + row * bits / 64) >> (row * bits % 64)) & ((1ull << bits) - 1ull);
-    if (layout & 0x100) return __ldg((const u64*)__ldg(column + 3) + number);
-    return number + __ldg(column + 2);
+// The pattern of a row. `column` points into the chunk table.
+static __device__ __forceinline__ u64 kv_number(const u64* column, u32 row) {
+    return kv_decode(__ldg(column), __ldg(column + 2), (u32)__ldg(column + 3), row);
 }
 
 static __device__ __forceinline__ bool kv_mark(u64 words, u32 row) {
     return __ldg((const u64*)words + row / 64) >> (row % 64) & 1;
 }
 
-static __device__ __forceinline__ bool kv_present(const u64* column, u32 row, u32 layout) {
-    return !(layout & 0x200) || !__ldg(column + 1) || kv_mark(__ldg(column + 1), row);
+static __device__ __forceinline__ bool kv_present(const u64* column, u32 row) {
+    return !__ldg(column + 1) || kv_mark(__ldg(column + 1), row);
 }
 
 static __device__ __forceinline__ bool kv_whole(u32 sign, i64 a, i64 b, i64* r, bool* known) {
@@ -123,8 +121,8 @@ extern "C" __global__ void __launch_bounds__(256, 4) interpret(const kv_call cal
                 const u64* column = chunk + 2 + 4 * a;
                 switch (code & 0xFF) {
                     case KV_COLUMN:
-                        stack[top] = kv_number(column, row, b);
-                        known[top++] = kv_present(column, row, b);
+                        stack[top] = kv_number(column, row);
+                        known[top++] = kv_present(column, row);
                         break;
                     case KV_CONSTANT:
                         stack[top] = large;
@@ -176,8 +174,8 @@ extern "C" __global__ void __launch_bounds__(256, 4) interpret(const kv_call cal
                         break;
                     case KV_TEXT: {
                         const unsigned char* answers = (const unsigned char*)__ldg(chunk + 2 + 4 * columns + large);
-                        known[top] = kv_present(column, row, b);
-                        stack[top] = known[top] && __ldg(answers + kv_number(column, row, b));
+                        known[top] = kv_present(column, row);
+                        stack[top] = known[top] && __ldg(answers + kv_number(column, row));
                         top++;
                         break;
                     }
@@ -191,10 +189,10 @@ extern "C" __global__ void __launch_bounds__(256, 4) interpret(const kv_call cal
                         step++;
                         u64 missing = __ldg(program + 2 * step), times = __ldg(program + 2 * step + 1);
                         u64 number = missing;
-                        if (in && kv_present(column, row, b)) {
-                            number = kv_number(column, row, b);
-                            if (b & 0x400) number = __ldg((const u32*)__ldg(chunk + stride - large) + number);
-                            else number = (b & 0x800 ? (u64)kv_ordered(number) : number) - large;
+                        if (in && kv_present(column, row)) {
+                            number = kv_number(column, row);
+                            if (b == KV_TEXT_KEY) number = __ldg((const u32*)__ldg(chunk + stride - large) + number);
+                            else number = (b == KV_FLOAT_KEY ? (u64)kv_ordered(number) : number) - large;
                         }
                         stack[top - 1] += number * times;
                         break;

@@ -1,17 +1,16 @@
 //! Device memory layouts of columns and group state. A kernel is generated per combination.
 //!
-//! **Invariant.** Chunks with the same signature share a kernel; everything that differs between them is in the chunk
-//! table.
+//! **Invariant.** All chunks of a scan share a kernel; everything that differs between them is in the chunk table.
 
 use super::{
     keys::KeyLayout,
     shape::{AggregateLayout, GroupLayout},
 };
-use crate::chunk::{Chunk, Encoding};
-use std::{collections::BTreeMap, sync::Arc};
+use crate::chunk::{Chunk, Column, Encoding};
+use std::sync::Arc;
 
 /// The layout of a column on the device.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Layout {
     /// 64-bit patterns.
     Words,
@@ -21,45 +20,43 @@ pub enum Layout {
     Distinct(u8),
 }
 
-/// What a kernel is specialized for: each query column's layout and whether it may have missing values, and whether
-/// rows may be deleted. A chunk without such a bitmap has a null pointer for it.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+impl Layout {
+    pub fn of(column: &Column) -> Layout {
+        match column.encoding() {
+            // Runs are expanded on upload, so that a thread finds its row without a search.
+            Encoding::Words(_) | Encoding::Runs { .. } => Layout::Words,
+            Encoding::Packed { numbers, .. } => Layout::Packed(numbers.bits()),
+            Encoding::Text { codes, .. } => Layout::Packed(codes.bits()),
+            Encoding::Distinct { codes, .. } => Layout::Distinct(codes.bits()),
+        }
+    }
+
+    /// As `kv_decode` in `prelude.cu` takes it.
+    pub fn encoded(self) -> u64 {
+        match self {
+            Layout::Words => 64,
+            Layout::Packed(bits) => u64::from(bits),
+            Layout::Distinct(bits) => u64::from(bits) | 0x100,
+        }
+    }
+}
+
+/// What a generated kernel is specialized for.
 pub struct Signature {
-    pub columns: Vec<(Layout, bool)>,
+    /// Each column's layout, if it is the same in all chunks, and whether any chunk has missing values in it.
+    pub columns: Vec<(Option<Layout>, bool)>,
     pub has_deleted: bool,
 }
 
 impl Signature {
-    /// Groups chunks by their signature. Only layouts set them apart, so a deleted row or a missing value in one chunk
-    /// costs no further launch.
-    pub fn partition(chunks: &[&Arc<Chunk>], columns: &[usize]) -> BTreeMap<Signature, Vec<Arc<Chunk>>> {
-        let has_deleted = chunks.iter().any(|chunk| chunk.deleted().is_some());
-        let has_gaps = |index: &usize| chunks.iter().any(|chunk| chunk.columns()[*index].present().is_some());
-        let gaps: Vec<bool> = columns.iter().map(has_gaps).collect();
-        let mut parts: BTreeMap<Signature, Vec<Arc<Chunk>>> = BTreeMap::new();
-        for chunk in chunks {
-            let layouts = columns.iter().map(|index| match chunk.columns()[*index].encoding() {
-                // Runs are expanded on upload, so that a thread finds its row without a search.
-                Encoding::Words(_) | Encoding::Runs { .. } => Layout::Words,
-                Encoding::Packed { numbers, .. } => Layout::Packed(numbers.bits()),
-                Encoding::Text { codes, .. } => Layout::Packed(codes.bits()),
-                Encoding::Distinct { codes, .. } => Layout::Distinct(codes.bits()),
-            });
-            let signature = Signature { columns: layouts.zip(gaps.iter().copied()).collect(), has_deleted };
-            parts.entry(signature).or_default().push(Arc::clone(chunk));
+    pub fn new(chunks: &[&Arc<Chunk>], indices: &[usize]) -> Signature {
+        let mut columns = Vec::new();
+        for index in indices {
+            let mut layouts = chunks.iter().map(|chunk| Layout::of(&chunk.columns()[*index]));
+            let common = layouts.next().filter(|first| layouts.all(|layout| layout == *first));
+            columns.push((common, chunks.iter().any(|chunk| chunk.columns()[*index].present().is_some())));
         }
-        parts
-    }
-
-    /// A column's layout, as `kv_number` and `kv_present` in `interpreter.cu` take it.
-    pub fn encoded_layout(&self, place: usize) -> u64 {
-        let (layout, has_gaps) = self.columns[place];
-        let layout = match layout {
-            Layout::Words => 64,
-            Layout::Packed(bits) => u64::from(bits),
-            Layout::Distinct(bits) => u64::from(bits) | 0x100,
-        };
-        layout | if has_gaps { 0x200 } else { 0 }
+        Signature { columns, has_deleted: chunks.iter().any(|chunk| chunk.deleted().is_some()) }
     }
 }
 
@@ -169,8 +166,8 @@ impl GroupMemory {
     }
 }
 
-/// Words per chunk in the chunk table: row count and delete bitmap, then four per column, one per string test and one
-/// per key column.
+/// Words per chunk in the chunk table: row count and delete bitmap, then four per column (numbers, presence bitmap,
+/// base or list of values, layout), one per string test and one per key column. An absent bitmap is a null pointer.
 pub fn table_words(columns: usize, tests: usize, keys: usize) -> usize {
     2 + columns * 4 + tests + keys
 }

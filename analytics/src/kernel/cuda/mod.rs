@@ -1,7 +1,7 @@
 //! CUDA backend: runs a query as one GPU kernel over all chunks.
 //!
 //! ```text
-//!   caller         Query + chunks ─▶ plan: a generated kernel for each layout, or steps for the embedded one
+//!   caller         Query + chunks ─▶ plan: a generated kernel, or steps for the embedded one
 //!                                      │ bounded queue
 //!   device thread  engine: residency ─▶ upload ─▶ compile (cached) ─▶ launch ─▶ read
 //!                                      │
@@ -65,7 +65,6 @@ use residency::{Residency, column_id};
 use select::SelectPlan;
 use source::CONSTANTS_MAX;
 use std::{
-    collections::BTreeSet,
     fmt,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
@@ -425,7 +424,7 @@ impl Cuda {
         embedded: Option<&Code>,
         download_bytes: u64,
     ) -> Result<Forecast, Unsupported> {
-        let codes: BTreeSet<&Code> = plan.passes.iter().map(|pass| &pass.code).chain(embedded).collect();
+        let scan = (!plan.chunks.is_empty()).then_some(&plan.code);
         let mut state = self.shared.lock();
         let admission = state.residency.admission(&plan.chunks(), &plan.columns);
         let mut forecast = Forecast {
@@ -436,7 +435,7 @@ impl Cuda {
             is_compiling: state.is_compiling,
             ..Forecast::default()
         };
-        for code in codes {
+        for code in scan.into_iter().chain(embedded) {
             if let Some(outcome) = state.kernels.get(code) {
                 outcome.map_err(|reason| Unsupported::Device(DeviceError::Kernel(reason).to_string()))?;
             } else {

@@ -1,4 +1,4 @@
-//! Plan: the kernels that one scan needs, and how their output becomes aggregate states.
+//! Plan: the kernel that one scan needs, and how its output becomes aggregate states.
 //!
 //! Planning runs on the caller's thread, so a query that the device cannot run never waits for it.
 
@@ -14,7 +14,7 @@ use crate::{
     aggregate::{Partial, PartialBuilder, check_groups},
     chunk::Chunk,
     kernel::{RowScan, ScanError, offload::Unsupported},
-    limits::Limits,
+    limits::{CHUNK_ROWS, Limits},
     query::{Expr, Query, QueryError, SourceLocation},
 };
 use std::sync::Arc;
@@ -41,24 +41,18 @@ pub enum Kernels {
 pub struct Plan {
     /// The columns that the query reads.
     pub columns: Vec<usize>,
-    pub passes: Vec<Pass>,
+    pub chunks: Vec<Arc<Chunk>>,
     pub keys: KeyLayout,
     pub shape: GroupLayout,
     /// Shared memory that a block may use.
     pub shared_bytes_max: usize,
-}
-
-/// The chunks whose columns have the same layouts, and the kernel that reads them.
-pub struct Pass {
-    pub chunks: Vec<Arc<Chunk>>,
-    pub signature: Signature,
     pub code: Code,
     pub constants: Vec<u64>,
     /// Steps for the embedded kernel. Their device address replaces the first constant.
     pub program: Option<Vec<u64>>,
     /// Text tests, in the order in which the kernel numbers them.
     pub tests: Vec<Expr>,
-    /// Operators that may overflow; the same in every pass.
+    /// Operators that may overflow.
     places: Vec<SourceLocation>,
 }
 
@@ -107,35 +101,34 @@ impl Plan {
         if chunks.iter().map(|chunk| chunk.rows() as u64).sum::<u64>() > ROWS_MAX {
             return Err(Unsupported::TooManyRows(ROWS_MAX));
         }
-        let mut passes = Vec::new();
-        for (signature, chunks) in Signature::partition(chunks, &columns) {
-            let layout = (&columns[..], &signature);
-            let mut writer = KernelGenerator::new(query, &shape, layout, &keys);
-            let code = match target.kernels {
-                Kernels::Embedded => Code::Embedded("interpret"),
-                _ => Code::Generated(writer.write()?),
-            };
-            passes.push(if target.kernels == Kernels::Generated {
-                let KernelGenerator { constants, locations: places, tests, .. } = writer;
-                Pass { chunks, signature, code, constants, program: None, tests, places }
-            } else {
-                let program = Program::new(query, &shape, layout, &keys)?;
-                let constants = program.constants(0, &shape, &keys);
-                let Program { words, locations: places, tests, .. } = program;
-                Pass { chunks, signature, code, constants, program: Some(words), tests, places }
-            });
+        if chunks.iter().any(|chunk| chunk.rows() > CHUNK_ROWS) {
+            return Err(Unsupported::Feature(format!("a chunk of more than {CHUNK_ROWS} rows")));
         }
-        Ok(Plan { columns, passes, keys, shape, shared_bytes_max: target.shared_bytes_max })
+        // A sort column may follow the query's own. It is left out, so that one kernel serves every order.
+        let signature = Signature::new(chunks, &query.columns());
+        let mut writer = KernelGenerator::new(query, &shape, (&columns[..], &signature), &keys);
+        let code = match target.kernels {
+            Kernels::Embedded => Code::Embedded("interpret"),
+            _ => Code::Generated(writer.write()?),
+        };
+        let (constants, program, tests, places) = if target.kernels == Kernels::Generated {
+            (writer.constants, None, writer.tests, writer.locations)
+        } else {
+            let program = Program::new(query, &shape, &columns, &keys)?;
+            (program.constants(0, &shape, &keys), Some(program.words), program.tests, program.locations)
+        };
+        let chunks = chunks.iter().copied().cloned().collect();
+        let shared_bytes_max = target.shared_bytes_max;
+        Ok(Plan { columns, chunks, keys, shape, shared_bytes_max, code, constants, program, tests, places })
     }
 
-    /// Every chunk, in the order of the passes.
     pub fn chunks(&self) -> Vec<&Arc<Chunk>> {
-        self.passes.iter().flat_map(|pass| &pass.chunks).collect()
+        self.chunks.iter().collect()
     }
 
     /// The operator that a kernel's error word names, if any.
     pub fn overflow_location(&self, error: u64) -> Option<&SourceLocation> {
-        self.passes.first()?.places.get(usize::try_from(error).ok()?)
+        self.places.get(usize::try_from(error).ok()?)
     }
 
     /// Turns the device's output into aggregate states.

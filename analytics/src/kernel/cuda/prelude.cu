@@ -38,6 +38,15 @@ static __device__ __forceinline__ i64 kv_ordered(u64 bits) {
     return whole ^ (i64)((u64)(whole >> 63) >> 1);
 }
 
+// The pattern of a row, in a column of any layout (`Layout::encoded`). `base` is added to the row's number, or is the
+// address of the list that the number indexes.
+static __device__ __forceinline__ u64 kv_decode(u64 numbers, u64 base, u32 layout, u32 row) {
+    u32 bits = layout & 0xFF;
+    u64 mask = bits ? ~0ull >> (64 - bits) : 0;
+    u64 number = (__ldg((const u64*)numbers + row * bits / 64) >> (row * bits % 64)) & mask;
+    return layout & 0x100 ? __ldg((const u64*)base + number) : base + number;
+}
+
 // What a word is before anything was taken in.
 static __device__ __forceinline__ u64 kv_nothing(int op) {
     return op == KV_ADD ? 0 : op == KV_MIN ? 0x7FFFFFFFFFFFFFFFull : 1ull << 63;

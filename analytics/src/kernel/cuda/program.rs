@@ -9,7 +9,7 @@
 
 use super::{
     keys::KeyLayout,
-    layout::{GroupMemory, Signature, table_words},
+    layout::{GroupMemory, table_words},
     shape::{AggregateLayout, GroupLayout, Op, exponent_max},
 };
 use crate::{
@@ -49,16 +49,13 @@ enum Step {
     DatePart,
 }
 
-/// Flag on a key step: translate the text code before computing the group number.
-const TRANSLATED: u64 = 0x400;
-
-/// Flag on a key step: the column holds f64.
-const FLOAT: u64 = 0x800;
+/// Operands of a key step whose column does not hold integers.
+const TEXT_KEY: u64 = 1;
+const FLOAT_KEY: u64 = 2;
 
 /// The bytecode of a query.
 pub struct Program<'a> {
     columns: &'a [usize],
-    signature: &'a Signature,
     /// Two words per step, followed by the combine operation of each group word.
     pub words: Vec<u64>,
     /// Source locations of operators that may overflow.
@@ -73,13 +70,13 @@ impl<'a> Program<'a> {
     pub fn new(
         query: &Query,
         shape: &GroupLayout,
-        (columns, signature): (&'a [usize], &'a Signature),
+        columns: &'a [usize],
         keys: &KeyLayout,
     ) -> Result<Program<'a>, Unsupported> {
         let words = Vec::new();
         let locations = Vec::new();
         let tests = Vec::new();
-        let mut program = Program { columns, signature, words, locations, tests, depth: 0 };
+        let mut program = Program { columns, words, locations, tests, depth: 0 };
         if let Some(filter) = &query.filter {
             program.expr(filter)?;
             program.pop(Step::Filter, 0, 0, 0);
@@ -119,11 +116,11 @@ impl<'a> Program<'a> {
         for word in keys.words() {
             self.push(Step::Constant, 1, 0, u64::from(keys.dense.is_none()))?;
             for key in word {
-                let (column, layout) = self.layout(key.index);
+                let column = self.place(key.index);
                 match key.kind {
-                    ValueType::Text => self.step(Step::Key, column, layout | TRANSLATED, from_end),
-                    ValueType::F64 => self.step(Step::Key, column, layout | FLOAT, key.min.cast_unsigned()),
-                    _ => self.step(Step::Key, column, layout, key.min.cast_unsigned()),
+                    ValueType::Text => self.step(Step::Key, column, TEXT_KEY, from_end),
+                    ValueType::F64 => self.step(Step::Key, column, FLOAT_KEY, key.min.cast_unsigned()),
+                    _ => self.step(Step::Key, column, 0, key.min.cast_unsigned()),
                 }
                 self.words.extend([key.missing, key.stride]);
                 from_end -= 1;
@@ -152,11 +149,9 @@ impl<'a> Program<'a> {
         self.step(step, small, other, large);
     }
 
-    /// A column's index in the chunk table, and its encoded layout.
-    fn layout(&self, column: usize) -> (u64, u64) {
-        let place =
-            self.columns.iter().position(|other| *other == column).expect("every column that is read is listed");
-        (place as u64, self.signature.encoded_layout(place))
+    /// A column's index in the chunk table.
+    fn place(&self, column: usize) -> u64 {
+        self.columns.iter().position(|other| *other == column).expect("every column that is read is listed") as u64
     }
 
     /// Records the source location of a possible overflow and returns its index.
@@ -168,8 +163,8 @@ impl<'a> Program<'a> {
     fn expr(&mut self, expr: &Expr) -> Result<(), Unsupported> {
         match expr {
             Expr::Column { index, .. } => {
-                let (column, layout) = self.layout(*index);
-                self.push(Step::Column, column, layout, 0)?;
+                let column = self.place(*index);
+                self.push(Step::Column, column, 0, 0)?;
             }
             Expr::Constant(value) => {
                 let bits = match value {
@@ -251,9 +246,9 @@ impl<'a> Program<'a> {
                 self.step(Step::IsMissing, 0, 0, 0);
             }
             Expr::Text { column, .. } => {
-                let (place, layout) = self.layout(*column);
+                let place = self.place(*column);
                 self.tests.push(expr.clone());
-                self.push(Step::Text, place, layout, self.tests.len() as u64 - 1)?;
+                self.push(Step::Text, place, 0, self.tests.len() as u64 - 1)?;
             }
             other => return Err(Unsupported::Feature(format!("{other:?}"))),
         }

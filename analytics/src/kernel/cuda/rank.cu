@@ -29,7 +29,7 @@ struct kv_ranking {
     const kv_round* previous;
     kv_round* next;
     u64 previous_shift, next_shift;
-    u64 table_words, column, layout;
+    u64 table_words, column;
     u64 is_float, flip, key_min, present_class;
     u64 is_by_chunk, wanted;
 };
@@ -70,7 +70,7 @@ extern "C" __global__ void __launch_bounds__(256, 4) rank_rows(const kv_call cal
     __shared__ u32 counts[KV_DIGITS];
     const u64* c = call.constants;
     const kv_ranking by = {
-        (const kv_round*)c[0], (kv_round*)c[1], c[2], c[3], c[4], c[5], c[6], c[7], c[8], c[9], c[10], c[11], c[12]};
+        (const kv_round*)c[0], (kv_round*)c[1], c[2], c[3], c[4], c[5], c[6], c[7], c[8], c[9], c[10], c[11]};
     const u32 lane = threadIdx.x % KV_LANES;
     const bool has_cutoff = by.previous_shift != KV_NO_DIGIT, is_counting = by.next_shift != KV_NO_DIGIT;
     const u64 known_bits = by.previous_shift < KV_CLASS_DIGIT ? ~0ull << by.previous_shift : 0;
@@ -95,8 +95,8 @@ extern "C" __global__ void __launch_bounds__(256, 4) rank_rows(const kv_call cal
             const bool in = __shfl_sync(KV_WARP, own, word) >> lane & 1;
             u32 null_class = !by.present_class;
             u64 key = 0;
-            if (in && kv_present(column, row, by.layout)) {
-                u64 number = kv_number(column, row, by.layout);
+            if (in && kv_present(column, row)) {
+                u64 number = kv_number(column, row);
                 key = ((by.is_float ? (u64)kv_ordered(number) : number) ^ by.flip) - by.key_min;
                 null_class = by.present_class;
             }

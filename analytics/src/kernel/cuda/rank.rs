@@ -9,13 +9,7 @@
 //! **Invariant.** Exactly the top rows of a scope and their ties remain. A scope is all chunks of a launch, or one
 //! chunk for text, whose codes compare only within their dictionary.
 
-use super::{
-    Call, Code, DeviceError,
-    engine::Engine,
-    group_table::CLEAR,
-    layout::table_words,
-    plan::{Pass, Plan},
-};
+use super::{Call, Code, DeviceError, engine::Engine, group_table::CLEAR, layout::table_words, plan::Plan};
 use crate::{
     chunk::Column,
     kernel::{TopN, cpu::loops::ordered},
@@ -33,19 +27,19 @@ const NO_DIGIT: u64 = 65;
 /// The size of `kv_round` in `rank.cu`: a cutoff, and a 32-bit count for each value of a digit.
 const ROUND_WORDS: usize = 2 + (1 << DIGIT_BITS) / 2;
 
-/// The rounds that rank the chunks of one pass.
+/// The rounds that rank the chunks of one scan.
 pub struct Ranking {
     /// The position of each digit in a key, highest first. The last digit may overlap the one before it.
     shifts: Vec<u64>,
     is_by_chunk: bool,
     /// The fields of `kv_ranking` that are the same in every round.
-    constants: [u64; 9],
+    constants: [u64; 8],
 }
 
 impl Ranking {
     /// `None` if no row can be ruled out: all are wanted, or all tie.
-    pub fn new(top: &TopN, plan: &Plan, pass: &Pass) -> Option<Ranking> {
-        let columns: Vec<&Column> = pass.chunks.iter().map(|chunk| &chunk.columns()[top.column]).collect();
+    pub fn new(top: &TopN, plan: &Plan) -> Option<Ranking> {
+        let columns: Vec<&Column> = plan.chunks.iter().map(|chunk| &chunk.columns()[top.column]).collect();
         let bounds: Vec<i64> = columns.iter().copied().flat_map(bounds).collect();
         let min = *bounds.iter().min()?;
         let max = *bounds.iter().max()?;
@@ -66,9 +60,8 @@ impl Ranking {
         // Flipping all bits reverses the order, and cannot overflow as a negation would.
         let (flip, key_min) = if top.is_descending { (u64::MAX, !max) } else { (0, min) };
         let constants = [
-            table_words(plan.columns.len(), pass.tests.len(), 0) as u64,
+            table_words(plan.columns.len(), plan.tests.len(), 0) as u64,
             place as u64,
-            pass.signature.encoded_layout(place),
             u64::from(columns[0].kind() == ValueType::F64),
             flip,
             key_min.cast_unsigned(),

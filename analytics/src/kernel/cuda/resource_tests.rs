@@ -8,7 +8,7 @@ use crate::{
     query::{Statement, Text},
     reader::ReadOptions,
 };
-use std::{path::Path, process::Command};
+use std::{collections::BTreeSet, path::Path, process::Command};
 
 /// With the shared memory of a T4, the smallest.
 fn target() -> Target {
@@ -23,16 +23,16 @@ const LIGHT: u32 = 64;
 const MEDIUM: u32 = 128;
 const HEAVY: u32 = 255;
 
-fn generated(plan: Plan) -> impl Iterator<Item = String> {
-    plan.passes.into_iter().map(|pass| match pass.code {
+fn generated(plan: Plan) -> String {
+    match plan.code {
         Code::Generated(source) => source,
         Code::Embedded(name) => panic!("{name} is not generated"),
-    })
+    }
 }
 
 /// Every kind of group memory, and ungrouped queries with many words.
 fn shapes() -> Vec<Case> {
-    let (schema, chunks) = suite::chunks(1, &[3_000]);
+    let (schema, chunks) = suite::chunks(1, &[3_000, 1]);
     let fifteen = "count(byte), sum(byte), min(byte), max(byte), sum(half), min(half), max(half), min(wide), max(wide), \
                    min(x), max(x), min(y), max(y), min(at), count(name)";
     let more = format!("{fifteen}, sum(y), sum(few), sum(wide), sum(far)");
@@ -53,14 +53,21 @@ fn shapes() -> Vec<Case> {
         let text = Text { aggregates, filter, groups };
         let query = Query::parse(text, &schema, &Limits::default()).unwrap();
         let plan = Plan::new(&query, &[&chunks[0]], target()).unwrap();
-        cases.extend(generated(plan).map(|source| (format!("{text:?}"), source, registers_max)));
+        cases.push((format!("{text:?}"), generated(plan), registers_max));
+    }
+    // A chunk of one row has other layouts.
+    for groups in [None, Some("wide")] {
+        let text = Text { aggregates: "sum(half)", filter: None, groups };
+        let query = Query::parse(text, &schema, &Limits::default()).unwrap();
+        let plan = Plan::new(&query, &[&chunks[0], &chunks[1]], target()).unwrap();
+        cases.push((format!("mixed layouts, {text:?}"), generated(plan), MEDIUM));
     }
     // Selections with four, two and one rows a thread.
     for (filter, registers_max) in
         [("x < 1", LIGHT), ("x / byte > 1 and name <> 'JFK'", MEDIUM), ("wide % half > id or x < few", MEDIUM)]
     {
         let plan = Plan::of_filter(&select_tests::top_ten(&schema, filter, "y"), &[&chunks[0]], target()).unwrap();
-        cases.extend(generated(plan).map(|source| (filter.to_owned(), source, registers_max)));
+        cases.push((filter.to_owned(), generated(plan), registers_max));
     }
     cases
 }
@@ -117,7 +124,7 @@ impl Kernel for Recorder {
     fn scan(&self, query: &Query, chunks: &[Arc<Chunk>], limits: &Limits) -> Result<(Partial, Cost), ScanError> {
         let expected = Cpu::new(1).scan(query, chunks, limits)?;
         if let Ok(plan) = Plan::new(query, &chunks.iter().collect::<Vec<_>>(), target()) {
-            self.sources.lock().unwrap().extend(generated(plan));
+            self.sources.lock().unwrap().push(generated(plan));
             let (found, _) = self.cuda.scan(query, chunks, limits).unwrap();
             assert_eq!(sample::difference(query, &found, &expected.0), None, "{query:?}");
         }
@@ -126,7 +133,7 @@ impl Kernel for Recorder {
 
     fn select_rows(&self, scan: &RowScan, chunks: &[Arc<Chunk>]) -> Result<(Vec<Selection>, Cost), ScanError> {
         if let Ok(plan) = Plan::of_filter(scan, &chunks.iter().collect::<Vec<_>>(), target()) {
-            self.sources.lock().unwrap().extend(generated(plan));
+            self.sources.lock().unwrap().push(generated(plan));
         }
         self.cuda.select_rows(scan, chunks)
     }

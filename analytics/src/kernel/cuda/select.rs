@@ -1,7 +1,7 @@
 //! Row selection on the GPU: a filter writes a bitmap for each chunk, which a top-N then narrows in place.
 //!
 //! ```text
-//!   output  │ error │ 0 │ bitmap of the first chunk │ of the second │ …      in the order of the passes
+//!   output  │ error │ 0 │ bitmap of the first chunk │ of the second │ …
 //! ```
 //!
 //! **Invariant.** The output is read once, and only its header is uploaded. Kernels write the 32-bit words of a bitmap
@@ -27,8 +27,7 @@ const HEADER: [u64; 2] = [NO_ERROR, 0];
 /// One row scan, ready for the device.
 pub struct SelectPlan {
     pub filter: Plan,
-    /// One for each pass of the filter.
-    rankings: Vec<Option<Ranking>>,
+    ranking: Option<Ranking>,
     /// The distance between two bitmaps, which fits the longest chunk.
     bitmap_words: usize,
 }
@@ -37,18 +36,18 @@ impl SelectPlan {
     /// Plans a scan, or reports what the device has no kernel for.
     pub fn new(scan: &RowScan, chunks: &[&Arc<Chunk>], target: Target) -> Result<SelectPlan, Unsupported> {
         let filter = Plan::of_filter(scan, chunks, target)?;
-        let rankings = filter.passes.iter().map(|pass| Ranking::new(scan.top.as_ref()?, &filter, pass)).collect();
+        let ranking = scan.top.as_ref().and_then(|top| Ranking::new(top, &filter));
         let bitmap_words = chunks.iter().map(|chunk| chunk.rows().div_ceil(64)).max().unwrap_or(0);
-        Ok(SelectPlan { filter, rankings, bitmap_words })
+        Ok(SelectPlan { filter, ranking, bitmap_words })
     }
 
-    /// The kernel that it needs beside those of the filter.
+    /// The kernel that it needs beside that of the filter.
     pub fn ranking_kernel(&self) -> Option<&'static Code> {
-        self.rankings.iter().any(Option::is_some).then_some(&RANK)
+        self.ranking.is_some().then_some(&RANK)
     }
 
     pub fn output_words(&self) -> usize {
-        HEADER.len() + self.filter.chunks().len() * self.bitmap_words
+        HEADER.len() + self.filter.chunks.len() * self.bitmap_words
     }
 
     /// Filters and ranks each batch while its columns are on the device, and returns the output.
@@ -59,23 +58,19 @@ impl SelectPlan {
         let mut call = Call::new([0, 0, 0, output], &[]);
         call.slots = self.bitmap_words as u64;
         let mut bitmaps = output + HEADER.len() as u64 * 8;
-        for (pass, ranking) in self.filter.passes.iter().zip(&self.rankings) {
-            let scratch = match ranking {
-                Some(ranking) => engine.allocate_scratch(ranking.scratch_words(pass.chunks.len()))?,
-                None => 0,
-            };
-            engine.run_pass(&self.filter, pass, &admitted, call, |engine, mut batch| {
-                batch.out = bitmaps;
-                bitmaps += batch.chunks * batch.slots * 8;
-                engine.launch(&pass.code, &batch)?;
-                match ranking {
-                    Some(ranking) => ranking.launch(engine, &batch, scratch, output + 8),
-                    None => Ok(()),
-                }
-            })?;
-            // Only the output stays.
-            engine.free_scratch(1);
-        }
+        let scratch = match &self.ranking {
+            Some(ranking) => engine.allocate_scratch(ranking.scratch_words(self.filter.chunks.len()))?,
+            None => 0,
+        };
+        engine.run_batches(&self.filter, &admitted, call, |engine, mut batch| {
+            batch.out = bitmaps;
+            bitmaps += batch.chunks * batch.slots * 8;
+            engine.launch(&self.filter.code, &batch)?;
+            match &self.ranking {
+                Some(ranking) => ranking.launch(engine, &batch, scratch, output + 8),
+                None => Ok(()),
+            }
+        })?;
         engine.read(output, self.output_words())
     }
 
@@ -84,7 +79,7 @@ impl SelectPlan {
         if let Some(place) = self.filter.overflow_location(output[0]) {
             return Err(QueryError::Overflow { place: place.clone() });
         }
-        let read = self.filter.chunks().into_iter().map(Arc::as_ptr);
+        let read = self.filter.chunks.iter().map(Arc::as_ptr);
         let bitmaps: BTreeMap<_, _> = read.zip(output[HEADER.len()..].chunks_exact(self.bitmap_words)).collect();
         let selection = |chunk: &Arc<Chunk>| {
             let Some(bitmap) = bitmaps.get(&Arc::as_ptr(chunk)) else { return Selection::none(chunk.rows()) };

@@ -81,6 +81,13 @@ fn another_constant_or_sort_column_needs_no_new_kernel() {
 }
 
 #[test]
+fn chunk_with_more_rows_than_its_tiles_is_left_to_another_kernel() {
+    let Some(cuda) = open_or_skip(&Emulator::new(64 << 20), Settings::default()) else { return };
+    let (scan, chunks) = numbers(&[CHUNK_ROWS + 1]);
+    assert!(matches!(cuda.select_rows(&scan, &chunks), Err(ScanError::Unable(_))));
+}
+
+#[test]
 fn date_parts_match_the_cpu_at_any_time() {
     let schema = Schema::parse("at:timestamp").unwrap();
     // The last is February 29, 2000.

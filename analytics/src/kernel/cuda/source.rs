@@ -1,4 +1,4 @@
-//! CUDA code generation: a kernel specialized for one query and one column layout.
+//! CUDA code generation: a kernel specialized for one query, and for the layouts that all its chunks share.
 //!
 //! Blocks take tiles of 2,048 rows round-robin: the first tile of every chunk, then the second, so that short chunks
 //! spread over all blocks too. Each thread handles one, two or four rows at a time, as registers allow: load, decode,
@@ -368,14 +368,16 @@ impl<'a> KernelGenerator<'a> {
     fn blocks(&self, rows: usize) -> usize {
         let state = if self.group_memory == GroupMemory::Thread { 2 * self.shape.words() } else { 8 };
         let lookups = 2 * (self.tests.len() + self.keys.columns.len());
-        let registers = 32 + state + lookups + self.columns.len() * (6 + 2 * rows);
+        let mixed = self.signature.columns.iter().filter(|(layout, _)| layout.is_none()).count();
+        let registers = 32 + state + lookups + mixed * (4 + 2 * rows) + self.columns.len() * (6 + 2 * rows);
         // Registers are allocated in multiples of eight for each of 256 threads.
         (256 / registers.next_multiple_of(8)).clamp(1, BLOCKS_MAX)
     }
 
     /// The rows that a thread loads at once: as many as fit in registers, so that their loads are in flight together.
     fn rows(&self) -> usize {
-        let is_narrow = |(layout, has_gaps): &(Layout, bool)| matches!(layout, Layout::Packed(_)) && !has_gaps;
+        let is_narrow =
+            |(layout, has_gaps): &(Option<Layout>, bool)| matches!(layout, Some(Layout::Packed(_))) && !has_gaps;
         match (self.group_memory, self.columns.len(), self.shape.words()) {
             (GroupMemory::Thread, ..=2, ..=4) if self.signature.columns.iter().all(is_narrow) => 4,
             (GroupMemory::Thread, ..=2, ..=6) => 2,
@@ -437,7 +439,7 @@ impl<'a> KernelGenerator<'a> {
         let columns = self.columns.len();
         out.push_str("        u64 bitmap = __ldg(chunk + 1);\n");
         for column in 0..columns {
-            for (word, name) in ["numbers", "present", "base", "values"].into_iter().enumerate() {
+            for (word, name) in ["numbers", "present", "base", "layout"].into_iter().enumerate() {
                 let _ = writeln!(out, "        u64 {name}{column} = __ldg(chunk + {});", 2 + column * 4 + word);
             }
         }
@@ -452,13 +454,13 @@ impl<'a> KernelGenerator<'a> {
     fn loads(&self, out: &mut String) {
         let deleted = if self.signature.has_deleted { "kv_marks(bitmap, row, 0u)" } else { "0u" };
         let _ = writeln!(out, "          u32 deleted = {deleted};");
-        // A sort column may follow the query's own. It is left out, so that one kernel serves every order.
-        let read = &self.signature.columns[..self.query.columns().len()];
-        for (column, (layout, has_gaps)) in read.iter().enumerate() {
+        for (column, (layout, has_gaps)) in self.signature.columns.iter().enumerate() {
             let (bits, decoded) = match *layout {
-                Layout::Words => (64, format!("c{column}[r]")),
-                Layout::Packed(bits) => (bits, format!("base{column} + c{column}[r]")),
-                Layout::Distinct(bits) => (bits, format!("__ldg((const u64*)values{column} + c{column}[r])")),
+                Some(Layout::Words) => (64, format!("c{column}[r]")),
+                Some(Layout::Packed(bits)) => (bits, format!("base{column} + c{column}[r]")),
+                Some(Layout::Distinct(bits)) => (bits, format!("__ldg((const u64*)base{column} + c{column}[r])")),
+                // Nothing is unpacked: each row is loaded by the layout of its chunk.
+                None => (0, format!("kv_decode(numbers{column}, base{column}, (u32)layout{column}, row + r)")),
             };
             let marks = if *has_gaps { format!("kv_marks(present{column}, row, ~0u)") } else { "~0u".to_owned() };
             let _ = writeln!(
