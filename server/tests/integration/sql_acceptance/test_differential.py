@@ -40,6 +40,7 @@ INDEXES = {"email": "text", "account": "i64", "ref": "i64"}
 QUERIES_OF_ALL_ROWS = 48
 QUERIES_OF_A_SELECTION = 4
 EXPLAINED_ONE_IN = 8
+INDEX_VALUES_MAX = 1024
 MIXED_EQUAL_SHARE_MIN = 0.2
 
 
@@ -53,7 +54,17 @@ def seeds() -> list[int]:
 class Selection:
     condition: str
     selects: Callable[[Document], bool]
-    is_indexed: bool
+    scanned_condition: str = ""
+
+    @property
+    def is_indexed(self) -> bool:
+        return bool(self.scanned_condition)
+
+
+def beyond_index(field: str, *values: str | int) -> str:
+    """A condition that selects the rows with these values, and lists too many others for the index to serve it."""
+    absent = [type(values[0])(100 + number) for number in range(INDEX_VALUES_MAX)]
+    return f"{field} IN {(*values, *absent)}"
 
 
 def selections(rng: random.Random, rows: list[Document]) -> list[Selection]:
@@ -64,15 +75,15 @@ def selections(rng: random.Random, rows: list[Document]) -> list[Selection]:
     email = rng.choice(documents.EMAILS)
     accounts = tuple(rng.sample(range(8), 2))
     ranges = [
-        Selection("_key LIKE 'doc/00%'", lambda row: row["id"] < 10, False),
-        Selection(f"_key > '{low}' AND _key <= '{high}'", lambda row: low < key_of(row) <= high, False),
+        Selection("_key LIKE 'doc/00%'", lambda row: row["id"] < 10),
+        Selection(f"_key > '{low}' AND _key <= '{high}'", lambda row: low < key_of(row) <= high),
     ]
     return [
-        Selection(f"_key IN ({listed})", lambda row: key_of(row) in keys, False),
+        Selection(f"_key IN ({listed})", lambda row: key_of(row) in keys),
         rng.choice(ranges),
-        Selection(f"email = '{email}'", lambda row: row.get("email") == email, True),
-        Selection(f"account IN {accounts}", lambda row: row.get("account") in accounts, True),
-        Selection("ref = 2", lambda row: row.get("ref") in (2, "2"), True),
+        Selection(f"email = '{email}'", lambda row: row.get("email") == email, beyond_index("email", email)),
+        Selection(f"account IN {accounts}", lambda row: row.get("account") in accounts, beyond_index("account", *accounts)),
+        Selection("ref = 2", lambda row: row.get("ref") in (2, "2"), beyond_index("ref", 2)),
     ]
 
 
@@ -206,6 +217,7 @@ class Keyspaces:
 
         if selection and selection.is_indexed:
             answers = {"index": ask(self.indexed), "snapshot": ask(self.indexed, "now")}
+            answers["scan"] = ask_python(self.indexed, query.for_kvorum("indexed", selection.scanned_condition))
         else:
             answers = {"scan": ask(self.scanned), "mirror": ask(self.mirrored)}
         # Over a file, a column that no row has is an error.
@@ -279,5 +291,6 @@ def test_seed(seed: int, tmp_path: Path, client: kvorum.Client, keyspaces: Keysp
                 assert sources(query.for_kvorum("mirrored")) == {"mirror"}, query
             elif selection.is_indexed:
                 assert sources(query.for_kvorum("indexed", condition)) == {"index"}, query
+                assert sources(query.for_kvorum("indexed", selection.scanned_condition)) == {"scan"}, query
     if failures:
         pytest.fail(f"replay with ./dev queries {seed}..{seed + 1}\n\n" + "\n\n".join(failures), pytrace=False)
