@@ -24,7 +24,7 @@ pub struct KeyLimit {
     selector: Arc<Selector>,
     is_descending: bool,
     /// Rows that must still pass the filter.
-    remaining: u64,
+    pub(super) remaining: u64,
     /// No key with a higher text is needed.
     text_max: Option<String>,
     /// Scratch space of the selector.
@@ -36,7 +36,7 @@ impl KeyLimit {
     pub(super) fn new(statement: &Statement, selector: &Arc<Selector>) -> Option<KeyLimit> {
         let order = statement.order.first()?;
         let wanted = statement.limit?.saturating_add(statement.offset);
-        // The rows that are read decide the types, and older nodes read all.
+        // Warnings count the rows that are read, and older nodes read all.
         if !statement.is_v6 || !statement.selects_rows || !key_ranges::is_key(&order.term.syntax) {
             return None;
         }
@@ -112,11 +112,13 @@ mod tests {
     #[test]
     fn only_an_order_by_key_over_selected_rows_stops_early() {
         for (sql, rows) in [
-            ("SELECT y ORDER BY _key DESC, y LIMIT 5", Some(1_000)),
+            ("SELECT y ORDER BY _key DESC LIMIT 5", Some(1_000)),
+            ("SELECT x + 1 ORDER BY _key DESC, x LIMIT 5", Some(1_000)),
+            ("SELECT y + 1 ORDER BY _key LIMIT 5", None),
             ("SELECT _key AS k ORDER BY k LIMIT 5 OFFSET 2000", Some(2_005)),
             ("SELECT _key WHERE _key > 'a' AND x IN (1, 2) ORDER BY 1 LIMIT 5", Some(1_000)),
             ("SELECT y ORDER BY _key", None),
-            ("SELECT y ORDER BY y, _key LIMIT 5", None),
+            ("SELECT x ORDER BY x, _key LIMIT 5", None),
             ("SELECT y AS _key ORDER BY _key LIMIT 5", None),
             ("SELECT y WHERE y = 1 ORDER BY _key LIMIT 5", None),
             ("SELECT y WHERE _key LIKE 'a%b' ORDER BY _key LIMIT 5", None),

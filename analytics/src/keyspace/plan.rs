@@ -201,7 +201,10 @@ impl Plan {
     /// [key limit](Plan::key_limit).
     #[must_use]
     pub fn with_ordered_keys(mut self) -> Plan {
-        self.key_limit = KeyLimit::new(&self.statement, &self.selector);
+        // How an expression converts an inferred column depends on the majority of all its values.
+        if self.statement.only_lists_columns() || self.specs().all(|spec| spec.fixed_type().is_some()) {
+            self.key_limit = KeyLimit::new(&self.statement, &self.selector);
+        }
         self
     }
 
@@ -300,10 +303,22 @@ impl Plan {
         self.key_limit.as_ref()
     }
 
+    /// Whether a shard must be read again without the [key limit](Plan::key_limit), because the rows after those of
+    /// `profile` could change the type of a column. Of the inferred types only text is final: it holds every value.
+    #[must_use]
+    pub fn needs_remaining_rows(&self, profile: &Profile) -> bool {
+        let is_open = |(index, column): (usize, &PlanColumn)| {
+            let logical = column.evidence(profile, index).column_type(false).logical;
+            column.spec.fixed_type().is_none() && logical != LogicalType::Text
+        };
+        let is_cut_short = self.key_limit().is_some_and(|limit| profile.rows >= limit.remaining);
+        is_cut_short && self.columns.iter().enumerate().any(is_open)
+    }
+
     /// Whether it reads only some rows, which then decide the types alone.
     #[must_use]
     pub fn selects_rows(&self) -> bool {
-        self.selector.has_conditions() || self.row_limit().is_some() || self.key_limit.is_some()
+        self.selector.has_conditions() || self.row_limit().is_some()
     }
 
     /// Whether a row is within the [key ranges](Plan::key_ranges) and passes the [conditions on indexed

@@ -464,6 +464,11 @@ impl Statement {
         conjuncts
     }
 
+    /// Whether each item is a plain column, and there is at most one sort key.
+    pub(crate) fn only_lists_columns(&self) -> bool {
+        self.order.len() <= 1 && self.items.iter().all(|item| column_name(&item.term.syntax).is_some())
+    }
+
     /// What `FROM` names.
     #[must_use]
     pub fn table(&self) -> Option<&Table> {

@@ -171,7 +171,7 @@ async fn order_by_key_reads_only_the_first_rows() {
             cases.push(("WHERE plan = 'free' AND _key < 'u/1500' ORDER BY _key DESC LIMIT 2", [1_499, 1_498]));
         }
         for (clauses, expected) in cases {
-            let query = || users.query(format!("SELECT n {clauses}"));
+            let query = || users.query(format!("SELECT n, email {clauses}")).schema("n:i64");
             let answer = query().await.unwrap();
             assert_eq!(integers(&answer), expected, "{name}: {clauses}");
             assert_eq!(access(&answer).2 < 1_100, name != "spread", "{name}: {clauses}: {answer:?}");
@@ -180,6 +180,25 @@ async fn order_by_key_reads_only_the_first_rows() {
                 assert_eq!((&past.rows, access(&past)), (&answer.rows, access(&answer)), "{clauses}");
             }
         }
+    }
+    check_types_beyond_the_limit(&fixture).await;
+}
+
+/// The hashed keyspace reads every row, so it is the reference.
+async fn check_types_beyond_the_limit(fixture: &Fixture) {
+    let first = |name: &str, items: &str| {
+        fixture.client.keyspace(name).query(format!("SELECT {items} ORDER BY _key LIMIT 2 OFFSET 1"))
+    };
+    for name in ["spread", "cp", "ap"] {
+        fixture.put_all(name, &[("u/2999", r#"{"n":"none","email":7,"late":true}"#)]).await;
+        for items in ["n", "email", "late", "n + 1", "lower(n)", "*"] {
+            let answer = first(name, items).await.unwrap();
+            let all = first("spread", items).await.unwrap();
+            assert_eq!((&answer.rows, &answer.column_types), (&all.rows, &all.column_types), "{name}: {items}");
+            let stops_early = name != "spread" && ["email", "*"].contains(&items);
+            assert_eq!(access(&answer).2 < 1_100, stops_early, "{name}: {items}");
+        }
+        assert!(first(name, "emial").await.is_err(), "{name}");
     }
 }
 

@@ -168,6 +168,8 @@ pub(super) struct Paths<'a> {
     pub task: &'a Task,
     pub barrier: &'a Barrier,
     pub pool: &'a Pool,
+    /// The plan's, unless all rows are needed for the types.
+    pub key_limit: Option<&'a KeyLimit>,
 }
 
 impl Paths<'_> {
@@ -183,7 +185,7 @@ impl Paths<'_> {
             return Ok(Narrowed { source: Some(source), note: String::new() });
         }
         let mut narrowed = self.look_up_index(self.hull(&spans)).await?;
-        if narrowed.source.is_none() && (selection != KeySelection::All || self.task.plan.key_limit().is_some()) {
+        if narrowed.source.is_none() && (selection != KeySelection::All || self.key_limit.is_some()) {
             narrowed.source = Some(Box::pin(self.prefetch(spans, AccessPath::Range)).await?);
         }
         Ok(narrowed)
@@ -196,7 +198,7 @@ impl Paths<'_> {
 
     fn range(&self) -> ScanRange {
         let keys_only = self.task.plan.reads_only_keys() && !matches!(self.task.job, Job::Filter { .. });
-        let reverse = self.task.plan.key_limit().map_or(self.shard.range.reverse, KeyLimit::is_descending);
+        let reverse = self.key_limit.map_or(self.shard.range.reverse, KeyLimit::is_descending);
         ScanRange { keys_only, reverse, ..self.shard.range.clone() }
     }
 
@@ -263,7 +265,7 @@ impl Paths<'_> {
         let mut terms: Vec<Bytes> = terms.iter().map(|term| Bytes::copy_from_slice(term)).collect();
         // The plan selects large hashes too, to warn that it cannot read them.
         terms.push(Bytes::from_static(LARGE_HASH_TERM));
-        let cursor = SpanCursor::new(vec![range.clone()], self.task.plan.key_limit().cloned());
+        let cursor = SpanCursor::new(vec![range.clone()], self.key_limit.cloned());
         let unreadable = self.unreadable();
         let job = move || {
             let found = match snapshot {
@@ -303,7 +305,7 @@ impl Paths<'_> {
         let shard = self.shard;
         let hull = self.hull(&spans);
         // Single keys are all read, as they are by gets.
-        let limit = if path == AccessPath::Key { None } else { self.task.plan.key_limit().cloned() };
+        let limit = if path == AccessPath::Key { None } else { self.key_limit.cloned() };
         match self.barrier {
             Barrier::Present(receipt) => {
                 // Unlike `Replicator::scan`, these rows can be read on the low-priority pool.

@@ -394,7 +394,8 @@ async fn compute(
     };
     queries.types.remember(keyspace, &prepared.task.plan, &result.kinds);
     // A query of few rows may miss the writes that the next one meets.
-    let is_telling = result.race == Race::Seen || !prepared.task.plan.selects_rows();
+    let may_read_few = prepared.task.plan.selects_rows() || prepared.task.plan.key_limit().is_some();
+    let is_telling = result.race == Race::Seen || !may_read_few;
     if snapshot.is_none() && scope != Scope::PerShard && is_telling {
         queries.races.remember(keyspace, result.race);
     }

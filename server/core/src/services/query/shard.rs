@@ -142,6 +142,11 @@ impl ShardStats {
     pub fn source(&self) -> &'static str {
         if self.is_mirror { "mirror" } else { self.path.word() }
     }
+
+    fn add_reason(&mut self, reason: &str) {
+        let separator = if self.source_reason.is_empty() { "" } else { "; " };
+        self.source_reason = format!("{reason}{separator}{}", self.source_reason);
+    }
 }
 
 /// A shard's result.
@@ -290,19 +295,30 @@ impl ShardRunner {
         shard: &LocalShard,
         task: &Task,
     ) -> Result<ShardOutput, QueryFailure> {
-        let paths = Paths { shard, task, barrier, pool: &self.pool };
+        let paths = Paths { shard, task, barrier, pool: &self.pool, key_limit: task.plan.key_limit() };
+        let output = self.run_narrowest(&paths).await?;
+        if !task.plan.needs_remaining_rows(&output.profile) {
+            return Ok(output);
+        }
+        drop(output);
+        let unlimited = Paths { key_limit: None, ..paths };
+        let mut output = Box::pin(self.run_narrowest(&unlimited)).await?;
+        output.stats.add_reason("all rows decide the types; to stop at the LIMIT, declare the columns or select `*`");
+        Ok(output)
+    }
+
+    async fn run_narrowest(self: &Arc<Self>, paths: &Paths<'_>) -> Result<ShardOutput, QueryFailure> {
+        let Paths { shard, task, .. } = *paths;
         let Narrowed { source, note } = paths.narrow().await?;
         let mut output = match task.job {
             Job::Filter { .. } => {
                 let page = Page::new(self.clone(), shard, task.clone());
-                Box::pin(self.read(&paths, source, page)).await?
+                Box::pin(self.read(paths, source, page)).await?
             }
-            Job::Aggregate | Job::Profile => Box::pin(self.fold(&paths, source)).await?,
+            Job::Aggregate | Job::Profile => Box::pin(self.fold(paths, source)).await?,
         };
-        let stats = &mut output.stats;
         if !note.is_empty() {
-            let separator = if stats.source_reason.is_empty() { "" } else { "; " };
-            stats.source_reason = format!("{note}{separator}{}", stats.source_reason);
+            output.stats.add_reason(&note);
         }
         Ok(output)
     }
@@ -312,7 +328,7 @@ impl ShardRunner {
         let fold = Fold::new(self.clone(), shard, task.clone());
         let is_fetched = source.as_ref().is_some_and(|source| matches!(source.rows, Rows::Fetched(_)));
         // A mirror does not keep its rows in scan order, so it has no first rows.
-        if is_fetched || task.plan.row_limit().is_some() || task.plan.key_limit().is_some() {
+        if is_fetched || task.plan.row_limit().is_some() || paths.key_limit.is_some() {
             return self.read(paths, source, fold).await;
         }
         let rows = match from_mirror(shard, barrier, task.plan.clone()).await {
