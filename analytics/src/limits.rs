@@ -26,8 +26,8 @@ pub struct Limits {
 
 impl Limits {
     /// The limits of a query that has `bytes` of memory: `groups_max` is the number of its groups that fit. Texts and
-    /// states that grow, such as those of `top_k`, are not limited: the caller checks
-    /// [`Merger::bytes`](crate::aggregate::Merger::bytes) after each scan.
+    /// states that grow, such as those of `top_k`, are limited by
+    /// [`Executor::with_memory`](crate::executor::Executor::with_memory).
     #[must_use]
     pub fn for_memory(query: &Query, bytes: usize) -> Limits {
         // Kernels keep a group's number in 32 bits.

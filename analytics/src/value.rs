@@ -118,12 +118,15 @@ impl Value {
 
     /// Estimated bytes of memory.
     pub(crate) fn bytes(&self) -> usize {
-        let heap = match self {
+        size_of::<Value>() + self.heap_bytes()
+    }
+
+    pub(crate) fn heap_bytes(&self) -> usize {
+        match self {
             Value::Text(text) => 16 + text.len(),
             Value::List(values) => values.iter().map(Value::bytes).sum(),
             _ => 0,
-        };
-        size_of::<Value>() + heap
+        }
     }
 
     fn rank(&self) -> u8 {

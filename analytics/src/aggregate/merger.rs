@@ -62,10 +62,10 @@ impl State {
             State::Count(_) | State::Whole { .. } | State::Float(_) | State::Moments(_) => 0,
             State::Distinct(Distinct::Exact(hashes)) => tree_bytes(hashes.len(), 8),
             State::Distinct(Distinct::Registers(registers)) => registers.len(),
-            State::Extreme { best, .. } => best.bytes() - size_of::<Value>(),
+            State::Extreme { best, .. } => best.heap_bytes(),
             State::Quantile(quantile) => tree_bytes(quantile.cells.len(), 12),
             State::Top(counts) => {
-                let texts: usize = counts.keys().map(|value| value.bytes() - size_of::<Value>()).sum();
+                let texts: usize = counts.keys().map(Value::heap_bytes).sum();
                 tree_bytes(counts.len(), size_of::<Value>() + 8) + texts
             }
             State::Histogram(histogram) => histogram.counts.len() * 8,
@@ -76,6 +76,6 @@ impl State {
 }
 
 /// The first entry allocates a whole node of eleven.
-fn tree_bytes(entries: usize, entry_bytes: usize) -> usize {
+pub(super) fn tree_bytes(entries: usize, entry_bytes: usize) -> usize {
     if entries == 0 { 0 } else { (entries * TREE_FACTOR).max(11) * entry_bytes }
 }

@@ -13,6 +13,7 @@
 pub(crate) mod call_queue;
 mod cost;
 mod device;
+mod memory;
 #[cfg(test)]
 mod row_tests;
 
@@ -40,6 +41,7 @@ use crate::{
 };
 use cost::CostModel;
 use device::LazyDevice;
+use memory::WorkingMemory;
 use std::{
     sync::{Arc, Mutex, MutexGuard},
     time::Duration,
@@ -113,6 +115,7 @@ pub struct ExecutorStats {
 
 /// Chooses a kernel for each scan and runs it.
 pub struct Executor {
+    memory: WorkingMemory,
     cpu: Cpu,
     device: LazyDevice,
     state: Mutex<State>,
@@ -144,6 +147,9 @@ struct Decision<'a> {
 }
 
 impl Executor {
+    /// A call over at most this many rows never waits for memory.
+    pub const LIGHT_ROWS_MAX: usize = 16;
+
     /// With a CPU and a device that is already open, or the reason why there is none.
     #[must_use]
     pub fn new(cpu: Cpu, device: Result<Arc<dyn Kernel>, String>) -> Executor {
@@ -167,7 +173,12 @@ impl Executor {
     pub fn on_demand(cpu: Cpu, open: impl FnOnce() -> Result<Arc<dyn Kernel>, String> + Send + 'static) -> Executor {
         let mut open = Some(open);
         let once = move || open.take().map_or_else(|| Err("opening the GPU panicked".to_owned()), |open| open());
-        Executor { cpu, device: LazyDevice::new(Box::new(once), None), state: Mutex::default() }
+        Executor {
+            cpu,
+            device: LazyDevice::new(Box::new(once), None),
+            memory: WorkingMemory::unlimited(),
+            state: Mutex::default(),
+        }
     }
 
     /// Like [`Executor::on_demand`], for a process that runs for long. If `open` fails, the reason is logged. Unless
@@ -178,7 +189,19 @@ impl Executor {
         open: impl FnMut() -> Result<Arc<dyn Kernel>, String> + Send + 'static,
         clock: impl Fn() -> Duration + Send + Sync + 'static,
     ) -> Executor {
-        Executor { cpu, device: LazyDevice::new(Box::new(open), Some(Box::new(clock))), state: Mutex::default() }
+        Executor {
+            cpu,
+            device: LazyDevice::new(Box::new(open), Some(Box::new(clock))),
+            memory: WorkingMemory::unlimited(),
+            state: Mutex::default(),
+        }
+    }
+
+    /// Limits the memory of the calls that up to `threads` threads make at once. A call that needs more than its share
+    /// waits for the others to end, and one that needs more than `bytes` fails as in [`Kernel::scan_within`].
+    #[must_use]
+    pub fn with_memory(self, bytes: usize, threads: usize) -> Executor {
+        Executor { memory: WorkingMemory::new(bytes, threads), ..self }
     }
 
     /// With all cores, and a GPU on demand.
@@ -240,7 +263,10 @@ impl Executor {
         limits: &Limits,
         clock: Clock<'_>,
     ) -> Result<(Partial, Explain), ExecuteError> {
-        self.run(Work { query, rows: None, chunks }, choice, clock, |kernel| kernel.scan(query, chunks, limits))
+        self.memory.run(chunks.iter().map(|chunk| chunk.rows()).sum(), |bytes| {
+            let work = Work { query, rows: None, chunks };
+            self.run(work, choice, clock, |kernel| kernel.scan_within(query, chunks, limits, bytes))
+        })
     }
 
     /// Runs a statement over `chunks`, and returns what [`Program::finish`] takes. If it has no aggregates, the kernel
@@ -305,7 +331,8 @@ impl Executor {
             }
         }
         let scanned = clock();
-        let partial = reader.fetch(selections, limits)?;
+        let rows = reader.chunks.iter().map(|chunk| chunk.rows()).sum();
+        let partial = self.memory.run(rows, |bytes| Ok(reader.fetch(selections.clone(), limits, bytes)?))?;
         explain.stages.push(("fetch", clock().saturating_sub(scanned)));
         Ok((partial, explain))
     }

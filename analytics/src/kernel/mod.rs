@@ -92,6 +92,21 @@ pub trait Kernel: Send + Sync {
     /// another kernel.
     fn scan(&self, query: &Query, chunks: &[Arc<Chunk>], limits: &Limits) -> Result<(Partial, Cost), ScanError>;
 
+    /// Like [`Kernel::scan`], with `bytes_max` of memory for each thread. By default only the number of groups counts.
+    ///
+    /// # Errors
+    /// As [`Kernel::scan`]. Too little memory exceeds the limit `memory_max` or `groups_max`.
+    fn scan_within(
+        &self,
+        query: &Query,
+        chunks: &[Arc<Chunk>],
+        limits: &Limits,
+        bytes_max: usize,
+    ) -> Result<(Partial, Cost), ScanError> {
+        let groups_max = limits.groups_max.min(Limits::for_memory(query, bytes_max).groups_max);
+        self.scan(query, chunks, &Limits { groups_max, ..*limits })
+    }
+
     /// For each of `chunks`, the rows that are not deleted and pass the filter.
     ///
     /// With a [`TopN`] it selects at least the top rows of all chunks together, and at most those of each chunk alone.

@@ -15,7 +15,7 @@ use super::{
     program::{COMPUTED_BYTES_MAX, spend_computed_bytes},
 };
 use crate::{
-    aggregate::{Partial, PartialBuilder, State, check_groups},
+    aggregate::{Meter, Partial, PartialBuilder, State, check_groups},
     chunk::{Chunk, Column, Selection},
     kernel::{RowScan, TopN},
     limits::{CHUNK_ROWS, Limits},
@@ -158,11 +158,18 @@ impl<'a> RowReader<'a> {
     }
 
     /// The best of the rows that a kernel selected, each as a group of its own.
-    pub fn fetch(&self, mut selections: Vec<Selection>, limits: &Limits) -> Result<Partial, QueryError> {
+    pub fn fetch(
+        &self,
+        mut selections: Vec<Selection>,
+        limits: &Limits,
+        bytes_max: usize,
+    ) -> Result<Partial, QueryError> {
         check_groups(count(&selections).min(self.program.rows_wanted()), limits)?;
         self.keep_best(&mut selections)?;
         let columns = &self.program.query.groups;
         let mut bytes_left = COMPUTED_BYTES_MAX * self.chunks.len().min(COMPUTED_CHUNKS_MAX);
+        let mut meter = Meter::new(limits, bytes_max);
+        meter.charge(count(&selections) * columns.len() * size_of::<Value>())?;
         let mut cells = vec![Value::Missing; count(&selections) * columns.len()];
         for (position, column) in columns.iter().enumerate() {
             let mut slots = cells.iter_mut().skip(position).step_by(columns.len());
@@ -170,6 +177,7 @@ impl<'a> RowReader<'a> {
                 let mut value = self.column(chunk, *column);
                 for (row, slot) in selected.iter().zip(&mut slots) {
                     *slot = value(row)?;
+                    meter.charge(slot.heap_bytes())?;
                     if *column >= self.program.row_columns.first {
                         spend_computed_bytes(&mut bytes_left, slot)?;
                     }

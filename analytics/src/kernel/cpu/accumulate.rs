@@ -15,9 +15,9 @@ use super::{
     loops,
 };
 use crate::{
-    aggregate::{FloatSum, Moments, Partial, PartialBuilder, State},
+    aggregate::{FloatSum, Meter, Moments, Partial, PartialBuilder, State},
     chunk::{Encoding, Lanes},
-    limits::{CHUNK_ROWS, Limits},
+    limits::CHUNK_ROWS,
     query::{Aggregate, Expr, Function, Query, QueryError},
     value::{Value, ValueType},
 };
@@ -56,7 +56,7 @@ enum Accumulator {
 #[derive(Debug)]
 pub struct GroupAccumulators<'a> {
     query: &'a Query,
-    limits: &'a Limits,
+    pub meter: Meter<'a>,
     copies: usize,
     slots: usize,
     rows: Vec<u64>,
@@ -71,7 +71,7 @@ impl<'a> GroupAccumulators<'a> {
     /// Creates empty accumulators. `dense` is the number of possible groups, if known.
     pub fn new(
         query: &'a Query,
-        limits: &'a Limits,
+        meter: Meter<'a>,
         dense: Option<usize>,
         is_compensated: &[bool],
     ) -> GroupAccumulators<'a> {
@@ -85,16 +85,8 @@ impl<'a> GroupAccumulators<'a> {
             });
         }
         let copies = if is_few { 4 } else { 1 };
-        let mut totals = GroupAccumulators {
-            query,
-            limits,
-            copies,
-            slots: 0,
-            rows: Vec::new(),
-            sums,
-            pairs: Vec::new(),
-            pending: 0,
-        };
+        let mut totals =
+            GroupAccumulators { query, meter, copies, slots: 0, rows: Vec::new(), sums, pairs: Vec::new(), pending: 0 };
         totals.grow(dense.unwrap_or(1));
         totals
     }
@@ -121,7 +113,7 @@ impl<'a> GroupAccumulators<'a> {
         let indices = &*numbers;
         count_into(&mut self.rows, indices);
         for (aggregate, sums) in self.query.aggregates.iter().zip(&mut self.sums) {
-            sums.add(aggregate, batch, Slots { indices, copies }, mask, self.limits)?;
+            sums.add(aggregate, batch, Slots { indices, copies }, mask, &mut self.meter)?;
         }
         Ok(())
     }
@@ -131,7 +123,7 @@ impl<'a> GroupAccumulators<'a> {
         let rows = loops::count(batch.level, mask);
         self.rows[self.copies] += rows;
         for (aggregate, sums) in self.query.aggregates.iter().zip(&mut self.sums) {
-            sums.add_ungrouped(aggregate, batch, Selected { mask, rows }, self.copies, self.limits)?;
+            sums.add_ungrouped(aggregate, batch, Selected { mask, rows }, self.copies, &mut self.meter)?;
         }
         Ok(())
     }
@@ -192,13 +184,13 @@ impl<'a> GroupAccumulators<'a> {
         later.carry();
         add_all(&mut self.rows, &later.rows);
         for (mine, theirs) in self.sums.iter_mut().zip(later.sums) {
-            mine.merge(theirs, self.limits)?;
+            mine.merge(theirs, &mut self.meter)?;
         }
         Ok(())
     }
 
     /// The groups that have rows.
-    pub fn finish(mut self, keys: &GroupKeys, numbering: GroupNumbering<'_>) -> Partial {
+    pub fn finish(mut self, keys: &GroupKeys, numbering: GroupNumbering<'_>) -> Result<Partial, QueryError> {
         self.carry();
         let mut builder = PartialBuilder::default();
         let mut key = Vec::new();
@@ -212,12 +204,13 @@ impl<'a> GroupAccumulators<'a> {
             let states = self.sums.iter_mut().zip(&self.query.aggregates);
             let states = states.map(|(sums, aggregate)| sums.take_state(slot, indices.clone(), rows, aggregate));
             keys.key(slot as u32 - 1, numbering.tables(), &mut key);
+            self.meter.charge(key.iter().map(Value::heap_bytes).sum())?;
             builder.push(key.drain(..), states);
         }
         // The sort needs their memory.
         drop(self);
         drop(numbering);
-        builder.finish()
+        Ok(builder.finish())
     }
 }
 
@@ -288,13 +281,13 @@ impl Accumulator {
         batch: &Batch<'_>,
         slots: Slots<'_>,
         mask: &[u8],
-        limits: &Limits,
+        meter: &mut Meter<'_>,
     ) -> Result<(), QueryError> {
         let Slots { indices, copies } = slots;
         let missing = match self {
             Accumulator::Rows => return Ok(()),
             Accumulator::States(states) => {
-                return add_states(states, aggregate, batch, Some(slots), mask, limits);
+                return add_states(states, aggregate, batch, Some(slots), mask, meter);
             }
             Accumulator::Counts(missing) => {
                 let known = validity_of(&aggregate.arguments[0], batch, mask)?;
@@ -337,12 +330,12 @@ impl Accumulator {
         batch: &Batch<'_>,
         selected: Selected<'_>,
         index: usize,
-        limits: &Limits,
+        meter: &mut Meter<'_>,
     ) -> Result<(), QueryError> {
         let Selected { mask, rows } = selected;
         match self {
             Accumulator::Rows => {}
-            Accumulator::States(states) => return add_states(states, aggregate, batch, None, mask, limits),
+            Accumulator::States(states) => return add_states(states, aggregate, batch, None, mask, meter),
             Accumulator::Counts(missing) => {
                 let known = validity_of(&aggregate.arguments[0], batch, mask)?;
                 let known = known.map_or(rows, |known| loops::count(batch.level, &masked(batch, mask, &known)));
@@ -382,7 +375,7 @@ impl Accumulator {
         Ok(())
     }
 
-    fn merge(&mut self, later: Accumulator, limits: &Limits) -> Result<(), QueryError> {
+    fn merge(&mut self, later: Accumulator, meter: &mut Meter<'_>) -> Result<(), QueryError> {
         match (self, later) {
             (Accumulator::Rows, Accumulator::Rows) => {}
             (Accumulator::Counts(mine), Accumulator::Counts(theirs)) => add_all(mine, &theirs),
@@ -405,7 +398,7 @@ impl Accumulator {
             }
             (Accumulator::States(mine), Accumulator::States(theirs)) => {
                 for (mine, theirs) in mine.iter_mut().zip(&theirs).skip(1) {
-                    mine.merge(theirs, limits)?;
+                    meter.merge(mine, theirs)?;
                 }
             }
             (mine, theirs) => panic!("{mine:?} and {theirs:?} belong to different aggregates"),
@@ -518,7 +511,7 @@ fn add_states(
     batch: &Batch<'_>,
     slots: Option<Slots<'_>>,
     mask: &[u8],
-    limits: &Limits,
+    meter: &mut Meter<'_>,
 ) -> Result<(), QueryError> {
     let selected = || (0..batch.rows).filter(|row| mask[*row] != 0);
     let slot = |row: usize| slots.map_or(1, |Slots { indices, copies }| indices[row] as usize / copies);
@@ -532,14 +525,14 @@ fn add_states(
         for row in selected() {
             let values: Result<Vec<Value>, _> =
                 aggregate.arguments.iter().map(|argument| argument.value(batch.chunk, batch.first + row)).collect();
-            states[slot(row)].add(&values?, limits)?;
+            meter.add(&mut states[slot(row)], &values?)?;
         }
         return Ok(());
     }
     if let (Function::Variance { .. }, None, [(_, numbers)]) = (&aggregate.function, slots, &columns[..]) {
         let is_in = |row: &usize| numbers.known.as_ref().is_none_or(|known| known[*row] != 0);
         let values: Vec<f64> = selected().filter(is_in).map(|row| f64::from_bits(numbers.bits[row])).collect();
-        return states[1].merge(&State::Moments(Moments::of_values(&values)), limits);
+        return meter.merge(&mut states[1], &State::Moments(Moments::of_values(&values)));
     }
     let mut values = Vec::with_capacity(columns.len());
     for row in selected() {
@@ -548,7 +541,7 @@ fn add_states(
             let is_missing = numbers.known.as_ref().is_some_and(|known| known[row] == 0);
             if is_missing { Value::Missing } else { Value::of_pattern(*kind, numbers.bits[row]) }
         }));
-        states[slot(row)].add(&values, limits)?;
+        meter.add(&mut states[slot(row)], &values)?;
     }
     Ok(())
 }

@@ -19,7 +19,7 @@ mod select;
 
 use super::{Cost, Kernel, RowScan, ScanError, pruned};
 use crate::{
-    aggregate::{Partial, State},
+    aggregate::{Meter, Partial, State, group_bytes},
     chunk::{Chunk, Selection},
     limits::Limits,
     query::{Aggregate, Expr, Query, QueryError},
@@ -122,6 +122,16 @@ impl Kernel for Cpu {
     }
 
     fn scan(&self, query: &Query, chunks: &[Arc<Chunk>], limits: &Limits) -> Result<(Partial, Cost), ScanError> {
+        self.scan_within(query, chunks, limits, usize::MAX)
+    }
+
+    fn scan_within(
+        &self,
+        query: &Query,
+        chunks: &[Arc<Chunk>],
+        limits: &Limits,
+        bytes_max: usize,
+    ) -> Result<(Partial, Cost), ScanError> {
         let (read, cost) = pruned(query, chunks);
         let chunks: Vec<&Arc<Chunk>> = read.iter().map(|(chunk, _)| *chunk).collect();
         let is_compensated: Vec<bool> =
@@ -134,8 +144,23 @@ impl Kernel for Cpu {
             span = span.max(read.len().div_ceil(self.threads));
         }
         let spans: Vec<&[ChunkToScan<'_>]> = read.chunks(span).collect();
-        let scan = Scan { query, limits, keys: &keys, is_compensated: &is_compensated, level: self.level };
-        if keys.dense().is_some() {
+        let meter = Meter::new(limits, bytes_max);
+        let group_bytes = group_bytes(query);
+        let scan = Scan {
+            query,
+            limits,
+            meter: &meter,
+            group_bytes,
+            keys: &keys,
+            is_compensated: &is_compensated,
+            level: self.level,
+        };
+        if let Some(groups) = keys.dense() {
+            meter.check(groups * group_bytes)?;
+            if self.threads == 1 {
+                // Each span is merged before the next one takes memory.
+                return Ok((scan.merge_dense(spans.iter().map(|span| scan.span(span)))?, cost));
+            }
             let parts = self.on_threads(&spans, |span| scan.span(span));
             return Ok((scan.merge_dense(parts)?, cost));
         }
@@ -144,6 +169,7 @@ impl Kernel for Cpu {
         for spans in spans.chunks(self.threads) {
             for part in self.on_threads(spans, |span| scan.hashed_span(span)) {
                 partial.merge(part?, limits)?;
+                meter.check(partial.bytes())?;
             }
         }
         Ok((partial, cost))
@@ -180,6 +206,9 @@ impl Cpu {
 struct Scan<'a> {
     query: &'a Query,
     limits: &'a Limits,
+    /// Empty. Each span counts with a copy.
+    meter: &'a Meter<'a>,
+    group_bytes: usize,
     keys: &'a GroupKeys,
     /// For each aggregate.
     is_compensated: &'a [bool],
@@ -189,7 +218,7 @@ struct Scan<'a> {
 impl<'a> Scan<'a> {
     fn span(&self, chunks: &[ChunkToScan<'_>]) -> Result<(GroupAccumulators<'a>, GroupNumbering<'a>), QueryError> {
         let mut numbering = GroupNumbering::new(self.keys);
-        let mut totals = GroupAccumulators::new(self.query, self.limits, self.keys.dense(), self.is_compensated);
+        let mut totals = GroupAccumulators::new(self.query, self.meter.clone(), self.keys.dense(), self.is_compensated);
         let mut numbers = Vec::new();
         let mut mask = Vec::new();
         for (chunk, all_rows_pass) in chunks {
@@ -206,7 +235,9 @@ impl<'a> Scan<'a> {
                     totals.add_ungrouped(&batch, &mask)?;
                     continue;
                 }
+                let groups = numbering.count();
                 numbering.numbers(&batch, &mask, self.limits, &mut numbers)?;
+                totals.meter.charge((numbering.count() - groups) * self.group_bytes)?;
                 totals.grow(numbering.count());
                 totals.add(&batch, &mut numbers, &mask)?;
             }
@@ -217,7 +248,7 @@ impl<'a> Scan<'a> {
 
     fn hashed_span(&self, chunks: &[ChunkToScan<'_>]) -> Result<Partial, QueryError> {
         let (totals, numbering) = self.span(chunks)?;
-        Ok(totals.finish(self.keys, numbering))
+        totals.finish(self.keys, numbering)
     }
 
     /// Runs a fused loop over the chunk if one applies, and returns whether it did.
@@ -252,7 +283,7 @@ impl<'a> Scan<'a> {
     /// Merges the spans' results in order. Returns the error of the first failed span.
     fn merge_dense(
         &self,
-        parts: Vec<Result<(GroupAccumulators<'a>, GroupNumbering<'a>), QueryError>>,
+        parts: impl IntoIterator<Item = Result<(GroupAccumulators<'a>, GroupNumbering<'a>), QueryError>>,
     ) -> Result<Partial, QueryError> {
         let mut whole: Option<(GroupAccumulators<'_>, GroupNumbering<'_>)> = None;
         for part in parts {
@@ -263,7 +294,7 @@ impl<'a> Scan<'a> {
             }
         }
         let Some((totals, numbering)) = whole else { return Ok(Partial::new(self.query)) };
-        let partial = totals.finish(self.keys, numbering);
+        let partial = totals.finish(self.keys, numbering)?;
         crate::aggregate::check_groups(partial.len(), self.limits)?;
         Ok(partial)
     }
@@ -273,7 +304,6 @@ impl<'a> Scan<'a> {
 mod tests {
     use super::*;
     use crate::{
-        aggregate::group_bytes,
         kernel::{Scalar, sample::difference, suite},
         query::Text,
     };

@@ -42,7 +42,7 @@ pub(super) const PAGE_ROWS: usize = 2_048;
 pub(super) const PAGE_BYTES: usize = 1 << 20;
 
 /// Rows and bytes of a short query that cost less to compute than to hand over to the pool.
-const LIGHT_ROWS_MAX: usize = 16;
+const LIGHT_ROWS_MAX: usize = Executor::LIGHT_ROWS_MAX;
 const LIGHT_BYTES_MAX: usize = 16 << 10;
 
 /// Shards of one query that are in flight at once.
@@ -212,7 +212,7 @@ impl ShardRunner {
         Arc::new(ShardRunner {
             config,
             pool,
-            executor,
+            executor: executor.with_memory(config.memory_max as usize, config.threads),
             memory: Budget::new(config.memory_max),
             tasks: Semaphore::new(config.concurrent_max * FAN_OUT),
             scans: Semaphore::new(4 * config.threads),
@@ -263,6 +263,7 @@ impl ShardRunner {
             QueryError::Limit { limit: "groups_max", limit_value, .. } if limit_value < self.config.groups_max => {
                 QueryFailure::memory(self.config.memory_max)
             }
+            QueryError::Limit { limit: "memory_max", .. } => QueryFailure::memory(self.config.memory_max),
             error => error.into(),
         }
     }
