@@ -10,7 +10,7 @@ use super::{
     typing::{Declaration, Evidence},
 };
 use crate::{
-    aggregate::group_bytes,
+    aggregate::{Group, State},
     limits::CHUNK_ROWS,
     logical::LogicalType,
     query::{
@@ -20,7 +20,7 @@ use crate::{
     result::ResultSet,
     schema::{Schema, SchemaError},
     text::quoted,
-    value::ValueType,
+    value::{Value, ValueType},
 };
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -585,9 +585,10 @@ pub(super) fn limit(what: &'static str, limit: &'static str, limit_value: usize)
 }
 
 impl BoundQuery {
-    /// Bytes that each group takes from its first row on.
+    /// Bytes that each [`Group`] takes from its first row on.
     #[must_use]
     pub fn group_bytes(&self) -> usize {
-        group_bytes(self.program.query())
+        let states = self.program.query().aggregates.iter().map(|aggregate| State::new(aggregate).bytes());
+        size_of::<Group>() + self.program.query().groups.len() * size_of::<Value>() + states.sum::<usize>()
     }
 }

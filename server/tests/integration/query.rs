@@ -340,6 +340,10 @@ async fn groups_and_result_rows_are_limited_by_their_bytes() {
     };
     let top = ask("visitor", "LIMIT 2").await.ok();
     assert_eq!(top.json(), json!([{ "k": 7_000_021, "n": 3 }, { "k": 0, "n": 2 }]));
+    // Releases answer this, although its rows are larger than the memory.
+    let columns: Vec<String> = (0..30).map(|n| format!("count(*) + {n} AS c{n}")).collect();
+    let wide = format!("query|SELECT {} FROM visits WHERE id < 1000 GROUP BY id|-q|-o|json", columns.join(", "));
+    assert_eq!(fixture.run(&wide).await.ok().json().as_array().unwrap().len(), 1_000);
     // Too many rows, then too many groups.
     ask("visitor", "").await.refused(&["query.memory_max"]);
     ask("id", "LIMIT 2").await.refused(&["query.memory_max"]);

@@ -120,7 +120,7 @@ pub struct QueryConfig {
     pub concurrent_max: usize,
     /// Bytes that all running queries may hold on this node.
     pub memory_max: u64,
-    /// Groups of one result.
+    /// Groups of one result; `usize::MAX` if only memory limits them.
     pub groups_max: usize,
     /// Bytes of all mirrors on this node.
     pub mirror_bytes_max: u64,
@@ -621,7 +621,10 @@ fn query(read: &Reader<'_>) -> QueryConfig {
         },
         concurrent_max: read.number("query", "concurrent_max") as usize,
         memory_max: read.size("query", "memory_max"),
-        groups_max: read.number("query", "groups_max") as usize,
+        groups_max: match read.number("query", "groups_max") {
+            0 => usize::MAX,
+            groups => groups as usize,
+        },
         mirror_bytes_max: read.size("query", "mirror_bytes_max"),
         replica_timeout: read.duration("query", "replica_timeout"),
         gpu: read.flag("query", "gpu"),

@@ -17,6 +17,7 @@ use kvorum_analytics::{
     ValueType,
     aggregate::{Merger, Partial},
     keyspace::{ColumnType, Plan, Profile, Usage, Warning},
+    limits::Limits,
     query::Rules,
     result::ResultSet,
 };
@@ -205,10 +206,14 @@ fn merge(
     let partial = partial.unwrap_or_else(|| Partial::new(query));
     // The rows take over the partial's reservation.
     let partial_bytes = partial.bytes();
+    // For compatibility, a result within the configured or the released count of groups costs no more than they do.
+    let is_bounded_by_count = runner.config().groups_max < usize::MAX || partial.len() <= Limits::default().groups_max;
+    let charge_max =
+        if is_bounded_by_count { partial_bytes.max(partial.len() * bound.group_bytes()) } else { usize::MAX };
     let mut answer_bytes = 0;
     let answer = bound.program.finish_within(&partial, |bytes| {
-        answer_bytes = bytes;
-        runner.reserve(&mut memory, bytes.max(partial_bytes))
+        answer_bytes = bytes.min(charge_max);
+        runner.reserve(&mut memory, answer_bytes.max(partial_bytes))
     })?;
     drop(partial);
     runner.reserve(&mut memory, answer_bytes)?;
