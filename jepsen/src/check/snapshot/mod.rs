@@ -30,7 +30,7 @@ use std::collections::BTreeMap;
 use writes::{Group, Moment, Writes};
 
 /// The operations that read a whole keyspace.
-const PATHS: [&str; 8] = ["get", "scan", "txn", "aggregate", "mirror", "export", "flight", "watch"];
+const PATHS: [&str; 9] = ["get", "scan", "txn", "aggregate", "mirror", "export", "flight", "flight-sql", "watch"];
 
 fn number(value: &Value, field: &str) -> Option<u64> {
     value.field(field)?.as_int()?.try_into().ok()

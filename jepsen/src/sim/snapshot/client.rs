@@ -280,7 +280,7 @@ impl Client for SimCluster {
             Path::Scan => scan(store, &id).await?,
             Path::Txn => transact(store, &id).await?,
             Path::Aggregate | Path::Mirror => return Box::pin(aggregate(store, Some(id), uses_mirrors)).await,
-            Path::Export | Path::Flight => unreachable!("the simulator has no gRPC"),
+            Path::Export | Path::Flight | Path::FlightSql => unreachable!("the simulator has no gRPC"),
         };
         Ok(View::new(rows, Some(id)))
     }

@@ -124,6 +124,7 @@ impl Path {
             Path::Mirror => "mirror",
             Path::Export => "export",
             Path::Flight => "flight",
+            Path::FlightSql => "flight-sql",
         }
     }
 
@@ -131,7 +132,7 @@ impl Path {
     fn present(self) -> Option<ReadAt> {
         match self {
             Path::Get | Path::Scan | Path::Txn => Some(ReadAt::NewSnapshot),
-            Path::Aggregate | Path::Mirror | Path::Export | Path::Flight => None,
+            Path::Aggregate | Path::Mirror | Path::Export | Path::Flight | Path::FlightSql => None,
         }
     }
 }
@@ -290,7 +291,10 @@ impl<S: Store> Snapshots<S> {
 
     async fn read_any(&self, caller: &mut Caller) {
         let keyspace = *pick(&KEYSPACES, &mut caller.rng);
-        let path = *pick(self.store.paths(keyspace), &mut caller.rng);
+        let mut path = *pick(self.store.paths(keyspace), &mut caller.rng);
+        if path == Path::Flight && caller.rng.random_ratio(1, 2) {
+            path = Path::FlightSql;
+        }
         let drawn = self.moments.lock().draw(&mut caller.rng);
         let present_tenths = if path.present().is_none() { 5 } else { 1 };
         let wants_present = drawn.is_none() || caller.rng.random_ratio(present_tenths, 10);
@@ -374,7 +378,11 @@ impl<S: Store> Workload for Snapshots<S> {
                 retry_finally(began, "setting the history, opening a snapshot or watching").await?;
             }
             for keyspace in KEYSPACES {
-                for path in self.store.paths(keyspace).iter().copied() {
+                let mut paths = self.store.paths(keyspace).to_vec();
+                if paths.contains(&Path::Flight) {
+                    paths.push(Path::FlightSql);
+                }
+                for path in paths {
                     while !self.read(caller, Read { path, keyspace, at: path.present() }, Value::Nil).await {
                         retry_finally(began, &format!("a read of one moment by {}", path.name())).await?;
                     }

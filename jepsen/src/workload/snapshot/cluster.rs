@@ -248,6 +248,18 @@ impl ClusterClient {
         }
         timeout(self.deadline, Box::pin(flight::read(&self.channel, command))).await.map_err(error)?
     }
+
+    async fn flight_sql(&self, keyspace: Sharding, at: Option<ReadAt>) -> Result<View, Failure> {
+        let sql = format!(r#"SELECT _key, sum(_value) FROM "{}" GROUP BY _key"#, name(keyspace));
+        let select = Box::pin(flight::select(&self.channel, sql, at.as_ref().map(at_text)));
+        match timeout(self.deadline, select).await.map_err(error)? {
+            // A release without Flight SQL must still pass the workload.
+            Err(Failure::Error(failed)) if failed.reason.contains("take the tickets from GetFlightInfo") => {
+                self.flight(keyspace, at).await
+            }
+            outcome => outcome,
+        }
+    }
 }
 
 impl super::Client for ClusterClient {
@@ -324,6 +336,7 @@ impl super::Client for ClusterClient {
             Path::Aggregate | Path::Mirror => Box::pin(self.aggregate(keyspace, at)).await,
             Path::Export => Box::pin(self.export(keyspace, at)).await,
             Path::Flight => Box::pin(self.flight(keyspace, at)).await,
+            Path::FlightSql => Box::pin(self.flight_sql(keyspace, at)).await,
         }
     }
 

@@ -1,4 +1,5 @@
-//! Just enough of an Arrow Flight client to read a keyspace part by part, as a data frame library does.
+//! Just enough of an Arrow Flight client to read a keyspace part by part, as a data frame library does, or by a
+//! statement of Flight SQL.
 
 use super::{Failure, Rows, View, number_of};
 use crate::workload::{CallError, txn::text};
@@ -16,6 +17,7 @@ use tonic_prost::ProstCodec;
 
 const GET_FLIGHT_INFO: &str = "/arrow.flight.protocol.FlightService/GetFlightInfo";
 const DO_GET: &str = "/arrow.flight.protocol.FlightService/DoGet";
+const STATEMENT_TYPE: &str = "type.googleapis.com/arrow.flight.protocol.sql.CommandStatementQuery";
 
 /// The kind of a descriptor that has a command.
 const COMMAND: i32 = 2;
@@ -50,6 +52,27 @@ struct Ticket {
 }
 
 #[derive(Clone, Message)]
+struct StatementTicket {
+    #[prost(message, optional, tag = "1")]
+    command: Option<Envelope>,
+}
+
+/// A `google.protobuf.Any`.
+#[derive(Clone, Message)]
+struct Envelope {
+    #[prost(string, tag = "1")]
+    type_url: String,
+    #[prost(message, optional, tag = "2")]
+    value: Option<Statement>,
+}
+
+#[derive(Clone, Message)]
+struct Statement {
+    #[prost(string, tag = "1")]
+    sql: String,
+}
+
+#[derive(Clone, Message)]
 struct Data {
     #[prost(bytes = "vec", tag = "2")]
     header: Vec<u8>,
@@ -78,22 +101,22 @@ fn failure(status: Status) -> Failure {
 async fn call<In: Message + 'static, Out: Message + Default + 'static>(
     channel: &Channel,
     method: &'static str,
-    message: In,
+    request: Request<In>,
 ) -> Result<Vec<Out>, Failure> {
     let mut client = Grpc::new(channel.clone());
     client.ready().await.map_err(error)?;
     let path = PathAndQuery::from_static(method);
-    let replies = client.server_streaming(Request::new(message), path, ProstCodec::default()).await;
+    let replies = client.server_streaming(request, path, ProstCodec::default()).await;
     replies.map_err(failure)?.into_inner().try_collect().await.map_err(failure)
 }
 
 /// Reads what `command` names: raw rows, or the columns `_key` and `_value`.
 pub(super) async fn read(channel: &Channel, command: serde_json::Value) -> Result<View, Failure> {
     let descriptor = Descriptor { kind: COMMAND, command: command.to_string() };
-    let infos: Vec<Info> = call(channel, GET_FLIGHT_INFO, descriptor).await?;
+    let infos: Vec<Info> = call(channel, GET_FLIGHT_INFO, Request::new(descriptor)).await?;
     let mut rows = Rows::new();
     for ticket in infos.into_iter().flat_map(|info| info.endpoints).filter_map(|endpoint| endpoint.ticket) {
-        let messages: Vec<Data> = call(channel, DO_GET, ticket).await?;
+        let messages: Vec<Data> = call(channel, DO_GET, Request::new(ticket)).await?;
         for message in &messages {
             let metadata: serde_json::Value = serde_json::from_str(&message.metadata).unwrap_or_default();
             if metadata["scope"]["across_shards"] == false {
@@ -108,6 +131,28 @@ pub(super) async fn read(channel: &Channel, command: serde_json::Value) -> Resul
     let listed = SnapshotsClient::new(channel.clone()).list_snapshots(ListSnapshotsRequest::default()).await;
     listed.map_err(failure)?;
     Ok(View::new(rows, None))
+}
+
+/// Runs a statement that gives keys and numbers. Its ticket is the command itself, so one call is enough.
+pub(super) async fn select(channel: &Channel, sql: String, at: Option<String>) -> Result<View, Failure> {
+    let command = Some(Envelope { type_url: STATEMENT_TYPE.to_owned(), value: Some(Statement { sql }) });
+    let mut request = Request::new(StatementTicket { command });
+    if let Some(at) = at {
+        request.metadata_mut().insert("kvorum-at", at.parse().map_err(|_| error("the moment is not ASCII"))?);
+    }
+    let stream = ipc_stream(call(channel, DO_GET, request).await?);
+    let reader = StreamReader::try_new(&stream[..], None).map_err(error)?;
+    let schema = reader.schema();
+    let scope = schema.metadata().get("kvorum.scope").ok_or_else(|| error("the schema has no scope"))?;
+    let scope: serde_json::Value = serde_json::from_str(scope).map_err(error)?;
+    if scope["across_shards"] == false {
+        return Err(Failure::PerShard(scope.to_string()));
+    }
+    let mut rows = Rows::new();
+    for batch in reader {
+        add_rows(&batch.map_err(error)?, &mut rows).ok_or_else(|| error("a batch has other columns"))?;
+    }
+    Ok(View::new(rows, scope["snapshot"].as_str().and_then(|id| id.parse().ok())))
 }
 
 fn ipc_stream(messages: Vec<Data>) -> Vec<u8> {

@@ -53,6 +53,8 @@ pub enum Path {
     Mirror,
     Export,
     Flight,
+    /// A statement over Flight SQL. It takes half of the turns of [`Path::Flight`].
+    FlightSql,
 }
 
 /// A read of the workload's rows.
