@@ -84,13 +84,20 @@ pub fn arrow_array<'a>(logical: LogicalType, values: impl Iterator<Item = &'a Va
     }
 }
 
+/// A column of JSON documents, with a type that holds them all.
+struct Documents<'a> {
+    kind: DocumentType,
+    texts: Vec<Option<&'a str>>,
+    array_bytes: usize,
+}
+
 impl ResultSet {
     /// Writes an Arrow IPC stream of one batch.
     ///
     /// # Errors
     /// If writing fails.
     pub fn write_arrow(&self, out: impl Write) -> Result<(), ArrowError> {
-        let batch = self.batch();
+        let batch = self.batch_of((0..self.names.len()).map(|column| self.array(column)).collect());
         let mut writer = StreamWriter::try_new(out, &batch.schema())?;
         if batch.num_columns() > 0 {
             writer.write(&batch)?;
@@ -99,52 +106,65 @@ impl ResultSet {
         Ok(())
     }
 
-    /// All rows, with documents and lists as JSON text.
-    #[must_use]
-    pub fn batch(&self) -> RecordBatch {
-        self.batch_of(|column| self.array(column))
-    }
-
     /// All rows, with documents and lists as Arrow lists and structs, whose types follow from the values.
-    #[must_use]
-    pub fn nested_batch(&self) -> RecordBatch {
-        self.batch_of(|column| self.nested_array(column).unwrap_or_else(|| self.array(column)))
+    ///
+    /// Structs can be much larger than their text, so `reserve` gets the bytes of all columns of documents so far,
+    /// before each is built.
+    ///
+    /// # Errors
+    /// That of `reserve`.
+    pub fn nested_batch<E>(&self, mut reserve: impl FnMut(usize) -> Result<(), E>) -> Result<RecordBatch, E> {
+        let mut columns = Vec::new();
+        let mut bytes = 0;
+        for column in 0..self.names.len() {
+            let values: Vec<&Value> = self.rows.iter().map(|row| &row[column]).collect();
+            columns.push(match self.documents(column, &values) {
+                Some(documents) => {
+                    bytes += documents.array_bytes;
+                    reserve(bytes)?;
+                    documents.kind.array(&documents.texts)
+                }
+                None => aggregate_lists(&values).unwrap_or_else(|| self.array(column)),
+            });
+        }
+        Ok(self.batch_of(columns))
     }
 
-    fn batch_of(&self, array: impl Fn(usize) -> ArrayRef) -> RecordBatch {
-        let columns: Vec<ArrayRef> = (0..self.names.len()).map(array).collect();
+    fn batch_of(&self, columns: Vec<ArrayRef>) -> RecordBatch {
         let fields: Vec<Field> = self.names.iter().zip(&columns).map(|(name, array)| field_of(name, array)).collect();
         let options = RecordBatchOptions::new().with_row_count(Some(self.rows.len()));
         RecordBatch::try_new_with_options(Arc::new(Schema::new(fields)), columns, &options)
             .expect("the schema follows the arrays")
     }
 
-    /// `None` if the column has neither lists nor structs.
-    fn nested_array(&self, column: usize) -> Option<ArrayRef> {
-        let values: Vec<&Value> = self.rows.iter().map(|row| &row[column]).collect();
-        let lists = aggregate_lists(&values);
-        if lists.is_some() || self.types[column] != Some(LogicalType::Json) {
-            return lists;
+    /// `None` unless the `values` of the column are documents that become lists or structs.
+    fn documents<'a>(&self, column: usize, values: &[&'a Value]) -> Option<Documents<'a>> {
+        if self.types[column] != Some(LogicalType::Json) {
+            return None;
         }
         let mut kind = DocumentType::default();
-        let mut documents: Vec<Option<&str>> = Vec::new();
+        let mut texts: Vec<Option<&str>> = Vec::new();
         let mut text_bytes = SLOT_BYTES * values.len();
-        for value in values {
+        for &value in values {
             match value {
                 Value::Text(text) => {
                     kind.widen(text);
                     text_bytes += text.len();
-                    documents.push(Some(text));
+                    texts.push(Some(text));
                 }
-                Value::Missing => documents.push(None),
+                Value::Missing => texts.push(None),
                 _ => return None,
             }
         }
-        let mut room = (GROWTH_MAX * text_bytes).clamp(NESTED_BYTES_ALLOWED / self.names.len(), i32::MAX as usize);
-        for document in &documents {
-            room = room.checked_sub(kind.array_bytes(*document)?)?;
+        let bytes_max = (GROWTH_MAX * text_bytes).clamp(NESTED_BYTES_ALLOWED / self.names.len(), i32::MAX as usize);
+        let mut array_bytes = 0;
+        for text in &texts {
+            array_bytes += kind.array_bytes(*text)?;
+            if array_bytes > bytes_max {
+                return None;
+            }
         }
-        kind.is_nested().then(|| kind.array(&documents))
+        kind.is_nested().then_some(Documents { kind, texts, array_bytes })
     }
 
     fn array(&self, column: usize) -> ArrayRef {
@@ -236,12 +256,12 @@ mod tests {
         let names = ["document", "text", "histogram", "top_k", "correlation"].map(str::to_owned).to_vec();
         let types = vec![Some(LogicalType::Json), Some(LogicalType::Text), None, None, None];
         let result = ResultSet::of_rows(names, vec![row, vec![Value::Missing; 5]]).with_types(types);
-        let batch = result.nested_batch();
+        let batch = result.nested_batch(|_| Ok::<(), ()>(())).unwrap();
         let types: Vec<String> = batch.columns().iter().map(|array| array.data_type().to_string()).collect();
         let top_k = r#"List(Struct("value": Utf8, "count": Int64))"#;
         assert_eq!(types, [r#"Struct("ids": List(Int64))"#, "Utf8", "List(Int64)", top_k, "List(List(Float64))"]);
         assert!(batch.columns().iter().all(|array| array.is_valid(0) && array.is_null(1)));
-        assert!(result.batch().columns().iter().all(|array| *array.data_type() == DataType::Utf8));
+        assert!((0..5).all(|column| *result.array(column).data_type() == DataType::Utf8));
     }
 
     #[test]
@@ -249,7 +269,8 @@ mod tests {
         let is_nested = |rows: usize| {
             let rows = (0..rows).map(|row| vec![Value::Text(format!(r#"{{"{}":1}}"#, row % 500).into())]);
             let result = ResultSet::of_rows(vec!["map".to_owned()], rows.collect());
-            result.with_types(vec![Some(LogicalType::Json)]).nested_batch().column(0).data_type().is_nested()
+            let batch = result.with_types(vec![Some(LogicalType::Json)]).nested_batch(|_| Ok::<(), ()>(()));
+            batch.unwrap().column(0).data_type().is_nested()
         };
         assert!(is_nested(500));
         assert!(!is_nested(20_000));

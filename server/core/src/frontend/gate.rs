@@ -82,6 +82,18 @@ pub struct Pass {
 }
 
 impl Pass {
+    /// Authorizes and audits what a request finds that it needs only after its admission.
+    ///
+    /// # Errors
+    /// A grant is missing.
+    pub fn authorize(&self, authorizer: &Authorizer<'_>, intent: Intent<'_>) -> Result<(), Denial> {
+        authorize(authorizer, intent)?;
+        if authorizer.audits_data() {
+            audit(authorizer, intent);
+        }
+        Ok(())
+    }
+
     /// Releases the node's capacity, for a scan that is not read, or a request that goes on at another node. The
     /// forwarder has limits of its own.
     pub fn release_permit(&mut self) {

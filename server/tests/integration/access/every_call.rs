@@ -223,7 +223,7 @@ pub(super) fn exchange(body: frame::Body) -> Vec<u8> {
 }
 
 /// A protobuf field of bytes.
-fn field(tag: u32, bytes: impl Into<Vec<u8>>) -> Vec<u8> {
+pub(super) fn field(tag: u32, bytes: impl Into<Vec<u8>>) -> Vec<u8> {
     let mut message = Vec::new();
     prost::encoding::bytes::encode(tag, &bytes.into(), &mut message);
     message

@@ -3,6 +3,7 @@
 mod consumers;
 mod credentials;
 mod every_call;
+mod flight_sql;
 mod locks;
 mod quotas;
 mod revocation;

@@ -1,6 +1,7 @@
 //! Runs the commands of Flight SQL: statements through the query coordinator, and metadata from the routing table.
 //!
-//! **Invariant.** A keyspace is read, or named in a reply, only for a caller that may read all of it.
+//! **Invariant.** A keyspace is read, or named in a reply, only for a caller that may read all of it. A command
+//! is admitted once, however many keyspaces it reads.
 
 use super::{
     Command, catalog,
@@ -18,18 +19,19 @@ use crate::{
 };
 use arrow_array::RecordBatch;
 use arrow_schema::Schema;
-use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use kvorum_api::{ReadAt, Refused, Retry, proto::QueryParameter, zone::LOCAL_QUORUM_LEVEL};
 use kvorum_server_core::{
     access::{Caller, Need},
     error::Error,
-    frontend::{Locality, RequestHeader, convert::from_proto},
+    frontend::{Intent, Locality, RequestHeader, convert::from_proto},
     services::query::{
-        Queries, QueryCall, QueryFailure, Replies, STAR_SAMPLE, SqlRequest,
+        Queries, QueryFailure, Replies, Reservation, STAR_SAMPLE, SqlRequest,
+        coordinator::AggregateResult,
         isolation::Scope,
         parse::{self, Target},
         select, send,
+        shard::ShardRunner,
     },
 };
 use std::sync::Arc;
@@ -78,18 +80,19 @@ impl Execution {
     async fn start(self, command: Command, purpose: Purpose) -> Result<Replies<FlightData>, Error> {
         let batch = match command {
             Command::Statement(handle) => return self.statement(handle, purpose).await,
-            Command::Tables(filter) => self.tables(filter).await?,
+            Command::Tables(filter) if filter.includes_columns => return self.tables_with_columns(&filter, purpose),
+            Command::Tables(filter) => catalog::tables(self.table_names(&filter)?, None),
             Command::Catalogs => catalog::catalogs(),
             Command::Schemas(filter) => catalog::schemas(&filter),
             Command::TableTypes => catalog::table_types(),
             Command::ServerInfo(filter) => catalog::server_info(&filter.codes),
         };
-        Ok(replies_of(batch.schema_ref(), [ipc::batch_message(&batch)], purpose))
+        Ok(stream::iter(messages_of(&batch, purpose)).map(Ok).boxed())
     }
 
     async fn statement(&self, handle: Handle, purpose: Purpose) -> Result<Replies<FlightData>, Error> {
-        // Only the text names the keyspace, so it is parsed in a slot that authorizes nothing.
-        let parsing = self.queries.admit(&self.caller, QUERY_NAME, None)?;
+        // Only the text names the keyspace, so the grant is checked after the admission.
+        let pass = self.queries.admit(&self.caller, QUERY_NAME, None)?;
         let mut request = SqlRequest { statement: handle.sql, ..self.template.clone() };
         for json in handle.parameters {
             request.parameters.push(QueryParameter { name: String::new(), json });
@@ -98,37 +101,27 @@ impl Execution {
         let now = self.queries.frontend.node.stamp();
         let job = move || (parse::target(&request.statement, &request.parameters, now), request);
         let (target, request) = pool.run(job).await;
-        match target? {
-            Target::Keyspace(keyspace) => {
-                drop(parsing);
-                self.query(&keyspace, request, purpose)
-            }
-            Target::Constant(rows) => {
-                let warnings = rows.warnings().iter().map(ToString::to_string).collect();
-                let result = pool.run(move || ArrowResult::new(&rows, warnings, scope_json(Scope::Whole))).await?;
-                let schema = result.schema.clone();
-                Ok(replies_of(&schema, result, purpose))
-            }
+        let target = target?;
+        if let Target::Keyspace(keyspace) = &target {
+            pass.authorize(&self.caller.authorizer()?, Intent::Stream(Need::read(keyspace, &[])))?;
         }
+        Ok(self.queries.start_admitted(pass, QUERY_NAME, self.template.header.timeout, move |queries, sender| {
+            Box::pin(send_result(queries, target, request, purpose, sender))
+        }))
     }
 
-    fn query(&self, keyspace: &str, mut request: SqlRequest, purpose: Purpose) -> Result<Replies<FlightData>, Error> {
-        request.header.keyspace = keyspace.to_owned();
-        let timeout = request.header.timeout;
-        let call = QueryCall { caller: &self.caller, name: QUERY_NAME, need: Need::read(keyspace, &[]), timeout };
-        self.queries.start(call, move |queries, sender| Box::pin(send_result(queries, request, purpose, sender)))
-    }
-
-    async fn tables(&self, filter: TableFilter) -> Result<RecordBatch, Error> {
-        let names = self.table_names(&filter)?;
-        if !filter.includes_columns {
-            return Ok(catalog::tables(names, None));
-        }
-        let mut schemas = Vec::new();
+    /// The columns are those that `DESCRIBE` lists, and come from the first rows.
+    fn tables_with_columns(&self, filter: &TableFilter, purpose: Purpose) -> Result<Replies<FlightData>, Error> {
+        let pass = self.queries.admit(&self.caller, QUERY_NAME, None)?;
+        let names = if purpose == Purpose::Rows { self.table_names(filter)? } else { Vec::new() };
+        let authorizer = self.caller.authorizer()?;
         for name in &names {
-            schemas.push(self.table_schema(name).await?);
+            pass.authorize(&authorizer, Intent::Subscription(Need::read(name, &[])))?;
         }
-        Ok(catalog::tables(names, Some(schemas)))
+        let sample = SqlRequest { statement: STAR_SAMPLE.to_owned(), ..self.template.clone() };
+        Ok(self.queries.start_admitted(pass, QUERY_NAME, self.template.header.timeout, move |queries, sender| {
+            Box::pin(send_tables(queries, names, sample, purpose, sender))
+        }))
     }
 
     fn table_names(&self, filter: &TableFilter) -> Result<Vec<String>, Error> {
@@ -139,45 +132,95 @@ impl Execution {
         names.retain(|name| authorizer.allows(Need::read(name, &[])));
         Ok(names)
     }
-
-    /// The columns that `DESCRIBE` lists.
-    async fn table_schema(&self, keyspace: &str) -> Result<Bytes, Error> {
-        let request = SqlRequest { statement: STAR_SAMPLE.to_owned(), ..self.template.clone() };
-        let mut replies = self.query(keyspace, request, Purpose::Schema)?;
-        let mut message = FlightData::default();
-        while let Some(reply) = replies.next().await {
-            message = match reply {
-                Ok(schema) => schema,
-                // A keyspace that cannot be queried, or was just dropped, must not hide the others.
-                Err(error) if error.retry() == Retry::Never => {
-                    let mut schema = Schema::empty();
-                    schema.metadata.insert(WARNINGS_KEY.to_owned(), serde_json::json!([error.message()]).to_string());
-                    ipc::schema_message(&schema)
-                }
-                Err(error) => return Err(error),
-            };
-        }
-        Ok(ipc::schema_bytes(&message))
-    }
 }
 
-/// The stream of a small result.
-fn replies_of(schema: &Schema, batches: impl IntoIterator<Item = FlightData>, purpose: Purpose) -> Replies<FlightData> {
-    let mut messages = vec![ipc::schema_message(schema)];
+fn messages_of(batch: &RecordBatch, purpose: Purpose) -> Vec<FlightData> {
+    let mut messages = vec![ipc::schema_message(batch.schema_ref())];
     if purpose == Purpose::Rows {
-        messages.extend(batches);
+        messages.push(ipc::batch_message(batch));
     }
-    stream::iter(messages).map(Ok).boxed()
+    messages
+}
+
+async fn send_tables(
+    queries: Arc<Queries>,
+    names: Vec<String>,
+    sample: SqlRequest,
+    purpose: Purpose,
+    sender: Sender<FlightData>,
+) -> Result<(), QueryFailure> {
+    let mut schemas = Vec::new();
+    let mut memory = queries.runner.memory().reservation();
+    let mut bytes = 0;
+    for name in &names {
+        let schema = match Box::pin(evaluate(queries.clone(), Target::Keyspace(name.clone()), sample.clone())).await {
+            Ok((result, _)) => result.schema,
+            // A keyspace that cannot be queried, or was just dropped, must not hide the others.
+            Err(failure) if Error::from(failure.clone()).retry() == Retry::Never => {
+                let mut schema = Schema::empty();
+                schema.metadata.insert(WARNINGS_KEY.to_owned(), serde_json::json!([failure.to_string()]).to_string());
+                schema
+            }
+            Err(failure) => return Err(failure),
+        };
+        let encoded = ipc::schema_bytes(&ipc::schema_message(&schema));
+        bytes += encoded.len();
+        queries.runner.reserve(&mut memory, bytes)?;
+        schemas.push(encoded);
+    }
+    let messages = messages_of(&catalog::tables(names, Some(schemas)), purpose);
+    for message in messages {
+        send(&sender, message).await;
+    }
+    Ok(())
 }
 
 async fn send_result(
     queries: Arc<Queries>,
+    target: Target,
     request: SqlRequest,
     purpose: Purpose,
     sender: Sender<FlightData>,
 ) -> Result<(), QueryFailure> {
-    let (selected, scope) = select(queries.clone(), request).await?;
-    let runner = &queries.runner;
+    let (mut result, _memory) = Box::pin(evaluate(queries.clone(), target, request)).await?;
+    send(&sender, ipc::schema_message(&result.schema)).await;
+    if purpose == Purpose::Schema {
+        return Ok(());
+    }
+    loop {
+        let message;
+        (message, result) = queries.runner.pool().run(move || (result.next(), result)).await;
+        match message {
+            Some(message) => send(&sender, message).await,
+            None => break,
+        }
+    }
+    // One row can be the whole result, so it stays accounted for until the connection has taken the last message.
+    let _ = sender.reserve_many(sender.max_capacity()).await;
+    Ok(())
+}
+
+async fn evaluate(
+    queries: Arc<Queries>,
+    target: Target,
+    mut request: SqlRequest,
+) -> Result<(ArrowResult, Reservation), QueryFailure> {
+    let (selected, scope) = match target {
+        Target::Keyspace(keyspace) => {
+            request.header.keyspace = keyspace;
+            select(queries.clone(), request).await?
+        }
+        Target::Constant(rows) => (AggregateResult::constant(&queries.runner, rows), Scope::Whole),
+    };
+    let runner = queries.runner.clone();
+    queries.runner.pool().run(move || encode(&runner, selected, scope)).await
+}
+
+fn encode(
+    runner: &ShardRunner,
+    selected: AggregateResult,
+    scope: Scope,
+) -> Result<(ArrowResult, Reservation), QueryFailure> {
     // A data frame shows no warning, so an estimate would pass for the exact value.
     if let Some(aggregate) = selected.estimates.first() {
         let max = runner.config().memory_max;
@@ -188,25 +231,12 @@ async fn send_result(
         );
         return Err(QueryFailure::Limit { message, limit: "query.memory_max".to_owned(), max: Some(max) });
     }
-    let encode = move || {
-        let warnings = selected.notices.warnings.iter().map(ToString::to_string).collect();
-        let result = ArrowResult::new(&selected.answer, warnings, scope_json(scope));
-        // With its reservation, which that of the arrays replaces.
-        drop(selected);
-        result
-    };
-    let mut result = runner.pool().run(encode).await?;
-    let _memory = runner.reservation(result.memory_bytes())?;
-    send(&sender, ipc::schema_message(&result.schema)).await;
-    if purpose == Purpose::Schema {
-        return Ok(());
-    }
-    loop {
-        let message;
-        (message, result) = runner.pool().run(move || (result.next(), result)).await;
-        match message {
-            Some(message) => send(&sender, message).await,
-            None => return Ok(()),
-        }
-    }
+    let warnings = selected.notices.warnings.iter().map(ToString::to_string).collect();
+    let mut memory = runner.memory().reservation();
+    let reserve = |bytes| runner.reserve(&mut memory, bytes);
+    let result = ArrowResult::new(&selected.answer, warnings, scope_json(scope), reserve)?;
+    // Frees the reservation of the rows too.
+    drop(selected);
+    runner.reserve(&mut memory, result.memory_bytes())?;
+    Ok((result, memory))
 }

@@ -26,10 +26,16 @@ pub struct ArrowResult {
 }
 
 impl ArrowResult {
-    /// Needs the pool.
-    pub fn new(rows: &ResultSet, warnings: Vec<String>, scope: serde_json::Value) -> Result<Self, QueryFailure> {
+    /// Needs the pool. `reserve` gets about how many bytes the arrays take, before they grow to that.
+    pub fn new(
+        rows: &ResultSet,
+        warnings: Vec<String>,
+        scope: serde_json::Value,
+        mut reserve: impl FnMut(usize) -> Result<(), QueryFailure>,
+    ) -> Result<Self, QueryFailure> {
         let sizes: Vec<usize> = rows.rows().iter().map(|row| bytes_of(row)).collect();
-        if sizes.iter().sum::<usize>() > RESULT_BYTES_MAX {
+        let flat_bytes: usize = sizes.iter().sum();
+        if flat_bytes > RESULT_BYTES_MAX {
             return Err(QueryFailure::Limit {
                 message: format!(
                     "the result exceeds result_bytes_max ({RESULT_BYTES_MAX}): add a LIMIT, or select less"
@@ -38,7 +44,8 @@ impl ArrowResult {
                 max: Some(RESULT_BYTES_MAX as u64),
             });
         }
-        let batch = rows.nested_batch();
+        reserve(flat_bytes)?;
+        let batch = rows.nested_batch(|nested_bytes| reserve(flat_bytes + nested_bytes))?;
         let mut schema = Schema::clone(batch.schema_ref());
         schema.metadata.insert(WARNINGS_KEY.to_owned(), serde_json::Value::from(warnings).to_string());
         schema.metadata.insert(SCOPE_KEY.to_owned(), scope.to_string());
@@ -80,4 +87,18 @@ fn bytes_of(values: &[Value]) -> usize {
         _ => 8,
     };
     values.iter().map(bytes).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn result_over_a_gibibyte_is_refused_before_it_is_built() {
+        // The rows share one text.
+        let row = vec![Value::Text("x".repeat(1 << 20).into())];
+        let rows = ResultSet::of_rows(vec!["text".to_owned()], vec![row; 1 << 10]);
+        let result = ArrowResult::new(&rows, Vec::new(), serde_json::Value::Null, |_| panic!("memory was reserved"));
+        assert!(matches!(result, Err(QueryFailure::Limit { limit, .. }) if limit == "result_bytes_max"));
+    }
 }

@@ -29,7 +29,7 @@ impl Budget {
     }
 
     /// An empty reservation.
-    pub(super) fn reservation(self: &Arc<Self>) -> Reservation {
+    pub fn reservation(self: &Arc<Self>) -> Reservation {
         Reservation { budget: self.clone(), bytes: 0 }
     }
 }

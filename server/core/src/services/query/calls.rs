@@ -203,7 +203,22 @@ impl Queries {
         F: Future<Output = Result<(), QueryFailure>> + Send + 'static,
     {
         let pass = self.admit(call.caller, call.name, Some(Intent::Stream(call.need)))?;
-        Ok(self.spawn(Some(Coordination { name: call.name, _pass: pass }), call.timeout, work))
+        Ok(self.start_admitted(pass, call.name, call.timeout, work))
+    }
+
+    /// As [`Queries::start`], with a pass from [`Queries::admit`] that has authorized all that `work` reads.
+    pub fn start_admitted<T, F>(
+        self: &Arc<Self>,
+        pass: Pass,
+        name: &'static str,
+        timeout: Option<Duration>,
+        work: impl FnOnce(Arc<Queries>, Sender<T>) -> F,
+    ) -> Replies<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<(), QueryFailure>> + Send + 'static,
+    {
+        self.spawn(Some(Coordination { name, _pass: pass }), timeout, work)
     }
 
     /// Completes once an unread query must give up its slot. It cannot pause as a scan does, because only the slots

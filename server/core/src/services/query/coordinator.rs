@@ -237,7 +237,7 @@ fn merge(
 
 impl AggregateResult {
     /// The result of a statement that reads no shard.
-    pub(super) fn constant(runner: &ShardRunner, answer: ResultSet) -> AggregateResult {
+    pub fn constant(runner: &ShardRunner, answer: ResultSet) -> AggregateResult {
         let notices = Notices { warnings: answer.warnings().to_vec(), ..Notices::default() };
         AggregateResult {
             answer,

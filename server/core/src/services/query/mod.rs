@@ -30,7 +30,7 @@ mod sink;
 mod spans;
 pub mod wire;
 
-pub use budget::Budget;
+pub use budget::{Budget, Reservation};
 pub use calls::{NO_AGGREGATES, QueryCall, QueryOptions, Replies, STAR_SAMPLE, SqlRequest, need_of, select, send};
 pub use error::QueryFailure;
 pub use pool::Pool;

@@ -234,20 +234,13 @@ impl ShardRunner {
         &self.memory
     }
 
-    /// Takes `bytes` of that memory until the result is dropped.
-    pub fn reservation(&self, bytes: usize) -> Result<Reservation, QueryFailure> {
-        let mut reservation = self.memory.reservation();
-        self.reserve(&mut reservation, bytes)?;
-        Ok(reservation)
-    }
-
     /// The kernels, and the GPU if there is one.
     pub fn executor(&self) -> &Executor {
         &self.executor
     }
 
     /// Resizes a reservation of query memory.
-    pub(super) fn reserve(&self, reservation: &mut Reservation, bytes: usize) -> Result<(), QueryFailure> {
+    pub fn reserve(&self, reservation: &mut Reservation, bytes: usize) -> Result<(), QueryFailure> {
         if reservation.resize(bytes as u64) { Ok(()) } else { Err(QueryFailure::memory(self.config.memory_max)) }
     }
 
