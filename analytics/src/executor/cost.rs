@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   cpu      bytes / (rate of a thread × threads)
-//!   device   waiting + compilation + launch + bytes to and from it / transfer rate + bytes / device rate
+//!   device   waiting + compilation + launches + bytes to and from it / transfer rate + bytes / device rate
 //! ```
 //!
 //! Compilation and uploads are amortized over the scans that need them (see [`Forecast`]). The device's initial rates
@@ -26,6 +26,9 @@ const SLOWDOWN_MAX: f64 = 16.0;
 
 /// By how much each scan moves the device's estimates back towards their initial values.
 const RELAXATION: f64 = 1.01;
+
+/// The assumed cost of a launch that the host does not wait for, relative to [`Rates::launch`].
+const EXTRA_LAUNCH_SHARE: f64 = 0.25;
 
 /// Throughputs in bytes per second, and the launch overhead.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -96,11 +99,16 @@ impl Default for CostModel {
 }
 
 impl CostModel {
+    fn launches(&self, forecast: &Forecast) -> Duration {
+        self.rates.launch.mul_f64(1.0 + EXTRA_LAUNCH_SHARE * forecast.extra_launches as f64)
+    }
+
     pub fn estimate(&self, bytes: u64, forecast: &Forecast, threads: usize) -> Estimate {
         let moved = forecast.upload_bytes_amortized + forecast.download_bytes;
-        let mut estimate = self.rates.estimate(bytes, moved, threads);
+        let rates = Rates { launch: self.launches(forecast), ..self.rates };
+        let mut estimate = rates.estimate(bytes, moved, threads);
         // The requests ahead are probably other shards of the same query, of about the same size.
-        estimate.device += self.rates.estimate(bytes, 0, threads).device * forecast.requests_ahead;
+        estimate.device += rates.estimate(bytes, 0, threads).device * forecast.requests_ahead;
         estimate.device += self.compile.mul_f64(forecast.compilations_amortized + f64::from(forecast.is_compiling));
         estimate
     }
@@ -114,9 +122,10 @@ impl CostModel {
         if forecast.is_compiling || took.is_zero() {
             return;
         }
+        let launches = self.launches(forecast);
         let rates = &mut self.rates;
         let moved = forecast.upload_bytes + forecast.download_bytes;
-        let terms = [rates.launch.as_secs_f64(), moved as f64 / rates.transfer, bytes as f64 / rates.device];
+        let terms = [launches.as_secs_f64(), moved as f64 / rates.transfer, bytes as f64 / rates.device];
         let expected: f64 = terms.iter().sum();
         let requests = f64::from(forecast.requests_ahead + 1);
         if forecast.compilations > 0 {
@@ -222,6 +231,17 @@ mod tests {
                 assert!((ratio - 1.0).abs() < 0.05, "{model:?}");
             }
         }
+    }
+
+    #[test]
+    fn launches_of_a_top_n_count_and_do_not_distort_the_time_of_one() {
+        let mut model = CostModel::default();
+        let top = Forecast { extra_launches: 10, ..Forecast::default() };
+        assert!(model.estimate(1 << 20, &Forecast::default(), 2).is_device_faster());
+        let estimate = model.estimate(1 << 20, &top, 2);
+        assert!(!estimate.is_device_faster());
+        model.observe_device(1 << 20, &top, estimate.device);
+        assert!(model.rates.launch.abs_diff(Rates::default().launch) < Duration::from_micros(1), "{model:?}");
     }
 
     #[test]

@@ -33,7 +33,7 @@ use crate::{
     limits::Limits,
     query::{
         Program, Query, QueryError,
-        rows::{DeferredColumn, KernelInput, RowReader},
+        rows::{DeferredColumn, KernelInput, RowReader, cpu_steps, deferred_key},
     },
     result::ResultSet,
     schema::Schema,
@@ -136,6 +136,12 @@ struct Work<'a> {
     /// Set if it selects rows. Then `query` only gives the filter and the columns.
     rows: Option<&'a RowScan>,
     chunks: &'a [Arc<Chunk>],
+}
+
+impl Work<'_> {
+    fn selects_all(&self) -> bool {
+        self.rows.is_some_and(|scan| scan.filter.is_none() && scan.top.is_none())
+    }
 }
 
 /// The kernel to try first, and why.
@@ -282,14 +288,14 @@ impl Executor {
         limits: &Limits,
         clock: Clock<'_>,
     ) -> Result<(Partial, Explain), ExecuteError> {
-        if program.selects_rows() {
-            return self.execute_rows(RowReader::new(program, chunks), choice, limits, clock);
+        let (partial, mut explain) = self.execute_reader(RowReader::new(program, chunks), choice, limits, clock)?;
+        if let Some(note) = note_of(&cpu_steps(program, None)) {
+            explain.reason = format!("{}; {note}", explain.reason);
         }
-        let prepared = chunks.iter().map(|chunk| program.prepare(chunk)).collect::<Result<Vec<_>, _>>()?;
-        self.execute_partial(&prepared, program.query(), choice, limits, clock)
+        Ok((partial, explain))
     }
 
-    /// As [`Executor::execute_program`], over rows of a keyspace.
+    /// As [`Executor::execute_program`], over rows of a keyspace. [`describe_cpu_steps`] names what no kernel ran.
     ///
     /// # Errors
     /// As [`Executor::execute`].
@@ -301,34 +307,28 @@ impl Executor {
         limits: &Limits,
         clock: Clock<'_>,
     ) -> Result<(Partial, Explain), ExecuteError> {
-        let program = &bound.program;
-        let Some(index) = view.key_column().filter(|key| program.selects_rows() && !program.filters_by(*key)) else {
-            return self.execute_program(program, &view.chunks(&bound.kinds), choice, limits, clock);
-        };
-        // Building the key column sorts all keys, which takes far longer than the scan.
-        let chunks = view.without_column(index).chunks(&bound.kinds);
-        let read = |chunk: usize, row: usize| Value::Text(view.key(chunk, row, &mut String::new()).into());
-        let deferred = Some(DeferredColumn { index, read: &read });
-        self.execute_rows(RowReader { program, chunks: &chunks, deferred }, choice, limits, clock)
+        with_reader(bound, view, |reader| self.execute_reader(reader, choice, limits, clock))
     }
 
-    fn execute_rows(
+    fn execute_reader(
         &self,
         reader: RowReader<'_>,
         choice: KernelChoice,
         limits: &Limits,
         clock: Clock<'_>,
     ) -> Result<(Partial, Explain), ExecuteError> {
-        let KernelInput { scan, chunks, omitted } = reader.kernel_input()?;
+        let program = reader.program;
+        if !program.selects_rows() {
+            let prepared = reader.chunks.iter().map(|chunk| program.prepare(chunk)).collect::<Result<Vec<_>, _>>()?;
+            return self.execute_partial(&prepared, program.query(), choice, limits, clock);
+        }
+        let KernelInput { scan, chunks } = reader.kernel_input()?;
         let query = scan.as_query();
         let work = Work { query: &query, rows: Some(&scan), chunks: &chunks };
         let (selections, mut explain) = self.run(work, choice, clock, |kernel| kernel.select_rows(&scan, &chunks))?;
-        for part in omitted {
-            if choice == KernelChoice::Cuda {
-                explain.fallbacks.push(format!("cuda: no kernel for {part}"));
-            } else {
-                explain.reason.push_str(&format!("; {part} ran on the CPU"));
-            }
+        if choice == KernelChoice::Cuda && work.selects_all() {
+            let steps = cpu_steps(program, reader.deferred.map(|deferred| deferred.index));
+            explain.fallbacks.extend(steps.iter().map(|step| format!("cuda: no kernel for {step}")));
         }
         let scanned = clock();
         let rows = reader.chunks.iter().map(|chunk| chunk.rows()).sum();
@@ -337,8 +337,41 @@ impl Executor {
         Ok((partial, explain))
     }
 
-    /// Chooses a kernel, passes it to `call`, and records what that took.
+    /// Runs and counts one scan.
     fn run<T>(
+        &self,
+        work: Work<'_>,
+        choice: KernelChoice,
+        clock: Clock<'_>,
+        call: impl Fn(&dyn Kernel) -> Result<(T, Cost), ScanError>,
+    ) -> Result<(T, Explain), ExecuteError> {
+        let (output, explain) = self.dispatch(work, choice, clock, call)?;
+        if explain.executor == "cuda" {
+            self.state().stats.device_scans += 1;
+        } else {
+            self.state().stats.cpu_scans += 1;
+        }
+        Ok((output, explain))
+    }
+
+    /// Like `run`, but returns `None` instead of scanning on the CPU.
+    fn run_on_device<T>(
+        &self,
+        work: Work<'_>,
+        choice: KernelChoice,
+        clock: Clock<'_>,
+        call: impl Fn(&dyn Kernel) -> Result<(T, Cost), ScanError>,
+    ) -> Result<(Option<T>, Explain), ExecuteError> {
+        let (output, explain) = self.dispatch(work, choice, clock, |kernel| match kernel.name() {
+            "cuda" => call(kernel).map(|(output, cost)| (Some(output), cost)),
+            _ => Ok((None, Cost::default())),
+        })?;
+        self.state().stats.device_scans += u64::from(output.is_some());
+        Ok((output, explain))
+    }
+
+    /// Chooses a kernel, passes it to `call`, and records what that took.
+    fn dispatch<T>(
         &self,
         work: Work<'_>,
         choice: KernelChoice,
@@ -358,13 +391,12 @@ impl Executor {
             ("cpu", None) => state.model.rates.observe(executor, (cost.bytes, 0), took, self.cpu.threads()),
             _ => {}
         }
-        *(if executor == "cuda" { &mut state.stats.device_scans } else { &mut state.stats.cpu_scans }) += 1;
         let stages = vec![("choose", chosen.saturating_sub(start)), ("scan", took)];
         Ok((output, Explain { executor, reason, cost, stages, fallbacks }))
     }
 
     fn choose(&self, work: Work<'_>, choice: KernelChoice) -> Result<Decision<'_>, ExecuteError> {
-        let selects_all = work.rows.is_some_and(|scan| scan.filter.is_none() && scan.top.is_none());
+        let selects_all = work.selects_all();
         let kernel: &dyn Kernel = match choice {
             KernelChoice::Auto if selects_all => &self.cpu,
             KernelChoice::Auto => return Ok(self.choose_by_cost(work)),
@@ -452,6 +484,26 @@ impl Executor {
         }
         unreachable!("the scalar kernel runs last and supports every query")
     }
+}
+
+/// Names the steps of a query that run row by row on the CPU whichever kernel is chosen, if it has any.
+#[must_use]
+pub fn describe_cpu_steps(bound: &BoundQuery, view: &View) -> Option<String> {
+    note_of(&cpu_steps(&bound.program, view.key_column()))
+}
+
+fn note_of(steps: &[&str]) -> Option<String> {
+    if steps.is_empty() { None } else { Some(format!("row by row on the CPU: {}", steps.join(", "))) }
+}
+
+fn with_reader<T>(bound: &BoundQuery, view: &View, call: impl FnOnce(RowReader<'_>) -> T) -> T {
+    let program = &bound.program;
+    let Some(index) = deferred_key(program, view.key_column()) else {
+        return call(RowReader::new(program, &view.chunks(&bound.kinds)));
+    };
+    let chunks = view.without_column(index).chunks(&bound.kinds);
+    let read = |chunk: usize, row: usize| Value::Text(view.key(chunk, row, &mut String::new()).into());
+    call(RowReader { program, chunks: &chunks, deferred: Some(DeferredColumn { index, read: &read }) })
 }
 
 /// A kernel that makes no forecast is charged its full upload.

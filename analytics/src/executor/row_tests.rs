@@ -45,7 +45,19 @@ fn on_cpu(table: &Table, text: &str, groups_max: usize) -> Result<(Partial, Expl
 fn every_kernel_returns_the_rows_of_a_full_sort() {
     const FILTERS: [&str; 7] =
         ["n >= 0", "few = 1", "x > 0 or wide < 0", "name like 'N1%'", "lower(name) < 'n2'", "_key like '%1'", "n < 0"];
-    const KEYS: [&str; 9] = ["n", "few", "wide", "x", "name", "_key", "x * few", "lower(name)", "length(_key)"];
+    const KEYS: [&str; 11] = [
+        "cast(few as decimal(9, 2))",
+        "cast(wide as decimal(38, 2))",
+        "n",
+        "few",
+        "wide",
+        "x",
+        "name",
+        "_key",
+        "x * few",
+        "lower(name)",
+        "length(_key)",
+    ];
     const ORDERS: [&str; 4] = ["", "desc", "nulls first", "desc nulls first"];
     #[cfg(feature = "gpu")]
     let device = crate::kernel::cuda::Emulator::new(16 << 20).open_device();
@@ -99,6 +111,42 @@ fn only_fetched_rows_count_against_the_limit() {
     on_cpu(&table, "select n from ks order by few limit 5", 5).unwrap();
     let error = on_cpu(&table, "select n from ks order by few limit 6", 5).unwrap_err();
     assert!(error.to_string().contains("groups_max"), "{error}");
+}
+
+#[test]
+fn steps_that_no_kernel_runs_are_named() {
+    let table = table();
+    for (text, steps) in [
+        ("select _key, lower(name) from ks where n > 1 order by n limit 1", None),
+        ("select sum(n) from ks where n > 1", None),
+        ("select n from ks where lower(name) < 'n2'", Some("a filter with computed values")),
+        ("select sum(n) from ks where lower(name) < 'n2'", Some("a filter with computed values")),
+        ("select sum(n) from ks group by lower(name)", Some("computed groups or arguments")),
+        ("select n from ks order by _key limit 1", Some("ranking by `_key` or a computed value")),
+        ("select max(_key) from ks", Some("reading `_key`")),
+    ] {
+        let (bound, view) = bind(&table, text);
+        assert_eq!(describe_cpu_steps(&bound, &view), note_of(steps.as_slice()), "{text}");
+    }
+}
+
+#[test]
+fn each_chunk_may_compute_as_many_bytes_as_a_refusal_quotes() {
+    // Each row computes 64,000 bytes.
+    let value = json!({"text": "x".repeat(1_000)}).to_string();
+    let text = format!("select replace(text, 'x', '{}') from ks", "y".repeat(64));
+    let mut table = Table::new(None, 1);
+    let mut fetch = |rows: std::ops::Range<u32>| {
+        for row in rows {
+            table.put(row.to_string().as_bytes(), value.as_bytes(), None);
+        }
+        table.settle(0);
+        on_cpu(&table, &text, 10_000).map(|(partial, _)| partial.len())
+    };
+    assert_eq!(fetch(0..200).unwrap(), 200);
+    assert_eq!(fetch(200..2_200).unwrap(), 2_200);
+    let error = fetch(2_200..4_400).unwrap_err();
+    assert!(matches!(error, ExecuteError::Query(QueryError::Limit { limit_value, .. }) if limit_value == 128 << 20));
 }
 
 #[test]

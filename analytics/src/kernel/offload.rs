@@ -74,6 +74,8 @@ pub struct Forecast {
     pub upload_bytes_amortized: u64,
     /// Bytes of output to read back.
     pub download_bytes: u64,
+    /// Launches after the first.
+    pub extra_launches: usize,
     /// Kernels to compile.
     pub compilations: u32,
     /// The same, amortized.

@@ -23,9 +23,6 @@ use crate::{
 };
 use std::{cmp::Ordering, sync::Arc};
 
-/// The rows of one fetch may compute as many bytes as this many chunks.
-const COMPUTED_CHUNKS_MAX: usize = 4;
-
 /// A column that is costly to build. It is null in the chunks, and is read one row at a time.
 #[derive(Clone, Copy)]
 pub struct DeferredColumn<'a> {
@@ -38,8 +35,6 @@ pub struct DeferredColumn<'a> {
 pub struct KernelInput {
     pub scan: RowScan,
     pub chunks: Vec<Arc<Chunk>>,
-    /// The parts of the query that no kernel runs.
-    pub omitted: Vec<&'static str>,
 }
 
 /// Reads the stored and computed values of a program's rows.
@@ -58,11 +53,10 @@ impl<'a> RowReader<'a> {
 
     pub fn kernel_input(&self) -> Result<KernelInput, QueryError> {
         let program = self.program;
-        let mut scan = RowScan::new(program.query.filter.clone(), None);
+        let top = kernel_top(program, self.deferred.map(|deferred| deferred.index));
+        let mut scan = RowScan::new(program.query.filter.clone(), top);
         let mut chunks = self.chunks.to_vec();
-        let mut omitted = Vec::new();
-        if !program.filter_columns().into_iter().all(|column| self.is_stored(column)) {
-            omitted.push("a filter with computed values");
+        if has_computed_filter(program) {
             scan.filter = None;
             for chunk in &mut chunks {
                 let mut rejected = Selection::all(chunk.rows());
@@ -70,33 +64,7 @@ impl<'a> RowReader<'a> {
                 *chunk = Arc::new(Chunk::clone(chunk).with_deleted(Some(Arc::new(rejected))));
             }
         }
-        if (1..usize::MAX).contains(&program.rows_wanted()) && !program.order.is_empty() {
-            scan.top = self.sort_keys().first().copied().filter(|key| self.is_stored(key.column));
-            if scan.top.is_none() {
-                omitted.push("ranking by `_key` or a computed value");
-            }
-        }
-        Ok(KernelInput { scan, chunks, omitted })
-    }
-
-    fn is_stored(&self, column: usize) -> bool {
-        column < self.program.row_columns.first && self.deferred.is_none_or(|deferred| deferred.index != column)
-    }
-
-    /// Those of `ORDER BY`, and then the column that identifies a row.
-    fn sort_keys(&self) -> Vec<TopN> {
-        let columns = &self.program.query.groups;
-        let rows = self.program.rows_wanted();
-        let mut keys = Vec::new();
-        for key in &self.program.order {
-            // Any other key is the constant null.
-            if let Expr::Column { index, .. } = key.expr {
-                let column = columns[index];
-                keys.push(TopN { column, rows, is_descending: key.is_descending, nulls_first: key.nulls_first });
-            }
-        }
-        keys.push(TopN::new(columns[0], rows));
-        keys
+        Ok(KernelInput { scan, chunks })
     }
 
     /// Narrows `selections`, one for each chunk, to the rows within `OFFSET` and `LIMIT`.
@@ -109,7 +77,7 @@ impl<'a> RowReader<'a> {
             selections.iter_mut().for_each(|rows| rows.words_mut().fill(0));
         }
         let mut tied = selections.to_vec();
-        for key in self.sort_keys() {
+        for key in sort_keys(self.program) {
             if count(&tied) <= wanted {
                 break;
             }
@@ -167,7 +135,7 @@ impl<'a> RowReader<'a> {
         check_groups(count(&selections).min(self.program.rows_wanted()), limits)?;
         self.keep_best(&mut selections)?;
         let columns = &self.program.query.groups;
-        let mut bytes_left = COMPUTED_BYTES_MAX * self.chunks.len().min(COMPUTED_CHUNKS_MAX);
+        let mut bytes_left = vec![COMPUTED_BYTES_MAX; self.chunks.len()];
         let mut meter = Meter::new(limits, bytes_max);
         meter.charge(count(&selections) * columns.len() * size_of::<Value>())?;
         let mut cells = vec![Value::Missing; count(&selections) * columns.len()];
@@ -179,7 +147,7 @@ impl<'a> RowReader<'a> {
                     *slot = value(row)?;
                     meter.charge(slot.heap_bytes())?;
                     if *column >= self.program.row_columns.first {
-                        spend_computed_bytes(&mut bytes_left, slot)?;
+                        spend_computed_bytes(&mut bytes_left[chunk], slot)?;
                     }
                 }
             }
@@ -232,6 +200,64 @@ impl<'a> RowReader<'a> {
             _ => value,
         })
     }
+}
+
+/// Those of `ORDER BY`, and then the column that identifies a row.
+fn sort_keys(program: &Program) -> Vec<TopN> {
+    let columns = &program.query.groups;
+    let rows = program.rows_wanted();
+    let mut keys = Vec::new();
+    for key in &program.order {
+        // Any other key is the constant null.
+        if let Expr::Column { index, .. } = key.expr {
+            let column = columns[index];
+            keys.push(TopN { column, rows, is_descending: key.is_descending, nulls_first: key.nulls_first });
+        }
+    }
+    keys.push(TopN::new(columns[0], rows));
+    keys
+}
+
+/// Whether it has both `ORDER BY` and `LIMIT`.
+pub fn is_top_n(program: &Program) -> bool {
+    (1..usize::MAX).contains(&program.rows_wanted()) && !program.order.is_empty()
+}
+
+/// The first sort key of a top-N, if a kernel can read it.
+fn kernel_top(program: &Program, deferred: Option<usize>) -> Option<TopN> {
+    let first = sort_keys(program)[0];
+    let is_stored = first.column < program.row_columns.first && deferred != Some(first.column);
+    if is_top_n(program) && is_stored { Some(first) } else { None }
+}
+
+fn has_computed_filter(program: &Program) -> bool {
+    program.filter_columns().iter().any(|column| *column >= program.row_columns.first)
+}
+
+/// The key column, unless a kernel needs it. Building it sorts all keys, which takes far longer than a scan.
+pub fn deferred_key(program: &Program, key_column: Option<usize>) -> Option<usize> {
+    key_column.filter(|key| program.selects_rows && !program.filters_by(*key))
+}
+
+/// What the CPU does row by row whichever kernel runs, apart from breaking ties and fetching.
+pub fn cpu_steps(program: &Program, key_column: Option<usize>) -> Vec<&'static str> {
+    let deferred = deferred_key(program, key_column);
+    let mut steps = Vec::new();
+    if deferred != key_column {
+        steps.push("reading `_key`");
+    }
+    if has_computed_filter(program) {
+        steps.push("a filter with computed values");
+    }
+    let filtered = program.filter_columns();
+    let is_computed = |column: &usize| *column >= program.row_columns.first && !filtered.contains(column);
+    if !program.selects_rows && program.query.columns().iter().any(is_computed) {
+        steps.push("computed groups or arguments");
+    }
+    if program.selects_rows && is_top_n(program) && kernel_top(program, deferred).is_none() {
+        steps.push("ranking by `_key` or a computed value");
+    }
+    steps
 }
 
 fn count(selections: &[Selection]) -> usize {

@@ -516,7 +516,9 @@ impl Offload for Cuda {
         self.shared.check().map_err(Unsupported::Device)?;
         let (chunks, _) = chunks_to_read(&scan.as_query(), chunks);
         let plan = SelectPlan::new(scan, &chunks, self.target)?;
-        self.forecast_plan(&plan.filter, plan.ranking_kernel(), plan.output_words() as u64 * 8)
+        let mut forecast = self.forecast_plan(&plan.filter, plan.ranking_kernel(), plan.output_words() as u64 * 8)?;
+        forecast.extra_launches = plan.ranking_launches();
+        Ok(forecast)
     }
 
     fn record_cpu_scan(&self, query: &Query, chunks: &[Arc<Chunk>]) {

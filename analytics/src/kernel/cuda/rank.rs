@@ -72,6 +72,11 @@ impl Ranking {
         Some(Ranking { shifts, is_by_chunk, constants })
     }
 
+    /// One launch clears the counts, one counts each digit, and one applies the last.
+    pub fn launches(&self) -> usize {
+        self.shifts.len() + 2
+    }
+
     fn round_words(&self, chunks: usize) -> usize {
         if self.is_by_chunk { ROUND_WORDS * chunks } else { ROUND_WORDS }
     }

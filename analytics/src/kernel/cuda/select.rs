@@ -46,6 +46,10 @@ impl SelectPlan {
         self.ranking.is_some().then_some(&RANK)
     }
 
+    pub fn ranking_launches(&self) -> usize {
+        self.ranking.as_ref().map_or(0, Ranking::launches)
+    }
+
     pub fn output_words(&self) -> usize {
         HEADER.len() + self.filter.chunks.len() * self.bitmap_words
     }

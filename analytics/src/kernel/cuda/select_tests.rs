@@ -48,6 +48,7 @@ fn only_the_top_rows_of_all_chunks_remain_and_a_repeat_uploads_little() {
     assert_eq!(selected(&cuda, &scan, &chunks), expected[..10]);
     let warm = cuda.forecast_rows(&scan, &chunks).unwrap();
     assert_eq!((warm.upload_bytes, warm.compilations), (0, 0));
+    assert!(warm.extra_launches >= 3, "{warm:?}");
     assert_eq!(warm.download_bytes, 16 + 3 * CHUNK_ROWS as u64 / 8);
     let uploaded = cuda.stats().uploaded_bytes;
     assert_eq!(selected(&cuda, &scan, &chunks), expected[..10]);

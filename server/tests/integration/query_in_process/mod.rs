@@ -351,15 +351,16 @@ async fn device_gets_a_shard_in_one_call_and_the_cpu_in_pieces() {
     tasks.spawn(fixture.mirror.clone().run());
     fixture.ready().await;
     let scans = async |choice| {
-        assert!(fixture.sum("case when a > 9 then a end", choice, (10..ROWS).sum()).await.is_mirror);
+        let report = fixture.sum("case when a > 9 then a end", choice, (10..ROWS).sum()).await;
+        assert!(report.is_mirror && report.source_reason.contains("row by row on the CPU: computed"), "{report:?}");
         assert_eq!(fixture.runner.memory().used(), 0);
         let stats = fixture.runner.executor().stats();
         (stats.device_scans, stats.cpu_scans)
     };
     assert_eq!(scans(KernelChoice::Cuda).await, (1, 0));
     emulator.lose_device();
-    assert_eq!(scans(KernelChoice::Cuda).await, (1, 1), "the CPU repeats the call");
-    assert_eq!(scans(KernelChoice::Auto).await, (1, 3));
+    assert_eq!(scans(KernelChoice::Cuda).await, (1, 2), "the CPU repeats the call in pieces");
+    assert_eq!(scans(KernelChoice::Auto).await, (1, 4));
 }
 
 #[tokio::test(start_paused = true)]

@@ -118,11 +118,11 @@ pub struct ShardStats {
     pub is_mirror: bool,
     /// Otherwise, how the rows were found.
     pub path: AccessPath,
-    /// Which index was used, or why an index or the mirror was not; empty if there is none.
+    /// Which index was used, or why an index or the mirror was not; then what ran outside `executor`. May be empty.
     pub source_reason: String,
     /// Live rows that were examined, selected or not.
     pub rows: u64,
-    /// The kernel that ran last; empty if none did.
+    /// The kernel that read the most rows; empty if none ran.
     pub executor: String,
     /// Why other kernels did not answer.
     pub fallbacks: Vec<String>,
@@ -143,8 +143,8 @@ impl ShardStats {
         if self.is_mirror { "mirror" } else { self.path.word() }
     }
 
-    fn add_reason(&mut self, reason: &str) {
-        let separator = if self.source_reason.is_empty() { "" } else { "; " };
+    pub(super) fn add_reason(&mut self, reason: &str) {
+        let separator = if reason.is_empty() || self.source_reason.is_empty() { "" } else { "; " };
         self.source_reason = format!("{reason}{separator}{}", self.source_reason);
     }
 }
@@ -311,9 +311,7 @@ impl ShardRunner {
             }
             Job::Aggregate | Job::Profile => Box::pin(self.fold(paths, source)).await?,
         };
-        if !note.is_empty() {
-            output.stats.add_reason(&note);
-        }
+        output.stats.add_reason(&note);
         Ok(output)
     }
 
@@ -329,14 +327,14 @@ impl ShardRunner {
             Ok(rows) => rows,
             Err(reason) => {
                 let mut output = self.read(paths, source, fold).await?;
-                output.stats.source_reason = reason;
+                output.stats.add_reason(&reason);
                 return Ok(output);
             }
         };
         let has_many_candidates = source.is_some_and(|source| source.path == AccessPath::Index);
         let mut output = self.fold_mirror(rows, fold, task.plan.rows_per_call()).await?;
         if has_many_candidates {
-            "it finds so many rows that the mirror is faster".clone_into(&mut output.stats.source_reason);
+            output.stats.add_reason("it finds so many rows that the mirror is faster");
         }
         Ok(output)
     }

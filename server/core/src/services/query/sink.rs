@@ -14,14 +14,14 @@ use crate::frontend::convert::to_proto;
 use bytes::Bytes;
 use kvorum_analytics::{
     aggregate::Merger,
-    executor::{CallQueue, ExecuteError, KernelChoice},
+    executor::{CallQueue, ExecuteError, KernelChoice, describe_cpu_steps},
     keyspace::{Batch, ColumnType, Profile, Projection, View},
     limits::{CHUNK_ROWS, Limits},
     query::QueryError,
 };
 use kvorum_api::{Receipt, Sharding, proto};
 use kvorum_storage::cp_shard::Row;
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 use tokio::time::Instant;
 
 /// Decoded columns that a scan holds before it runs the kernel.
@@ -60,6 +60,8 @@ pub struct Fold {
     /// After an error only types are counted: the error may be due to wrong types.
     error: Option<QueryError>,
     stats: ShardStats,
+    /// The rows that each kernel has read.
+    kernels: BTreeMap<&'static str, u64>,
     memory: Reservation,
 }
 
@@ -68,8 +70,23 @@ impl Fold {
         let sharding = shard.sharding;
         let keys = shard.keys.clone();
         let memory = runner.memory().reservation();
-        let (batch, profile, kinds, limits, queue, merger, error, stats) = Default::default();
-        Fold { runner, task, sharding, keys, batch, profile, kinds, limits, queue, merger, error, stats, memory }
+        let (batch, profile, kinds, limits, queue, merger, error, stats, kernels) = Default::default();
+        Fold {
+            runner,
+            task,
+            sharding,
+            keys,
+            batch,
+            profile,
+            kinds,
+            limits,
+            queue,
+            merger,
+            error,
+            stats,
+            kernels,
+            memory,
+        }
     }
 
     /// Adds a piece of a mirror's view. It may only be queued: see [`Fold::is_call_due`].
@@ -122,6 +139,9 @@ impl Fold {
             self.kinds = self.task.plan.types(&self.profile, &self.task.kinds);
         }
         if self.task.job == Job::Aggregate && self.error.is_none() && profile.rows > 0 {
+            if is_first && let Ok(bound) = self.task.plan.bind_types(&self.kinds) {
+                self.stats.add_reason(&describe_cpu_steps(&bound, view).unwrap_or_default());
+            }
             self.error = aggregate(self, view).err();
         }
         self.reserve()
@@ -141,14 +161,9 @@ impl Fold {
 
     /// Adds the rows that the views of a mirror lacked.
     pub fn add_overlay(&mut self, mut overlay: Overlay) -> Result<(), QueryFailure> {
-        // The report names the kernel that did the bulk of the work.
-        let executor = self.stats.executor.clone();
         while let Some(view) = overlay.next_view(&self.task.plan)? {
             self.stats.rows += view.rows() as u64;
             self.add(&view)?;
-        }
-        if !executor.is_empty() {
-            self.stats.executor = executor;
         }
         Ok(())
     }
@@ -175,7 +190,7 @@ impl Fold {
                 }
             }
         };
-        explain.executor.clone_into(&mut self.stats.executor);
+        *self.kernels.entry(explain.executor).or_default() += explain.cost.rows;
         for fallback in explain.fallbacks {
             note(&mut self.stats.fallbacks, fallback);
         }
@@ -222,7 +237,14 @@ impl Sink for Fold {
         Ok(is_end || (only_types && self.task.plan.is_resolved_by(&self.profile)))
     }
 
-    fn finish(self, receipt: Receipt) -> Result<ShardOutput, QueryFailure> {
+    fn finish(mut self, receipt: Receipt) -> Result<ShardOutput, QueryFailure> {
+        let busiest = self.kernels.iter().max_by_key(|(_, rows)| **rows).map_or("", |(name, _)| *name);
+        busiest.clone_into(&mut self.stats.executor);
+        for (name, rows) in &self.kernels {
+            if *name != busiest && *rows > 0 {
+                self.stats.add_reason(&format!("{name} read {rows} of the rows"));
+            }
+        }
         let payload = match self.error.map_or_else(|| self.merger.finish(&self.limits), Err) {
             Ok(partial) => partial.map_or(Payload::None, Payload::Partial),
             Err(error) => Payload::Failed(self.runner.explain(error)),
