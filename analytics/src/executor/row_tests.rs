@@ -18,7 +18,7 @@ fn table() -> Table {
         let x = [Some(-0.0), Some(0.0), Some(0.5), Some(-2.25), Some(1e300), Some(5e-324), None][random % 7];
         let name = [Some(format!("N{}", random % 23)), Some("é".to_owned()), None][random % 3].clone();
         let value = json!({"n": row, "few": few, "wide": wide, "x": x, "name": name});
-        table.put(format!("k{}", row * 7 % 280).as_bytes(), value.to_string().as_bytes(), None);
+        table.put(format!("k{}", row * 9 % 280).as_bytes(), value.to_string().as_bytes(), None);
         if row % 100 == 99 {
             table.settle(0);
         }
