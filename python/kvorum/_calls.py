@@ -233,7 +233,7 @@ class Client(Resource[_native.Client]):
         splits = {"split": split, "split_size": split_size, "keep_together": keep_together}
         zones = {"regions": list(regions.items()) if regions else [], "leader_zone": leader_zone, "leaders": leaders}
         levels = {"read_level": read_level or "", "write_ack": write_ack or "", "write_order": write_order}
-        arguments = {**spec, **more, **splits, **zones, **levels, "zone_replicas": by_zone}
+        arguments: dict[str, object] = {**spec, **more, **splits, **zones, **levels, "zone_replicas": by_zone}
         return self._native.create_keyspace(name, arguments)
 
     def _drop_keyspace(self, name: str) -> Op[None]:
