@@ -82,6 +82,8 @@ features! {
 
     /// An older build takes every shard that a recovery lists for a Raft group, and drops lost AP replicas unasked.
     ApRecovery = 6, "recovery of ap shards that begin empty";
+    /// So that a new keyspace does not depend on which build leads the metadata group.
+    AutoLeaders = 6, "`auto` as the default for the leaders of new keyspaces";
     Conversions = 6, "conversions and read-only keyspaces";
     CursorShards = 6, "backup cursors that name their shard";
     DeclinedTransfers = 6, "append replies that decline leader transfers";
