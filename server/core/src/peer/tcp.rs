@@ -19,11 +19,16 @@ use super::{
     inbound::FRAME_BYTES_MAX,
 };
 use crate::tls::Protocol;
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use futures::{Stream, StreamExt as _, stream};
-use kvorum_api::proto::LaneFrame;
+use kvorum_api::proto::{LaneCall, LaneFrame};
 use prost::Message as _;
-use std::{future::poll_fn, io, pin::pin, time::Duration};
+use std::{
+    future::poll_fn,
+    io::{self, IoSlice},
+    pin::pin,
+    time::Duration,
+};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::TcpStream,
@@ -40,8 +45,18 @@ pub const SILENCE_MAX: Duration = Duration::from_secs(8);
 /// Timeout for writing [`WRITE_BYTES`]. It is long because a busy peer pauses reading.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Bytes per write.
+/// Bytes between two flushes.
 const WRITE_BYTES: usize = 128 << 10;
+
+/// A frame up to this size is copied into a buffer that the connection keeps. A larger one is written vectored.
+const COPIED_BYTES_MAX: usize = 16 << 10;
+
+/// The protobuf keys of `LaneFrame.calls` and `LaneCall.envelope`.
+const CALL_KEY: u8 = 0x0a;
+const ENVELOPE_KEY: u8 = 0x12;
+
+/// Three keys, an id and two lengths.
+const CALL_HEADER_BYTES_MAX: usize = 23;
 
 /// Initial size of the read buffer.
 const READ_BYTES: usize = 32 << 10;
@@ -79,16 +94,57 @@ pub(super) async fn exchange_preambles(
 /// An I/O error, or the peer stopped reading.
 pub async fn send(frames: impl Stream<Item = LaneFrame>, mut socket: impl AsyncWrite + Unpin) -> io::Result<()> {
     let mut frames = pin!(frames);
+    let mut buffer = Vec::new();
     while let Some(frame) = timeout(KEEPALIVE, frames.next()).await.unwrap_or_else(|_| Some(LaneFrame::default())) {
         let length = frame.encoded_len();
-        let mut bytes = Vec::with_capacity(size_of::<u32>() + length);
-        bytes.extend((length as u32).to_be_bytes());
-        frame.encode(&mut bytes).expect("a vector grows");
-        for piece in bytes.chunks(WRITE_BYTES) {
-            timeout(WRITE_TIMEOUT, write(&mut socket, piece)).await??;
+        if length <= COPIED_BYTES_MAX {
+            buffer.clear();
+            buffer.extend((length as u32).to_be_bytes());
+            frame.encode(&mut buffer).expect("a vector grows");
+            timeout(WRITE_TIMEOUT, write(&mut socket, &buffer)).await??;
+        } else {
+            let chunks = encode_chunks(frame);
+            let mut slices: Vec<_> = chunks.iter().map(|chunk| IoSlice::new(chunk)).collect();
+            let mut unsent = &mut slices[..];
+            while !unsent.is_empty() {
+                timeout(WRITE_TIMEOUT, write_slices(&mut socket, &mut unsent)).await??;
+            }
         }
     }
     Ok(())
+}
+
+/// The length and the protobuf encoding of a frame with calls, as chunks that share the memory of its envelopes.
+fn encode_chunks(frame: LaneFrame) -> Vec<Bytes> {
+    let mut chunks = Vec::with_capacity(2 * frame.calls.len());
+    let mut header = BytesMut::with_capacity(size_of::<u32>() + CALL_HEADER_BYTES_MAX * frame.calls.len());
+    header.extend_from_slice(&(frame.encoded_len() as u32).to_be_bytes());
+    for call in frame.calls {
+        header.extend_from_slice(&[CALL_KEY]);
+        prost::encode_length_delimiter(call.encoded_len(), &mut header).expect("the buffer grows");
+        LaneCall { id: call.id, envelope: Bytes::new() }.encode(&mut header).expect("the buffer grows");
+        if !call.envelope.is_empty() {
+            header.extend_from_slice(&[ENVELOPE_KEY]);
+            prost::encode_length_delimiter(call.envelope.len(), &mut header).expect("the buffer grows");
+        }
+        chunks.push(header.split().freeze());
+        chunks.push(call.envelope);
+    }
+    chunks
+}
+
+/// Writes and flushes at least [`WRITE_BYTES`] of `unsent`, or all of it, and advances it.
+async fn write_slices(socket: &mut (impl AsyncWrite + Unpin), unsent: &mut &mut [IoSlice<'_>]) -> io::Result<()> {
+    let mut total = 0;
+    while total < WRITE_BYTES && !unsent.is_empty() {
+        let written = socket.write_vectored(unsent).await?;
+        if written == 0 {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
+        IoSlice::advance_slices(unsent, written);
+        total += written;
+    }
+    socket.flush().await
 }
 
 /// Flushes, since TLS keeps what the socket does not take at once.
@@ -162,8 +218,10 @@ impl<S: AsyncRead + Unpin, F: FnMut()> FrameReader<S, F> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_api::proto::LaneCall;
-    use tokio::{io::duplex, time::sleep};
+    use tokio::{
+        io::{BufWriter, duplex},
+        time::sleep,
+    };
 
     fn frame() -> LaneFrame {
         LaneFrame { calls: vec![LaneCall { id: 7, envelope: "hi".into() }] }
@@ -177,6 +235,43 @@ mod tests {
         assert_eq!(receive(&bytes[..]).map(Result::unwrap).collect::<Vec<_>>().await, [frame()]);
     }
 
+    fn large_frame() -> LaneFrame {
+        let calls = [(0, 1), (1, 0), (u64::MAX, 3 * WRITE_BYTES), (128, 127), (2, 128), (0, 0)];
+        let call =
+            |(id, length): (u64, usize)| LaneCall { id, envelope: (0..length).map(|at| (at % 251) as u8).collect() };
+        LaneFrame { calls: calls.map(call).into() }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn frames_have_the_protobuf_encoding_wherever_writes_end() {
+        let frames = [frame(), large_frame(), LaneFrame::default(), frame(), large_frame()];
+        let mut expected = Vec::new();
+        for frame in &frames {
+            expected.extend((frame.encoded_len() as u32).to_be_bytes());
+            frame.encode(&mut expected).unwrap();
+        }
+        for capacity in [7, 4_096, 1 << 20] {
+            let (local, mut remote) = duplex(capacity);
+            // Like TLS, it loses what is not flushed.
+            let sending = send(stream::iter(frames.clone()), BufWriter::new(local));
+            let mut bytes = Vec::new();
+            tokio::try_join!(sending, remote.read_to_end(&mut bytes)).unwrap();
+            assert!(bytes == expected, "with writes of {capacity} bytes");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn large_frame_outlasts_the_write_timeout_while_the_peer_reads() {
+        let (local, mut remote) = duplex(WRITE_BYTES / 4);
+        let slow_reader = async move {
+            let mut buffer = vec![0; WRITE_BYTES];
+            while remote.read(&mut buffer).await.unwrap() > 0 {
+                sleep(WRITE_TIMEOUT / 8).await;
+            }
+        };
+        tokio::join!(send(stream::iter([large_frame()]), local), slow_reader).0.unwrap();
+    }
+
     #[tokio::test]
     async fn malformed_or_oversized_frame_ends_the_connection() {
         for bytes in [&b"\0\0\0\x02\xff\xff"[..], b"\xff\xff\xff\xff"] {
@@ -187,8 +282,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn send_times_out_if_peer_does_not_read() {
-        let (local, _remote) = duplex(4);
-        assert_eq!(send(stream::iter([frame()]), local).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        for frame in [frame(), large_frame()] {
+            let (local, _remote) = duplex(4);
+            assert_eq!(send(stream::iter([frame]), local).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        }
     }
 
     #[tokio::test(start_paused = true)]
