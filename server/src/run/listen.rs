@@ -60,6 +60,10 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum HTTP/2 streams on one peer connection; each lane uses one.
 const PEER_STREAMS_MAX: u32 = 16;
 
+/// The largest HTTP/2 frame from a client. Each frame costs a system call at both ends, but is charged to the memory
+/// account only once it is whole. So this is the size up to which that account refuses no request.
+const CLIENT_FRAME_BYTES_MAX: u32 = 64 << 10;
+
 /// Listeners that stop together.
 #[derive(Default)]
 pub struct ListenerGroup {
@@ -170,6 +174,7 @@ pub async fn serve_clients(
     let incoming =
         acceptor.handshakes(move |socket| tls::accept_client(tls.clone(), memory.clone(), socket)).map(io::Result::Ok);
     server(context.config.limits.streams_per_connection_max)
+        .max_frame_size(CLIENT_FRAME_BYTES_MAX)
         .layer(MemoryLayer)
         .layer(decode_error_layer())
         .layer(grpc::access_layer(&context))
