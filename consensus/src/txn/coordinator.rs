@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{net::peers::TRACE, span};
 use futures::future::join_all;
-use kvorum_api::{Effect, LogPosition, ShardId, Stamp, Version, limits::TXN_BYTES_MAX};
+use kvorum_api::{Effect, Feature, LogPosition, ShardId, Stamp, Version, limits::TXN_BYTES_MAX};
 use kvorum_storage::{
     Condition, Operation, RequestId,
     codec::decode_outcomes,
@@ -43,7 +43,7 @@ use std::{
 };
 use tokio::{
     sync::oneshot,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 
 /// How often locks are shown to be in use.
@@ -54,6 +54,9 @@ const WAIT_MS_MIN: u64 = 1_000;
 
 /// How long a command is retried in the background. After that the resolver takes over.
 pub(crate) const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long the search for a stored outcome may delay the refusal of a participant that has no room.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The pause before another attempt, unless the last one only met a lock.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -309,6 +312,18 @@ impl Coordinator {
                     let stored = Box::pin(self.stored_outcome(attempt)).await;
                     return stored.map_err(|error| Interruption::Shard(primary, error))?.ok_or(refusal);
                 }
+                Err(refusal @ Interruption::Shard(_, ShardError::DiskFull(_) | ShardError::BacklogFull))
+                    if self.router.map().has(Feature::Conversions) =>
+                {
+                    // The primary's disk may be full too. If it does not answer, the refusal names the cause.
+                    let time_left = attempt.deadline.saturating_duration_since(Instant::now());
+                    let lookup = Box::pin(self.stored_outcome(attempt));
+                    return match timeout(LOOKUP_TIMEOUT.min(time_left / 2), lookup).await {
+                        Ok(Ok(Some(finished))) => Ok(finished),
+                        Ok(Err(error)) => Err(Interruption::Shard(primary, error)),
+                        Ok(Ok(None)) | Err(_) => Err(refusal),
+                    };
+                }
                 prepared => prepared?,
             };
             // A repeated request may fail a condition just because it has committed. Only the primary knows.
@@ -324,7 +339,8 @@ impl Coordinator {
     }
 
     /// The outcome of an earlier attempt with the same request id. A read-only participant refuses only once that
-    /// attempt holds no lock there, so it is decided by now, or cannot commit.
+    /// attempt holds no lock there, so it is decided by now, or cannot commit. After another refusal `None` proves
+    /// nothing. Needs feature version 6.
     async fn stored_outcome(&self, attempt: &mut Attempt<'_>) -> Result<Option<FinalOutcome>, ShardError> {
         let Attempt { id, parts, primary, request: Some(request), deadline, .. } = *attempt else { return Ok(None) };
         let recall = Call::Recall(request, Fence::default());

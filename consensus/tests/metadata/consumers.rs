@@ -4,7 +4,7 @@ use super::{
     commands::run_command,
     splits::{NAME, create_with_rows, current_node, move_replica, newest_map, split, write},
 };
-use crate::support::{Setup, TestCluster, WAIT_TIMEOUT, put, wait_until};
+use crate::support::{Setup, TestCluster, WAIT_TIMEOUT, context, put, wait_until};
 use kvorum_api::{
     ShardId, WriteError,
     consumer::{
@@ -14,12 +14,13 @@ use kvorum_api::{
     error::NamedRefusal,
 };
 use kvorum_consensus::{
-    Node,
+    Node, Replicator as _,
     consumer::SinkProblem,
     metadata::{ConsumerChange, ConsumerRequest, KeyspaceSpec, MetadataCommand},
     txn::{Action, Request, TxnError},
 };
 use kvorum_storage::{
+    RequestId, WriteCommand,
     command::ChangeImages,
     cp_shard::suite::{apply_next, seal},
 };
@@ -271,6 +272,38 @@ async fn full_backlog_refuses_writes_until_it_is_acknowledged() {
     assert_eq!(drain(&cluster, id).await.len(), 1);
     cluster.put(leader, shard, "b", "3").await.unwrap();
     assert_eq!(texts(&drain(&cluster, id).await), ["b=3"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_backlog_hides_no_outcome() {
+    let (cluster, parent) = start_cluster(|cluster| cluster.limits.change_bytes_max = 16 << 10).await;
+    let [low, _] = split(&cluster, parent, "m").await;
+    create(&cluster, "worker", |spec| spec.on_full = Some(BacklogPolicy::Refuse)).await;
+    let node = current_node(&cluster);
+    let keyspace = newest_map(&cluster).shards[&low].keyspace;
+    let first_sent = node.stamp();
+    let id = |client| Some(RequestId { client, sequence: 1, first_sent, lowest_unanswered: 1 });
+    let command = WriteCommand { request: id(1), ..put("b", "1", None) };
+    let leader = cluster.wait_for_leader(low).await;
+    let written = cluster.replica(leader, low).write(command.clone(), context(5_000)).await.unwrap();
+    let transact = |client| {
+        let action = |key| (keyspace, Action::Write(put(key, &"x".repeat(20_000), None).operations.remove(0), None));
+        let request = Request { id: id(client), actions: vec![action("a"), action("z")], ..Request::default() };
+        node.transactions().transact(request, TIMEOUT)
+    };
+    // It fills the backlog itself.
+    let first = transact(2).await.unwrap();
+    sleep(2 * SECOND).await;
+
+    let refused = transact(3).await.unwrap_err();
+    let TxnError::Write(WriteError::Refused(refusal)) = &refused else { panic!("{refused}") };
+    assert_eq!(refusal.named(), Some(NamedRefusal::BacklogFull));
+    let again = transact(2).await.unwrap();
+    assert_eq!((again.repeated, again.version), (true, first.version));
+    let leader = cluster.wait_for_leader(low).await;
+    let again = cluster.replica(leader, low).write(command, context(5_000)).await.unwrap();
+    assert_eq!(again.receipt.version, written.receipt.version);
+    assert!(again.receipt.position.index >= written.receipt.position.index);
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,4 +1,4 @@
-//! Requests that are repeated after their keyspace was converted, or became read-only.
+//! Requests that are repeated after their keyspace was converted, or became read-only or full.
 
 use crate::{
     metadata::commands::run_command,
@@ -11,7 +11,7 @@ use kvorum_consensus::{
     metadata::{ConvertCommand, KeyspaceSpec, MetadataCommand, ShardStage},
     txn::{Action, Cause, Note, Reply, Request, Transactions, TxnError, needs_recall},
 };
-use kvorum_storage::{Operation, Outcome, RequestId, WriteCommand, command::Previous};
+use kvorum_storage::{Condition, Operation, Outcome, RequestId, WriteCommand, command::Previous};
 use std::{sync::Arc, time::Duration};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -225,4 +225,38 @@ async fn read_only_participant_hides_no_outcome() {
     assert_eq!((again.repeated, again.version, &again.results), (true, first.version, &first.results));
     assert_eq!(write(sent).await.unwrap().receipt.version, written.receipt.version);
     assert_eq!(write(unsent).await.err(), Some(WriteError::from(Refused::read_only())));
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_disks_hide_no_outcome() {
+    let fixture = Fixture::new().await;
+    let keyspace = fixture.id("first");
+    // Refused by the only shard, by a participant, by several, and by the primary alone.
+    let transactions = || {
+        let delete = Operation::Delete { key: "b".into(), condition: Condition::Always, return_previous: false };
+        [
+            vec![("first", count("a"))],
+            vec![("first", count("a")), ("first", count("z"))],
+            vec![("first", count("a")), ("first", count("z")), ("second", count("a"))],
+            vec![("first", Action::Write(delete, None)), ("first", count("z"))],
+        ]
+    };
+    let mut committed = Vec::new();
+    for (client, actions) in (10..).zip(transactions()) {
+        let id = Some(fixture.request_id(client, 5));
+        committed.push((id, fixture.transact(id, actions).await));
+    }
+    let write = |id| fixture.service().write_batch(keyspace, batch(id, Sharding::Range), context(20_000));
+    let [sent, unsent] = [1, 2].map(|client| fixture.request_id(client, 5));
+    let written = write(sent).await.unwrap();
+    for node in fixture.0.nodes.values() {
+        node.set_disk_full(Some("no space".to_owned()));
+    }
+
+    assert!(matches!(write(unsent).await, Err(WriteError::DiskFull { .. })));
+    assert_eq!(write(sent).await.unwrap().receipt.version, written.receipt.version);
+    for ((id, first), actions) in committed.into_iter().zip(transactions()) {
+        let again = fixture.transact(id, actions).await;
+        assert_eq!((again.repeated, again.version, &again.results), (true, first.version, &first.results));
+    }
 }

@@ -7,6 +7,7 @@ use crate::{
     error::StorageError,
     fence::Fence,
 };
+use kvorum_api::LogPosition;
 use std::sync::atomic::Ordering;
 
 impl CpShard {
@@ -35,6 +36,19 @@ impl CpShard {
             state.check_unsealed()?;
             dedup::recall(&*self.engine, self.spec.shard, &state, request)
         })
+    }
+
+    /// The stored outcome of a request, with a position that includes it. Unlike [`CpShard::recall`] it does not wait
+    /// for `apply`, which a full disk can block, so `None` proves nothing. May block on disk I/O.
+    #[must_use]
+    pub fn try_recall(&self, request: &RequestId) -> Option<(Outcome, LogPosition)> {
+        let read = || {
+            let state = self.state();
+            state.check_unsealed()?;
+            let stored = dedup::recall(&*self.engine, self.spec.shard, &state, request)?;
+            Ok(stored.filter(|it| !matches!(it, Outcome::RequestIdExpired { .. })).zip(state.applied.position))
+        };
+        self.unless_installing(|| self.between_batches(read)).ok()?.flatten()
     }
 
     /// No request id with a later `first_sent` was executed here. Only the first call after an open or an install reads

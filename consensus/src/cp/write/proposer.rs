@@ -37,13 +37,13 @@ use futures::{
     future::{BoxFuture, OptionFuture},
     stream::FuturesUnordered,
 };
-use kvorum_api::{Effect, Refused, WriteError};
+use kvorum_api::{Effect, Refused, WriteError, error::NamedRefusal};
 use kvorum_storage::{
-    Operation,
+    Operation, RequestId,
     command::{Command, Proposal},
     consumer::is_refused_when_full,
     history::HistoryCommand,
-    txn::{Step, Table},
+    txn::{Step, Table, TxnCommand},
 };
 use openraft::{
     Raft, ReadPolicy,
@@ -123,8 +123,11 @@ impl Proposer {
             if slot.is_none() {
                 self.queue.yield_for_batch(&mut batch_delay).await;
             }
-            let batch = self.queue.take(limits.proposal_bytes_max, limits.proposal_commands_max);
+            let mut batch = self.queue.take(limits.proposal_bytes_max, limits.proposal_commands_max);
             batch_delay.record_batch(batch.len());
+            if !self.core.context.health.is_clear() || self.core.store.shard.refusing_consumer().is_some() {
+                batch = Box::pin(self.answer_repeats(batch)).await;
+            }
             let batch = self.admit(batch, is_initialized);
             if !batch.is_empty() {
                 commands_in_flight += batch.len();
@@ -160,6 +163,45 @@ impl Proposer {
         tracing::debug!(shard = %self.core.shard_id(), "proposing the initial settings");
         let initial_settings = Command::Configure(self.core.config.settings.clone());
         self.propose_commands(vec![initial_settings], Bytes::new()).await.map(|_| ())
+    }
+
+    /// Gives repeated requests their stored outcomes, if a full disk or backlog keeps them from the deduplication in
+    /// `apply`. That refusal can outlast a request id. Returns the other commands.
+    async fn answer_repeats(&self, batch: Vec<QueuedCommand>) -> Vec<QueuedCommand> {
+        let requests: Vec<_> = batch.iter().map(|pending| self.request_without_room(&pending.command)).collect();
+        if requests.iter().all(Option::is_none) {
+            return batch;
+        }
+        let context = &self.core.context;
+        let shard = self.core.store.shard.clone();
+        let recall = move || requests.iter().map(|request| shard.try_recall(request.as_ref()?)).collect::<Vec<_>>();
+        // A disk that hangs must not turn the refusals into timeouts.
+        let Ok(recalled) = tokio::time::timeout(context.timing.heartbeat, context.env.blocking.run(recall)).await
+        else {
+            return batch;
+        };
+        let mut others = Vec::with_capacity(batch.len());
+        for (pending, stored) in batch.into_iter().zip(recalled) {
+            match stored {
+                Some((outcome, position)) => pending.responder.respond(Ok(AppliedCommand { outcome, position })),
+                None => others.push(pending),
+            }
+        }
+        others
+    }
+
+    /// The request id of a command that a full disk or backlog would refuse.
+    fn request_without_room(&self, command: &Command) -> Option<RequestId> {
+        let request = match command {
+            Command::Write(write) => write.request?,
+            Command::Txn(txn) if let TxnCommand::Commit(commit) = &**txn => commit.request?,
+            _ => return None,
+        };
+        match self.rejection(command)? {
+            WriteError::DiskFull { .. } => Some(request),
+            WriteError::Refused(refused) if refused.named() == Some(NamedRefusal::BacklogFull) => Some(request),
+            _ => None,
+        }
     }
 
     /// Refuses commands that must not be proposed and returns the rest.
