@@ -1,18 +1,18 @@
-//! Failover: replaces a leader whose node is lost, without waiting for the election timeout if its process has ended.
+//! Failover: replaces a leader whose node has exited or fallen silent, without waiting for the election timeout.
 //!
 //! ```text
-//!   the leader's node refuses a connection ─▶ each follower ends its promise not to vote ─▶ pre-vote ─▶ election
+//!   a refused connection, or suspicion ─▶ each follower ends its promise not to vote ─▶ pre-vote ─▶ election
 //! ```
 //!
-//! A follower acts only on a refusal that it saw itself, so an early election needs a majority that saw one. Silence,
-//! as in a partition, a pause or overload, changes nothing.
+//! A follower acts only on what it saw itself, so an early election needs a majority that saw it. After a false alarm,
+//! the leader's next append renews the promise, which blocks further campaigns, and cancels a pre-vote under way.
 //!
-//! **Invariant.** A promise that a leader lease may rely on is kept, since a refusal is no proof.
+//! **Invariant.** A promise that a leader lease may rely on is kept, since neither a refusal nor silence is proof.
 
 use super::{election::campaign_until_elected, group::Group, types::Vote};
 use kvorum_api::ReplicaId;
 use openraft::raft::TransferLeaderRequest;
-use std::time::Duration;
+use std::{sync::atomic::Ordering, time::Duration};
 use tokio::time::sleep;
 
 /// The delay between the campaigns of a lost leader's followers, by replica order.
@@ -23,11 +23,30 @@ const STAGGER: Duration = Duration::from_millis(50);
 const RELEASES: u32 = 10;
 const RELEASE_INTERVAL: Duration = Duration::from_millis(10);
 
+/// Why a leader's node is taken to have failed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Evidence {
+    /// It refused a connection.
+    Exited,
+    /// It has sent nothing for a few heartbeats.
+    Suspected,
+    /// It answers no handshakes, is poisoned or has restarted. Its appends may still arrive.
+    Lost,
+}
+
 /// Campaigns as the `rank`th of the surviving replicas until the group has a new leader.
-pub(crate) async fn replace_leader(group: &Group, rank: u32, has_exited: bool) {
+pub(crate) async fn replace_leader(group: &Group, rank: u32, evidence: Evidence) {
     let lost = group.core.known_leader();
+    if evidence == Evidence::Suspected {
+        // Without a promise its timer is due at once, and an unfit replica must not campaign ahead of the others.
+        let is_electable = group.core.is_electable.load(Ordering::Relaxed);
+        // Only once, since a later append disproves the suspicion.
+        if !is_electable || !release_promise(group, lost).await {
+            return;
+        }
+    }
     let release = async {
-        for _ in 0..if has_exited { RELEASES } else { 0 } {
+        for _ in 0..if evidence == Evidence::Exited { RELEASES } else { 0 } {
             release_promise(group, lost).await;
             sleep(RELEASE_INTERVAL).await;
         }
@@ -39,14 +58,15 @@ pub(crate) async fn replace_leader(group: &Group, rank: u32, has_exited: bool) {
     tokio::join!(biased; release, campaign);
 }
 
-/// Lets this replica vote at once, if it still follows the leader `lost`.
-async fn release_promise(group: &Group, lost: (u64, Option<ReplicaId>)) {
+/// Lets this replica vote at once, if it still follows the leader `lost`. Returns whether it did.
+async fn release_promise(group: &Group, lost: (u64, Option<ReplicaId>)) -> bool {
     let core = &group.core;
-    let (Some(leader), Some(vote)) = (lost.1, core.with_metrics(|metrics| metrics.vote)) else { return };
+    let (Some(leader), Some(vote)) = (lost.1, core.with_metrics(|metrics| metrics.vote)) else { return false };
     if core.known_leader() != lost || leader == core.replica || !core.lease.release_promise(core) {
-        return;
+        return false;
     }
     release_openraft_promise(group, vote).await;
+    true
 }
 
 /// openraft keeps a promise of its own to the leader of `vote`. It ends, for the rest of the term, when it learns of a

@@ -8,4 +8,5 @@ pub mod liveness;
 pub mod message;
 mod peer_table;
 pub mod peers;
+pub(crate) mod suspicion;
 pub mod transport;

@@ -32,6 +32,7 @@ use crate::{
     context::NodeContext,
     error::StartError,
     metadata::{ClusterMap, KeyspaceRow, ShardRow, ShardStage, model::settings_of},
+    net::suspicion::SuspicionDetector,
 };
 use cp_replica::RaftInstances;
 use futures::future::join_all;
@@ -85,6 +86,7 @@ pub struct ReplicaRegistry {
     /// Starts the next round of index builds at once.
     pub(crate) index_work: Arc<Notify>,
     pub(crate) splits: SplitTracker,
+    suspicion: Mutex<SuspicionDetector>,
 }
 
 impl ReplicaRegistry {
@@ -103,6 +105,7 @@ impl ReplicaRegistry {
             report: Mutex::new(None),
             index_work: Arc::default(),
             splits: SplitTracker::default(),
+            suspicion: Mutex::default(),
         }
     }
 

@@ -1,7 +1,7 @@
 //! Periodic tasks of the replica registry, called by the node's background workers.
 //!
 //! ```text
-//!   100 ms   liveness   campaign for lost leaders; wake groups for returned followers
+//!   100 ms   liveness   campaign for lost or suspected leaders; wake groups for returned followers
 //!   500 ms   closing    hibernate idle groups; flush the engine for those that need it
 //!   1 s      records    expiry in hibernated groups; settings changes; report ready shards
 //!   1 s      retention  sweep undo rows below the floor; trim backlogs on a full disk; both also in hibernated groups
@@ -17,7 +17,11 @@ use super::{
     hibernate::policy::{WakeMode, Waker, wakes_for_expiry},
 };
 use crate::{
-    cp::{failover, leadership, split::CHILD_START},
+    cp::{
+        failover::{self, Evidence},
+        leadership,
+        split::CHILD_START,
+    },
     metadata::{ReplicaState, ShardStage},
     net::liveness::{LivenessChanges, NodeLiveness},
     worker::StepResult,
@@ -55,14 +59,19 @@ impl ReplicaRegistry {
         *self.report.lock() = Some(report);
     }
 
-    /// Reacts to nodes that were lost or came back.
+    /// Reacts to nodes that are suspected, were lost or came back.
     pub(crate) fn liveness_round(&self) {
         let peers = self.context.peers.peer_states();
         let LivenessChanges { lost, returned } = self.context.liveness.observe(&peers);
         for node in &lost {
             let has_exited = peers[node].has_exited;
             tracing::warn!(%node, has_exited, "lost a node");
-            self.campaign_for_lost_leader(*node, has_exited);
+            self.campaign_for_lost_leader(*node, if has_exited { Evidence::Exited } else { Evidence::Lost });
+        }
+        let suspected = self.suspicion.lock().observe(&peers, &self.context.timing);
+        for node in suspected {
+            tracing::info!(%node, "suspecting a silent node");
+            self.campaign_for_lost_leader(node, Evidence::Suspected);
         }
         for node in &returned {
             tracing::info!(%node, "a node is responding");
@@ -70,8 +79,8 @@ impl ReplicaRegistry {
         }
     }
 
-    /// Makes the followers of active groups led by a lost node campaign, one after the other.
-    fn campaign_for_lost_leader(&self, lost: NodeId, has_exited: bool) {
+    /// Makes the followers of active groups led by a lost or suspected node campaign, one after the other.
+    fn campaign_for_lost_leader(&self, lost: NodeId, evidence: Evidence) {
         for replica in self.active() {
             let Some(group) = replica.group() else { continue };
             let led_there = group.core.known_leader().1.and_then(|leader| replica.node_of(leader)) == Some(lost);
@@ -81,7 +90,7 @@ impl ReplicaRegistry {
             let assignment = replica.assignment();
             let mut survivors = assignment.config.replicas.iter().filter(|row| row.node != lost);
             let rank = survivors.position(|row| row.replica == replica.id()).unwrap_or(0);
-            self.context.tasks.spawn(async move { failover::replace_leader(&group, rank as u32, has_exited).await });
+            self.context.tasks.spawn(async move { failover::replace_leader(&group, rank as u32, evidence).await });
         }
     }
 

@@ -1,8 +1,8 @@
-//! Tests of elections after a refused connection.
+//! Tests of elections after a refused connection or silence.
 
 use crate::support::{SHARD, Setup, TestCluster, wait_until};
 use kvorum_api::ReadLevel;
-use kvorum_consensus::metadata::ClusterVersion;
+use kvorum_consensus::{Lane, metadata::ClusterVersion, net::peers::MessageKind};
 use kvorum_storage::cp_shard::FEATURE_VERSION;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -54,10 +54,47 @@ async fn exited_leader_is_replaced_without_an_election_timeout() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn silent_leader_is_replaced_only_after_an_election_timeout() {
+async fn silent_leader_is_replaced_within_a_second() {
     let (cluster, leader, followers) = active_group(false).await;
     cluster.network.cut(&[leader]);
-    assert!(time_until_write(&cluster, followers).await >= cluster.timing.election_min);
+    let took = time_until_write(&cluster, followers).await;
+    assert!(took > 2 * cluster.timing.heartbeat && took < Duration::from_secs(1), "{took:?}");
+    assert!(cluster.get(leader, SHARD, "k", ReadLevel::Linearizable).await.is_err(), "its value is outdated");
+}
+
+#[tokio::test(start_paused = true)]
+async fn silence_does_not_end_a_promise_that_a_lease_relies_on() {
+    let (cluster, leader, followers) = active_group(true).await;
+    cluster.network.cut(&[leader]);
+    assert!(time_until_write(&cluster, followers).await >= cluster.timing.election_max - cluster.timing.heartbeat);
+}
+
+/// The first follower must have renewed its promise by the time that the second one campaigns.
+#[tokio::test(start_paused = true)]
+async fn followers_that_suspect_their_leader_in_turn_cause_no_election() {
+    let (cluster, leader, followers) = active_group(false).await;
+    let term = cluster.status(leader, SHARD).term;
+    for follower in followers {
+        let pre_votes = cluster.network.arrived(MessageKind::PreVote);
+        cluster.network.cut_pair(leader, follower);
+        sleep(Duration::from_secs(1)).await;
+        assert!(cluster.network.arrived(MessageKind::PreVote) > pre_votes, "node {follower} has campaigned");
+        cluster.network.heal();
+        sleep(2 * cluster.timing.heartbeat).await;
+    }
+    cluster.put(leader, SHARD, "k", "v").await.unwrap();
+    assert!((1..=3).all(|id| cluster.status(id, SHARD).term == term));
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_append_is_not_silence() {
+    let (cluster, leader, followers) = active_group(false).await;
+    let pre_votes = cluster.network.arrived(MessageKind::PreVote);
+    for follower in followers {
+        cluster.network.delay_lane(leader, follower, Lane::Data, Duration::from_millis(950));
+    }
+    cluster.put(leader, SHARD, "k", "v").await.unwrap();
+    assert_eq!(cluster.network.arrived(MessageKind::PreVote), pre_votes);
 }
 
 #[tokio::test(start_paused = true)]

@@ -25,7 +25,7 @@
 //!   A non-voter therefore holds no lease.
 //! - Hibernation stops the Raft instances. The leader suspends its lease first, and after resuming counts only appends
 //!   sent since.
-//! - A follower ends its promise when the leader's process seems to have ended. It does so only if nothing that it has
+//! - A follower ends its promise when the leader's node seems to have failed. It does so only if nothing that it has
 //!   logged or applied since its Raft instance started enables leases, and no append is in progress.
 //!
 //! **Assumption, and the reason leases are off by default.** The monotonic clock keeps running while the process or

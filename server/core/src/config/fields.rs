@@ -223,7 +223,8 @@ pub const FIELDS: &[Field] = &[
     field("raft", "election_min", Kind::Duration, Some("1000ms"),
         "shortest election timeout"),
     field("raft", "election_max", Kind::Duration, Some("1500ms"),
-        "longest election timeout, also the leader's lease"),
+        "longest election timeout, also the leader's lease; a silent leader is replaced sooner, unless either \
+         timeout is above its default"),
     field("raft", "lazy_follower_delay_max", Kind::Duration, Some("40ms"),
         "how long a busy shard may batch entries for a follower that is not needed for the quorum; 0s disables the \
          delay"),
