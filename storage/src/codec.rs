@@ -50,7 +50,11 @@ pub fn flag(bit: u8, is_set: bool) -> u8 {
 
 /// Builds one record.
 #[derive(Debug, Default)]
-pub struct Writer(Vec<u8>);
+pub struct Writer {
+    buffer: Vec<u8>,
+    /// Set in `Writer::measure`, where byte strings are counted here instead of copied.
+    skipped_bytes: Option<usize>,
+}
 
 impl Writer {
     /// A record of format `format`, expected to take about `capacity` bytes.
@@ -58,33 +62,40 @@ impl Writer {
     pub fn new(format: u8, capacity: usize) -> Self {
         let mut bytes = Vec::with_capacity(capacity + 1);
         bytes.push(format);
-        Writer(bytes)
+        Writer { buffer: bytes, skipped_bytes: None }
     }
 
     /// A writer that does not emit a format byte, with room for `capacity` bytes.
     #[must_use]
     pub fn with_capacity(capacity: usize) -> Self {
-        Writer(Vec::with_capacity(capacity))
+        Writer { buffer: Vec::with_capacity(capacity), skipped_bytes: None }
+    }
+
+    /// The size of the output of `write`, found without copying its byte strings. `write` must not read its output.
+    pub(crate) fn measure(write: impl FnOnce(&mut Self)) -> usize {
+        let mut writer = Writer { buffer: Vec::with_capacity(512), skipped_bytes: Some(0) };
+        write(&mut writer);
+        writer.buffer.len() + writer.skipped_bytes.unwrap_or(0)
     }
 
     pub fn u8(&mut self, value: u8) {
-        self.0.push(value);
+        self.buffer.push(value);
     }
 
     pub fn u32(&mut self, value: u32) {
-        self.0.extend_from_slice(&value.to_be_bytes());
+        self.buffer.extend_from_slice(&value.to_be_bytes());
     }
 
     pub fn u64(&mut self, value: u64) {
-        self.0.extend_from_slice(&value.to_be_bytes());
+        self.buffer.extend_from_slice(&value.to_be_bytes());
     }
 
     pub fn u128(&mut self, value: u128) {
-        self.0.extend_from_slice(&value.to_be_bytes());
+        self.buffer.extend_from_slice(&value.to_be_bytes());
     }
 
     pub fn i64(&mut self, value: i64) {
-        self.0.extend_from_slice(&value.to_be_bytes());
+        self.buffer.extend_from_slice(&value.to_be_bytes());
     }
 
     /// Writes an element count as a `u32`.
@@ -95,7 +106,7 @@ impl Writer {
     /// Writes a length-prefixed byte string.
     pub fn bytes(&mut self, bytes: &[u8]) {
         self.count(bytes.len());
-        self.0.extend_from_slice(bytes);
+        self.rest(bytes);
     }
 
     /// Writes a principal; none is written as empty.
@@ -105,25 +116,29 @@ impl Writer {
 
     /// Writes the output of `write` with a length prefix.
     pub(crate) fn record(&mut self, write: impl FnOnce(&mut Self)) {
-        let at = self.0.len();
+        let at = self.buffer.len();
         self.count(0);
         write(self);
-        self.set_count(at, self.0.len() - at - 4);
+        self.set_count(at, self.buffer.len() - at - 4);
     }
 
     /// Overwrites the count at byte offset `at`.
     pub(crate) fn set_count(&mut self, at: usize, count: usize) {
         let count = u32::try_from(count).expect("request limits keep counts below u32::MAX");
-        self.0[at..at + 4].copy_from_slice(&count.to_be_bytes());
+        self.buffer[at..at + 4].copy_from_slice(&count.to_be_bytes());
     }
 
     /// Writes the final field of a record, without a length prefix.
+    #[inline]
     pub fn rest(&mut self, bytes: &[u8]) {
-        self.0.extend_from_slice(bytes);
+        match &mut self.skipped_bytes {
+            Some(skipped_bytes) => *skipped_bytes += bytes.len(),
+            None => self.buffer.extend_from_slice(bytes),
+        }
     }
 
     pub fn version(&mut self, version: Version) {
-        self.0.extend_from_slice(&version.to_bytes());
+        self.buffer.extend_from_slice(&version.to_bytes());
     }
 
     pub fn actor(&mut self, actor: Actor) {
@@ -146,17 +161,17 @@ impl Writer {
     }
 
     pub fn vector(&mut self, vector: &VersionVector) {
-        vector.encode_into(&mut self.0);
+        vector.encode_into(&mut self.buffer);
     }
 
     #[must_use]
     pub fn as_slice(&self) -> &[u8] {
-        &self.0
+        &self.buffer
     }
 
     #[must_use]
     pub fn finish(self) -> Bytes {
-        Bytes::from(self.0)
+        Bytes::from(self.buffer)
     }
 }
 

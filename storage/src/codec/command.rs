@@ -89,9 +89,7 @@ pub fn encoded_command_bytes(command: &Command) -> usize {
             2 + 4 + rows.iter().map(|row| 4 + row.key.len() + 4 + row.entry.encoded_bytes()).sum::<usize>()
         }
         Command::Txn(_) | Command::Backup(_) | Command::History(_) | Command::Split(_) | Command::Consumer(_) => {
-            let mut writer = Writer::with_capacity(512);
-            put_command(&mut writer, command);
-            writer.as_slice().len()
+            Writer::measure(|writer| put_command(writer, command))
         }
     }
 }
