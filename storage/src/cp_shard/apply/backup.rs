@@ -74,9 +74,9 @@ fn barrier(state: &mut ShardState, proposal: &Proposal) -> TxnOutcome {
 }
 
 fn load(context: &mut ApplyContext<'_>, rows: &[Row], images: ChangeImages) -> Result<(), StorageError> {
-    for Row { key, entry } in rows {
-        keys::write_data_key(&mut context.data_key, context.spec.keyspace, key);
-        if context.overlay.get(ColumnFamily::Data, &context.data_key)?.is_none() {
+    for (at, Row { key, entry }) in rows.iter().enumerate() {
+        let following = rows[at + 1..].iter().map(|row| &row.key);
+        if stored_row(context, key, following)?.is_none() {
             let key = key.clone();
             let after = Some(entry.clone());
             let version = entry.version;
@@ -86,6 +86,19 @@ fn load(context: &mut ApplyContext<'_>, rows: &[Row], images: ChangeImages) -> R
         }
     }
     Ok(())
+}
+
+/// The current row of `key`. It shares a multi-get with the `following` keys.
+fn stored_row<'k>(
+    context: &mut ApplyContext<'_>,
+    key: &Bytes,
+    following: impl Iterator<Item = &'k Bytes>,
+) -> Result<Option<Bytes>, StorageError> {
+    keys::write_data_key(&mut context.data_key, context.spec.keyspace, key);
+    if context.overlay.is_pending(ColumnFamily::Data, &context.data_key) {
+        return context.overlay.get(ColumnFamily::Data, &context.data_key);
+    }
+    context.read_ahead.get(key, following, context.state.range())
 }
 
 /// The logged time follows `floor`, so that a row which has expired in the source does not come back. It stops short of
@@ -121,8 +134,9 @@ fn copy(
     images: ChangeImages,
 ) -> Result<Vec<Bytes>, StorageError> {
     let mut missing = Vec::new();
-    for CopiedRow { key, entry, needs_root } in rows {
-        let stored = context.stored(key)?;
+    for (at, CopiedRow { key, entry, needs_root }) in rows.iter().enumerate() {
+        let following = rows[at + 1..].iter().map(|row| &row.key);
+        let stored = stored_row(context, key, following)?.map(Entry::decode).transpose()?;
         let after = entry.clone().filter(|entry| entry.value.is_some());
         let needed = after.as_ref().and_then(Entry::generation).filter(|_| *needs_root);
         if needed.is_some() && needed != stored.as_ref().and_then(Entry::generation) {

@@ -381,7 +381,10 @@ impl<'a> ApplyContext<'a> {
             keys::write_data_key(data_key, keyspace, key);
             let row = match overlay.get_buffered(ColumnFamily::Data, data_key) {
                 Some(row) => row,
-                None => self.read_ahead.get(key, &proposal.commands[self.command_at..], self.state.range())?,
+                None => {
+                    let following = read_ahead::keys_after(key, &proposal.commands[self.command_at..]);
+                    self.read_ahead.get(key, following, self.state.range())?
+                }
             };
             row.map(Entry::decode).transpose()
         })?;

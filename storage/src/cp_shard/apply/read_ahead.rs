@@ -30,18 +30,18 @@ impl<'a> ReadAhead<'a> {
         ReadAhead { engine, keyspace, keys: Vec::new(), rows: Vec::new() }
     }
 
-    /// The engine's row of `key`, which the first of `commands` writes. `range` is the shard's.
-    pub(super) fn get(
+    /// The engine's row of `key`, after which the `following` keys will be read. `range` is the shard's.
+    pub(super) fn get<'k>(
         &mut self,
         key: &Bytes,
-        commands: &[Command],
+        following: impl Iterator<Item = &'k Bytes>,
         range: Option<&PlacementRange>,
     ) -> Result<Option<Bytes>, StorageError> {
         if let Ok(at) = self.keys.binary_search(key) {
             return Ok(self.rows[at].clone());
         }
         let mut wanted = vec![key.clone()];
-        for next in written_keys(commands).skip_while(|other| *other != key).skip(1).take(ROWS_MAX - 1) {
+        for next in following.take(ROWS_MAX - 1) {
             if range.is_some_and(|range| range.contains(next)) {
                 wanted.push(next.clone());
             }
@@ -55,11 +55,11 @@ impl<'a> ReadAhead<'a> {
     }
 }
 
-/// The keys of the plain writes at the start of `commands`, in order.
-fn written_keys(commands: &[Command]) -> impl Iterator<Item = &Bytes> {
+/// The keys of the plain writes at the start of `commands`, in order, from behind `key`.
+pub(super) fn keys_after<'k>(key: &'k Bytes, commands: &'k [Command]) -> impl Iterator<Item = &'k Bytes> {
     let writes = commands.iter().map_while(|command| match command {
         Command::Write(write) => Some(&write.operations),
         _ => None,
     });
-    writes.flatten().map(|operation| operation.key())
+    writes.flatten().map(|operation| operation.key()).skip_while(move |other| *other != key).skip(1)
 }

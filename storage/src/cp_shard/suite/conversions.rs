@@ -11,7 +11,7 @@ use super::{
 use crate::{
     backup::{BackupCommand, CopiedRow, CopyBatch},
     command::{Command, Outcome, RequestExpiry, Settings},
-    cp_shard::{CpShard, ShardSpec},
+    cp_shard::{CpShard, Row, ShardSpec},
     engine::{Batch, ColumnFamily, mem::MemEngine},
     entry::Entry,
     fence::{Fence, FenceLevel},
@@ -29,6 +29,7 @@ pub(super) const CASES: &[Case] = &[
     ("read_only_shard_reads_and_expires", read_only_shard_reads_and_expires),
     ("floor_is_below_every_later_version", floor_is_below_every_later_version),
     ("stale_batch_changes_nothing", stale_batch_changes_nothing),
+    ("loads_and_copies_see_earlier_rows_in_any_batching", loads_and_copies_see_earlier_rows_in_any_batching),
     ("checkpoint_stays_with_its_replica", checkpoint_stays_with_its_replica),
     ("copied_pages_follow_their_root", copied_pages_follow_their_root),
     ("recall_answers_as_a_retry_would", recall_answers_as_a_retry_would),
@@ -164,6 +165,41 @@ fn stale_batch_changes_nothing(fixture: &mut dyn Fixture) {
     pass(&mut replica, HOUR_MS);
     assert_eq!(copy(&mut replica, CopyBatch { epoch: REOPENED.epoch(), ..put(6) }), TxnOutcome::Aborted);
     assert_eq!(replica.value("k"), None);
+}
+
+fn loads_and_copies_see_earlier_rows_in_any_batching(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::new(fixture);
+    replica.write_ok(vec![put("k40", "written")]);
+    replica.engine.flush().unwrap();
+
+    // Keys repeat within one multi-get, and across several.
+    let mut loaded = Vec::new();
+    let mut copied = Vec::new();
+    for (at, number) in [7, 7].into_iter().chain(0..70).chain([31, 7]).enumerate() {
+        let key = bytes(&format!("k{number}"));
+        loaded.push(Row { key: key.clone(), entry: entry(&at.to_string(), None) });
+        copied.push(CopiedRow { key, entry: None, needs_root: false });
+    }
+    let load = Command::Backup(BackupCommand::Load { rows: loaded }.into());
+    for _ in 0..2 {
+        assert_eq!(run(&mut replica, load.clone()), TxnOutcome::Done);
+        assert_eq!(replica.changes(1).len(), 70);
+    }
+    assert_eq!(replica.value("k7").as_deref(), Some("0"));
+    assert_eq!(replica.value("k40").as_deref(), Some("written"));
+
+    // It equals the row that was read ahead, which the batch has deleted since.
+    copied.push(CopiedRow { key: bytes("k69"), entry: Some(entry("71", None)), needs_root: false });
+    assert_eq!(copy(&mut replica, CopyBatch { rows: copied, ..batch(1, None) }), COPIED);
+    assert_eq!(replica.changes(1).len(), 70 + 70 + 1);
+    assert_eq!(replica.value("k69").as_deref(), Some("71"));
+
+    let expected = replica.contents();
+    for batch_size in [2, 3] {
+        replica.lose_power();
+        replica.replay(batch_size);
+        assert_eq!(replica.contents(), expected);
+    }
 }
 
 fn checkpoint_stays_with_its_replica(fixture: &mut dyn Fixture) {
