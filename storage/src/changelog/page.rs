@@ -28,6 +28,9 @@ const BYTES_MAX: usize = 16 << 10;
 /// Size of the header: format and count.
 const HEADER_BYTES: usize = 5;
 
+/// The least room that a page starts with, enough for about ten changes without images.
+const RESERVED_BYTES: usize = 1000;
+
 /// A page under construction.
 #[derive(Debug, Default)]
 pub(crate) struct Page {
@@ -39,7 +42,7 @@ impl Page {
     /// Adds a change and returns whether the page is now full.
     pub(crate) fn add(&mut self, change: &Change, feature_version: u32) -> bool {
         if self.count == 0 {
-            self.writer = Writer::new(FORMAT, HEADER_BYTES + 4 + change.encoded_bytes_max());
+            self.writer = Writer::new(FORMAT, RESERVED_BYTES.max(HEADER_BYTES + 4 + change.encoded_bytes_max()));
             self.writer.count(0);
         }
         self.count += 1;
@@ -50,14 +53,16 @@ impl Page {
     /// Returns the encoded row, or `None` if the page is empty, and resets the page.
     pub(crate) fn finish(&mut self) -> Option<Bytes> {
         let Page { mut writer, count } = std::mem::take(self);
-        match count {
-            0 => None,
-            1 => Some(writer.finish().slice(HEADER_BYTES + 4..)),
-            _ => {
-                writer.set_count(1, count);
-                Some(writer.finish())
-            }
+        if count == 0 {
+            return None;
         }
+        writer.set_count(1, count);
+        let start = if count == 1 { HEADER_BYTES + 4 } else { 0 };
+        if writer.as_slice().len() < RESERVED_BYTES {
+            // The write buffer counts a row's length, so the row must not hold on to the reserve.
+            return Some(Bytes::copy_from_slice(&writer.as_slice()[start..]));
+        }
+        Some(writer.finish().slice(start..))
     }
 }
 

@@ -74,7 +74,7 @@ with!(EvictionPolicy, |writer, it| writer.u8(it.code()), |reader| {
 });
 
 /// The encoded size of `settings`.
-pub(super) fn settings_bytes(settings: &Settings) -> usize {
+pub(crate) fn settings_bytes(settings: &Settings) -> usize {
     let optional = 3 * 8 * (usize::from(has_history(settings)) + usize::from(has_bounds(settings)))
         + usize::from(has_eviction(settings))
         + 8 * usize::from(has_fence(settings));

@@ -17,7 +17,7 @@ use crate::{
         field::Field,
         flag,
         history::decode_holds,
-        settings::{put_settings, settings},
+        settings::{put_settings, settings, settings_bytes},
     },
     command::Settings,
     engine::{Batch, ColumnFamily, Direction, View},
@@ -346,7 +346,9 @@ impl ShardState {
 
     /// Encodes the replicated part, as stored under the state key.
     pub(super) fn encode_replicated(&self) -> Bytes {
-        let mut writer = Writer::new(FORMAT, 1 + Version::BYTES + 3 * 8 + 16 + 17);
+        // Exact for a plain shard, which encodes this for every entry: `Bytes` allocates again if capacity is left.
+        let capacity = 1 + Version::BYTES + 3 * 8 + 16 + self.settings.as_ref().map_or(0, settings_bytes);
+        let mut writer = Writer::new(FORMAT, capacity);
         let has_settings = if self.settings.is_some() { HAS_SETTINGS } else { 0 };
         let has_drop_epoch = if self.drop_epoch > 0 { HAS_DROP_EPOCH } else { 0 };
         let has_history = if self.history.is_some() { HAS_HISTORY } else { 0 };

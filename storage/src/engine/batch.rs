@@ -80,6 +80,12 @@ impl Batch {
         Batch::default()
     }
 
+    /// Makes room for `additional` point edits.
+    pub(crate) fn reserve(&mut self, additional: usize) {
+        self.edits.reserve(additional);
+        self.newest.reserve(additional, |edit| self.hasher.hash_one(self.edits[*edit].column_and_key()));
+    }
+
     pub fn put(&mut self, column: ColumnFamily, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         self.add(Edit::Put(column, key.into(), value.into()));
     }

@@ -32,6 +32,7 @@ use super::{
     state::{ShardSpec, ShardState},
 };
 use crate::{
+    backup::BackupCommand,
     changelog::{Change, ChangeKind, page::Page, principal_bytes},
     command::{ChangeImages, Command, Outcome, Proposal, Settings, WriteCommand},
     engine::{Batch, ColumnFamily},
@@ -208,6 +209,7 @@ impl<'a> ApplyContext<'a> {
     }
 
     fn proposal(&mut self, proposal: &Proposal) -> Result<Vec<Outcome>, StorageError> {
+        self.overlay.reserve(expected_edits(proposal));
         self.state.raise_time(proposal.time_ms);
         self.skips_left = bounds::SKIPPED_PER_ENTRY_MAX;
         if self.state.history.is_some() {
@@ -652,6 +654,21 @@ impl PendingChange<'_> {
             evicted,
         }
     }
+}
+
+/// About how many edits an entry makes. A request stores its outcome and deletes an earlier one.
+fn expected_edits(proposal: &Proposal) -> usize {
+    // The three state records, a changelog page and a client.
+    let mut edits = 5;
+    for command in &proposal.commands {
+        edits += match command {
+            Command::Write(write) => write.operations.len() + 2,
+            Command::Backup(command) if let BackupCommand::Load { rows } = &**command => rows.len(),
+            Command::Backup(command) if let BackupCommand::Copy { batch } = &**command => batch.rows.len(),
+            _ => 3,
+        };
+    }
+    edits
 }
 
 /// Fails if this build does not support the settings' feature version.

@@ -32,6 +32,11 @@ impl<'a> BatchOverlay<'a> {
         BatchOverlay { engine, view: None, batch: Batch::new(), hash: Xxh3::new() }
     }
 
+    /// Makes room for more edits. A batch hashes all its keys again whenever it grows.
+    pub(crate) fn reserve(&mut self, edits: usize) {
+        self.batch.reserve(edits);
+    }
+
     /// Starts an entry's hash, chained to the previous one.
     pub(crate) fn begin_entry(&mut self, hash_before: u128, position: LogPosition) {
         self.hash.reset();
