@@ -148,6 +148,12 @@ impl Failure {
         Self::unknown_effect(NO_ANSWER, format!("no answer within {waited:?}"), node)
     }
 
+    /// No answer from `node`, and `successor` leads the shard now.
+    pub(crate) fn leader_replaced(node: &str, successor: LeaderHint) -> Self {
+        let message = format!("no answer, and node {} has become the leader", successor.node.0);
+        Failure { leader: Some(Box::new(successor)), ..Self::unknown_effect(NO_ANSWER, message, node) }
+    }
+
     /// This request timed out while `node` served others, so the fault is the shard's, not the node's.
     pub(crate) fn call_timed_out(node: &str, waited: Duration) -> Self {
         Self::unknown_effect(

@@ -46,7 +46,8 @@ pub struct Options {
     /// Timeout of one attempt, also sent as the request's deadline. After it the request goes to another node (a write
     /// keeps its id). Each MiB of request size adds two seconds. It starts anew, without that addition, while large
     /// replies, or large requests on the stream, are moving. Scans, queries and the upload of a unary request (such as
-    /// a commit, a collection write or a forwarded write) get no more time.
+    /// a commit, a collection write or a forwarded write) get no more time. An attempt that may be repeated ends
+    /// earlier if its leader is silent and another replica has been elected.
     pub attempt_timeout: Duration,
     /// Timeout for connecting and the handshake.
     pub connect_timeout: Duration,

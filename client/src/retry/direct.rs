@@ -74,10 +74,14 @@ impl<'a> DirectSender<'a> {
 
 impl DirectCall {
     /// Waits for the response until the attempt's timeout. Cancel-safe.
-    pub(super) async fn response<C: Call>(&mut self, call: &C) -> Result<CallResponse<C::Reply>, Failure> {
+    pub(super) async fn response<C: Call>(
+        &mut self,
+        inner: &Inner,
+        call: &C,
+    ) -> Result<CallResponse<C::Reply>, Failure> {
         // A response that is already here may have waited while the caller collected a slower node's.
         let sent_at = if self.framed.is_answered() { None } else { Some(self.framed.sent_at) };
-        let reply = self.framed.response(call, &self.attempt).await?;
+        let reply = self.framed.response(inner, call, &self.attempt).await?;
         Ok(self.attempt.succeed(reply, sent_at))
     }
 }

@@ -2,6 +2,7 @@
 
 use super::{Attempt, Call};
 use crate::{
+    client::Inner,
     failure::Failure,
     kv::reply::unexpected_response,
     transport::{batcher::QueuedCall, stream::Stream},
@@ -53,14 +54,21 @@ impl FramedCall {
     }
 
     /// Waits until the attempt's timeout. Cancel-safe.
-    pub(super) async fn response<C: Call>(&mut self, call: &C, attempt: &Attempt) -> Result<C::Reply, Failure> {
+    pub(super) async fn response<C: Call>(
+        &mut self,
+        inner: &Inner,
+        call: &C,
+        attempt: &Attempt,
+    ) -> Result<C::Reply, Failure> {
         let address = &*attempt.node.address;
         let budget = attempt.budget;
         // A response that has arrived needs no timer.
         let response = match self.response.try_recv() {
             Ok(outcome) => Some(Some(outcome)),
             Err(TryRecvError::Closed) => Some(None),
-            Err(TryRecvError::Empty) => attempt.wait(self.sent_at, &mut self.response).await.map(Result::ok),
+            Err(TryRecvError::Empty) => {
+                attempt.wait(inner, call, self.sent_at, &mut self.response).await?.map(Result::ok)
+            }
         };
         match response {
             Some(Some(outcome)) => call.decode_outcome(outcome?, address),

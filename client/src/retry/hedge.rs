@@ -88,11 +88,14 @@ impl StartedGet {
         get: &Get,
         wait_max: Option<Duration>,
     ) -> Result<CallResponse<<Get as Call>::Reply>, BoxFuture<'_, GetResponse>> {
+        let inner = &get.context.inner;
         let until = self.hedge_at.into_iter().chain(wait_max.map(|wait_max| self.started + wait_max)).min();
         let response = match (&mut self.direct, until) {
             (None, _) => None,
-            (Some(direct), Some(at)) if !direct.framed.is_answered() => timeout_at(at, direct.response(get)).await.ok(),
-            (Some(direct), _) => Some(direct.response(get).await),
+            (Some(direct), Some(at)) if !direct.framed.is_answered() => {
+                timeout_at(at, direct.response(inner, get)).await.ok()
+            }
+            (Some(direct), _) => Some(direct.response(inner, get).await),
         };
         match response {
             Some(Ok(response)) => Ok(response),

@@ -9,6 +9,7 @@
 
 pub(crate) mod attempt_log;
 pub(crate) mod direct;
+mod failover;
 mod framed;
 pub(crate) mod hedge;
 pub(crate) mod inflight;
@@ -34,6 +35,7 @@ use crate::{
 };
 use bytes::Bytes;
 use direct::{DirectCall, DirectSender};
+use failover::{Failover, SILENCE_MIN};
 use framed::FramedCall;
 use kvorum_api::{
     Effect, ReadLevel, Retry, WriteAck,
@@ -80,9 +82,31 @@ impl Attempt {
         }
     }
 
+    /// Waits for `response`; `None` after the attempt's timeout. Fails earlier if a silent leader has been replaced.
+    async fn wait<C: Call, F: Future + Unpin>(
+        &self,
+        inner: &Inner,
+        call: &C,
+        sent_at: Instant,
+        mut response: F,
+    ) -> Result<Option<F::Output>, Failure> {
+        // The only timer of a call that is answered promptly.
+        if let Ok(response) = timeout_at(sent_at + self.budget.min(SILENCE_MIN), &mut response).await {
+            return Ok(Some(response));
+        }
+        let waiting = Box::pin(self.wait_until_timeout(sent_at, response));
+        // A write that cannot be resent can learn its outcome only from this node.
+        if call.retry_policy() == RetryPolicy::Never {
+            return Ok(waiting.await);
+        }
+        let failover =
+            Failover { inner, node: &self.node.address, shard_route: self.shard_route.as_ref(), since: sent_at };
+        Box::pin(failover.race(call, waiting)).await
+    }
+
     /// Waits for `response` for the budget, and then while the connection makes progress, at most until the deadline.
     /// The node counts the budget from the arrival of the request, so a shard that is stuck gains no time.
-    async fn wait<F: Future + Unpin>(&self, sent_at: Instant, mut response: F) -> Option<F::Output> {
+    async fn wait_until_timeout<F: Future + Unpin>(&self, sent_at: Instant, mut response: F) -> Option<F::Output> {
         let mut expires_at = sent_at + self.budget;
         loop {
             if let Ok(response) = timeout_at(expires_at, &mut response).await {
@@ -235,8 +259,8 @@ pub(crate) fn next_step(failure: &Failure, policy: RetryPolicy) -> RetryStep {
         (Retry::Never, _) => RetryStep::GiveUp,
         // The next replica may be fresh enough; the leader is tried after it.
         (Retry::Elsewhere, Some(_)) if failure.is_level_not_met() => RetryStep::Next,
-        (Retry::Elsewhere, Some(leader)) => RetryStep::Leader(leader.address.clone()),
-        (Retry::Elsewhere, None) | (Retry::SameRequestId, _) => RetryStep::Next,
+        (Retry::Elsewhere | Retry::SameRequestId, Some(leader)) => RetryStep::Leader(leader.address.clone()),
+        (Retry::Elsewhere | Retry::SameRequestId, None) => RetryStep::Next,
         (Retry::Later(pause), _) => RetryStep::Pause(pause),
     }
 }
@@ -269,7 +293,7 @@ async fn resume<C: Call>(
     time: CallTime,
 ) -> Result<CallResponse<C::Reply>, CallFailure> {
     let failed = match direct {
-        Some(mut direct) => match direct.response(call).await {
+        Some(mut direct) => match direct.response(inner, call).await {
             Ok(response) => return Ok(response),
             Err(failure) => Some(FailedAttempt::of(direct, failure)),
         },
@@ -401,7 +425,12 @@ async fn try_node<C: Call>(
     if state.indeterminate.is_none() {
         state.credential_changes = inner.pool.credential_changes();
     }
-    let node = inner.pool.connect_fast(address, call.keyspace(), left()).await?;
+    let shard_route = inner.pool.cache.route(call.keyspace(), call.target());
+    let failover = Failover { inner, node: address, shard_route: shard_route.as_ref(), since: Instant::now() };
+    let node = {
+        let connecting = pin!(inner.pool.connect_fast(address, call.keyspace(), left()));
+        failover.race(call, connecting).await.map_err(Failure::before_request)??
+    };
     if state.indeterminate.is_some() {
         inner.pool.check_same_credentials(state.credential_changes, address)?;
     }
@@ -420,7 +449,12 @@ async fn try_node<C: Call>(
     // Calls in a frame are never forwarded.
     let may_forward = needs_forwarding(inner, call);
     let is_framed = call.supports_frames() && !may_forward && !crate::trace::is_call_sampled();
-    let stream = if is_framed { inner.pool.stream(&node, left()).await? } else { None };
+    let stream = if is_framed {
+        let opening = pin!(inner.pool.stream(&node, left()));
+        failover.race(call, opening).await.map_err(Failure::before_request)??
+    } else {
+        None
+    };
     let budget = attempt_budget(inner, call, left());
     if budget.is_zero() {
         let text = "the deadline passed before the request was sent".to_owned();
@@ -442,13 +476,13 @@ async fn try_node<C: Call>(
         may_forward,
     };
     let reply = match stream {
-        Some(stream) => FramedCall::send(call, &attempt, stream, now)?.response(call, &attempt).await,
+        Some(stream) => FramedCall::send(call, &attempt, stream, now)?.response(inner, call, &attempt).await,
         None => {
             let sending = pin!(call.send(inner, &attempt));
             let response = if call.uses_bulk_channel() {
                 timeout(budget, sending).await.ok()
             } else {
-                attempt.wait(now, sending).await
+                attempt.wait(inner, call, now, sending).await?
             };
             response.unwrap_or_else(|| Err(Failure::no_answer(address, budget)))
         }

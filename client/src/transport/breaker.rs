@@ -66,8 +66,8 @@ pub(crate) struct Breaker {
     last_failure: Option<Instant>,
     /// The first failure since the last response.
     failing_since: Option<Instant>,
-    /// Whether the node has ever responded.
-    was_reached: bool,
+    /// When the node last responded.
+    last_response: Option<Instant>,
     /// Time of the last recorded success or failure.
     last_event: Option<Instant>,
     /// Mean latency, and the time of the last sample.
@@ -88,7 +88,7 @@ impl Breaker {
             openings: 0,
             last_failure: None,
             failing_since: None,
-            was_reached: false,
+            last_response: None,
             last_event: None,
             latency: None,
             hint: Health::Good,
@@ -111,12 +111,16 @@ impl Breaker {
     }
 
     pub(crate) fn was_reached(&self) -> bool {
-        self.was_reached
+        self.last_response.is_some()
+    }
+
+    pub(crate) fn last_response(&self) -> Option<Instant> {
+        self.last_response
     }
 
     /// Whether the address looks unreachable from this client: it has never responded, or has failed for a long time.
     pub(crate) fn is_unreachable(&self, now: Instant) -> bool {
-        let is_lasting = |since| !self.was_reached || now.saturating_duration_since(since) >= UNREACHABLE_AFTER;
+        let is_lasting = |since| !self.was_reached() || now.saturating_duration_since(since) >= UNREACHABLE_AFTER;
         self.failing_since.is_some_and(is_lasting) && self.health(now) >= Health::Failed
     }
 
@@ -142,7 +146,7 @@ impl Breaker {
         self.broken_in_a_row = 0;
         self.last_failure = None;
         self.failing_since = None;
-        self.was_reached = true;
+        self.last_response = Some(now);
         self.last_event = Some(now);
     }
 

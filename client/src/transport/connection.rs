@@ -83,6 +83,8 @@ pub(crate) struct Connection {
     pub(crate) forward_limiter: Arc<InflightLimiter>,
     /// By the keyspace that they request.
     pub(crate) handshakes: SingleFlight<Option<String>, HandshakeResult>,
+    /// Delayed handshakes, by keyspace.
+    pub(crate) leader_polls: SingleFlight<String, HandshakeResult>,
     handshake_done: AtomicBool,
     breaker: Mutex<Breaker>,
     opening_stream: SingleFlight<(), Result<Option<Arc<Stream>>, Failure>>,
@@ -106,6 +108,7 @@ impl Connection {
             limiter: InflightLimiter::new(options.in_flight_operations_max, options.in_flight_bytes_max),
             forward_limiter: InflightLimiter::new(options.in_flight_operations_max, options.in_flight_bytes_max),
             handshakes: SingleFlight::new(),
+            leader_polls: SingleFlight::new(),
             handshake_done: AtomicBool::new(false),
             breaker: Mutex::new(Breaker::new(options.avoid, options.connect_timeout, options.slow)),
             opening_stream: SingleFlight::new(),
@@ -254,6 +257,12 @@ impl Connection {
 
     pub(crate) fn was_reached(&self) -> bool {
         self.breaker.lock().was_reached()
+    }
+
+    /// When a call last succeeded, or a transfer made progress.
+    pub(crate) fn last_heard(&self) -> Option<Instant> {
+        let last_response = self.breaker.lock().last_response();
+        last_response.max(self.progress.last())
     }
 
     pub(crate) fn is_unreachable(&self) -> bool {

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! **Invariant.** All nodes of one client belong to one cluster. A handshake requests one keyspace, to keep responses
-//! small in a large cluster. It is repeated only for an unknown keyspace or after a failure.
+//! small in a large cluster. It is repeated only for an unknown keyspace or after a failure or silence.
 //!
 //! Retry decisions are in the `retry` module.
 
@@ -27,7 +27,7 @@ use crate::{
     routing::{
         cache::{RoutingCache, ShardRoute},
         selector::{Health, NodeStats, Route, SelectionInputs, first_of_healthy, order},
-        shard_map::{Address, Target},
+        shard_map::{Address, KeyspaceMap, Target},
         zones::Zones,
     },
     watch::connection::WatchConnection,
@@ -57,6 +57,10 @@ const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 /// How long a first handshake may take before other nodes are tried too.
 const HEDGE_DELAY: Duration = Duration::from_millis(250);
+
+/// The delay of a poll for leaders. A large map costs more to send, so it is added once for each so many shards.
+const POLL_DELAY: Duration = Duration::from_millis(100);
+const SHARDS_PER_POLL_DELAY: usize = 256;
 
 /// How long a node counts as poisoned. It may restart, or its address may be that of a load balancer.
 const POISONED_FOR: Duration = Duration::from_secs(30);
@@ -435,6 +439,26 @@ impl ConnectionPool {
             return Ok(());
         }
         self.apply_handshake(Arc::unwrap_or_clone(reply), address, Some(keyspace))
+    }
+
+    /// A handshake after a delay, shared by all who ask meanwhile, which bounds the rate of polls. It changes neither
+    /// the cache nor the breaker. `None` if the address is malformed.
+    pub(crate) fn poll_leaders(&self, address: &str, keyspace: &str) -> Option<Handshake> {
+        let node = self.node(address).ok()?;
+        let shards = self.cache.read(keyspace, KeyspaceMap::shard_count).unwrap_or(1);
+        let delay = POLL_DELAY * shards.div_ceil(SHARDS_PER_POLL_DELAY) as u32;
+        Some(node.leader_polls.join(keyspace.to_owned(), || {
+            let handshake = self.handshake(&node, Some(keyspace));
+            async move {
+                sleep(delay).await;
+                handshake.await
+            }
+        }))
+    }
+
+    /// As [`Connection::last_heard`].
+    pub(crate) fn last_heard(&self, address: &str) -> Option<Instant> {
+        self.known.lock().nodes.get(address)?.last_heard()
     }
 
     /// Starts a handshake, or joins the one in flight.

@@ -3,6 +3,7 @@
 
 mod bulk;
 mod deadlines;
+mod failover;
 mod fake;
 mod guide;
 mod leaderless;

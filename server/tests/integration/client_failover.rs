@@ -1,12 +1,13 @@
-//! Client failover on real nodes: a keyspace that is recreated, and a replica that is paused.
+//! Client failover on real nodes: a keyspace that is recreated, and a leader or follower that is paused.
 
 #[path = "../../../client/examples/tour.rs"]
 #[allow(dead_code, reason = "the example's `main` is not called here")]
 mod tour;
 
 use crate::cluster::{Cluster, FAST_ELECTIONS, WAIT_TIMEOUT, calls, wait_until};
+use futures::future::try_join_all;
 use kvorum_api::proto::{self, read_level::Kind};
-use kvorum_client::{Client, Cp, Keyspace, Options, ReadLevel, admin::KeyspaceSpec};
+use kvorum_client::{Client, Cp, Keyspace, Options, ReadLevel, Transport, admin::KeyspaceSpec};
 use rustix::process::Signal;
 use std::{
     sync::{
@@ -64,6 +65,48 @@ async fn live_client_follows_a_recreated_keyspace() {
     for error in [old.get("k").await.unwrap_err(), old.put("k", "v").await.unwrap_err()] {
         assert!(error.to_string().contains("session_token"), "{error}");
     }
+}
+
+/// No attempt times out before its call does, so a call succeeds only by finding the new leader.
+#[tokio::test]
+async fn calls_leave_a_paused_leader_once_it_is_replaced() {
+    let mut cluster = Cluster::start_with(3, |_| format!("{FAST_ELECTIONS}[balance]\nenabled = false\n")).await;
+    let options = Options {
+        timeout: WAIT_TIMEOUT,
+        attempt_timeout: WAIT_TIMEOUT,
+        connect_timeout: WAIT_TIMEOUT,
+        ..Options::default()
+    };
+    let connect = |endpoints: Vec<String>, transport| {
+        Client::new(endpoints, options.clone().transport(transport)).unwrap().keyspace("default")
+    };
+    let streamed = connect(cluster.endpoints(), Transport::Stream);
+    let unary = connect(cluster.endpoints(), Transport::Unary);
+    streamed.increment("n", 1).await.unwrap();
+    unary.increment("n", 1).await.unwrap();
+    let leader = cluster.leader().await;
+    let follower = leader % 3 + 1;
+    // This one learns the map from the follower, and then waits for the leader's handshake.
+    let unconnected =
+        connect(vec![cluster.node(follower).address(), cluster.node(leader).address()], Transport::Stream);
+    let mut plain = cluster.node(follower).kv();
+    plain.increment(calls::increment("n", 1)).await.unwrap();
+
+    cluster.node(leader).signal(Signal::STOP);
+    // The forwarding node's attempts have the default timeout, so this checks only that it applies the write once.
+    let mut request = tonic::Request::new(calls::increment("n", 1));
+    request.set_timeout(WAIT_TIMEOUT);
+    let increments = [&streamed, &unary, &unconnected].map(|keyspace| keyspace.increment("n", 1).into_future());
+    let (counted, read, forwarded) =
+        tokio::join!(try_join_all(increments), streamed.get("n").into_future(), plain.increment(request));
+    counted.unwrap();
+    read.unwrap();
+    forwarded.unwrap();
+
+    // The former leader now reads the first copies of these writes.
+    cluster.node(leader).signal(Signal::CONT);
+    cluster.node(leader).ready().await;
+    assert_eq!(streamed.increment("n", 1).await.unwrap().number, 8);
 }
 
 /// The acknowledged values of a counter, with their times.

@@ -1,0 +1,84 @@
+//! Failover from a silent leader against the fake cluster. No attempt times out before its call does.
+
+use crate::fake::{Fake, Fault};
+use kvorum_client::{Client, Cp, Effect, Keyspace, Options, Routing, Transport};
+use std::time::Duration;
+
+const LONG_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// For calls that should time out: longer than a failover takes.
+const DEADLINE: Duration = Duration::from_millis(1_500);
+
+/// A client whose only endpoint leads.
+async fn connect(fake: &Fake, transport: Transport, routing: Routing) -> Keyspace<Cp> {
+    let options = Options {
+        timeout: LONG_TIMEOUT,
+        attempt_timeout: LONG_TIMEOUT,
+        connect_timeout: LONG_TIMEOUT,
+        transport,
+        ..Options::default()
+    };
+    let orders = Client::new([fake.address(0)], options).unwrap().with_routing(routing).keyspace("orders");
+    orders.put("a", "1").await.unwrap();
+    orders
+}
+
+fn replace_leader(fake: &Fake) {
+    let mut world = fake.world.lock();
+    world.frozen.extend([0, 1]);
+    world.leader = Some(2);
+}
+
+#[tokio::test]
+async fn write_that_a_silent_leader_applied_is_resent_to_its_successor_and_applies_once() {
+    let check = async |transport| {
+        let fake = Fake::start(3);
+        let orders = connect(&fake, transport, Routing::Auto).await;
+        fake.fault(0, Fault::ApplyThenHang);
+        let fail = async {
+            while fake.value("n").is_none() {
+                tokio::task::yield_now().await;
+            }
+            replace_leader(&fake);
+        };
+        let (counted, ()) = tokio::join!(orders.increment("n", 1).into_future(), fail);
+        assert_eq!(counted.unwrap().number, 1);
+        assert_eq!(fake.seen("increment").iter().map(|seen| seen.node).collect::<Vec<_>>(), [0, 2]);
+    };
+    tokio::join!(check(Transport::Stream), check(Transport::Unary));
+}
+
+#[tokio::test]
+async fn waiting_calls_share_their_polls() {
+    let fake = Fake::start(3);
+    let orders = connect(&fake, Transport::Stream, Routing::Auto).await;
+    replace_leader(&fake);
+    let replies = orders.get_many((0..200).map(|number| format!("k{number}"))).await;
+    assert!(replies.iter().all(Result::is_ok));
+    assert!(fake.world.lock().handshakes < 50);
+}
+
+#[tokio::test]
+async fn node_that_answers_a_ping_keeps_its_call() {
+    let fake = Fake::start(3);
+    let orders = connect(&fake, Transport::Stream, Routing::Auto).await;
+    fake.fault(0, Fault::Hang);
+    fake.world.lock().leader = Some(2);
+    orders.put("a", "2").timeout(DEADLINE).await.unwrap_err();
+}
+
+#[tokio::test]
+async fn no_other_node_is_asked_for_a_write_without_id_or_behind_a_load_balancer() {
+    let fake = Fake::start(3);
+    let direct = connect(&fake, Transport::Stream, Routing::Auto).await;
+    let balanced = connect(&fake, Transport::Stream, Routing::Endpoints).await;
+    replace_leader(&fake);
+    let handshakes = fake.world.lock().handshakes;
+    let (without_id, forwarded) = tokio::join!(
+        direct.put("a", "2").without_request_id().timeout(DEADLINE).into_future(),
+        balanced.put("a", "3").timeout(DEADLINE).into_future(),
+    );
+    assert_eq!(without_id.unwrap_err().effect(), Effect::Unknown);
+    assert_eq!(forwarded.unwrap_err().effect(), Effect::Unknown);
+    assert_eq!(fake.world.lock().handshakes, handshakes);
+}
