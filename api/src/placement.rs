@@ -29,6 +29,10 @@ pub enum Sharding {
     Hash,
 }
 
+fn hash_prefix(key: &[u8]) -> [u8; HASH_BYTES] {
+    ((xxh3_64(key) >> 48) as u16).to_be_bytes()
+}
+
 impl Sharding {
     /// The word used on the wire, in configuration and on the command line.
     #[must_use]
@@ -52,11 +56,24 @@ impl Sharding {
             Sharding::Range => key.clone(),
             Sharding::Hash => {
                 let mut placement = BytesMut::with_capacity(HASH_BYTES + key.len());
-                placement.put_u16((xxh3_64(key) >> 48) as u16);
+                placement.put_slice(&hash_prefix(key));
                 placement.put_slice(key);
                 placement.freeze()
             }
         }
+    }
+
+    /// Calls `read` with the placement key of a key, which needs no allocation unless the key is long.
+    #[doc(hidden)]
+    pub fn with_placement_key<T>(self, key: &Bytes, read: impl FnOnce(&[u8]) -> T) -> T {
+        if self == Sharding::Range {
+            return read(key);
+        }
+        let mut buffer = [0_u8; 128];
+        let Some(placement) = buffer.get_mut(..HASH_BYTES + key.len()) else { return read(&self.placement_key(key)) };
+        placement[..HASH_BYTES].copy_from_slice(&hash_prefix(key));
+        placement[HASH_BYTES..].copy_from_slice(key);
+        read(placement)
     }
 
     /// The key of a placement key. Shares its memory.
@@ -234,6 +251,16 @@ mod tests {
             let ranges = PlacementRange::of_hashes(shards);
             prop_assert_eq!(ranges.len(), shards as usize);
             prop_assert_eq!(ranges.iter().filter(|range| range.contains(&placement)).count(), 1);
+        }
+    }
+
+    #[test]
+    fn borrowed_placement_key_equals_the_owned_one() {
+        for sharding in [Sharding::Range, Sharding::Hash] {
+            for length in 0..200_u8 {
+                let key: Bytes = (0..length).collect();
+                assert_eq!(sharding.with_placement_key(&key, Bytes::copy_from_slice), sharding.placement_key(&key));
+            }
         }
     }
 }

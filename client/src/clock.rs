@@ -31,6 +31,14 @@ impl ClientClock {
         }
     }
 
+    /// As [`ClientClock::observe`], but reads the time only for a higher stamp. Most have come with their frame.
+    pub(crate) fn observe_now(&self, stamp: Stamp) {
+        let is_higher = self.highest.lock().is_none_or(|(known, _)| stamp > known);
+        if is_higher {
+            self.observe(stamp, Instant::now());
+        }
+    }
+
     /// Clears the clock after a server rejected its stamp as too far ahead.
     pub(crate) fn reset(&self) {
         *self.highest.lock() = None;

@@ -266,22 +266,18 @@ pub(crate) fn with_timeout<T>(message: T, budget: Duration) -> Request<T> {
 impl Body {
     /// The routing key: for a batch, the first key.
     pub(crate) fn key(&self) -> Bytes {
-        match self {
-            Body::Put(put) => put.key.clone(),
-            Body::Delete(delete) => delete.key.clone(),
-            Body::Increment(increment) => increment.key.clone(),
-            Body::Batch(operations) => {
-                operations.first().map(|operation| operation_key(operation).clone()).unwrap_or_default()
-            }
-        }
+        self.keys().next().cloned().unwrap_or_default()
     }
 
     /// The keys of its operations, in order.
-    pub(crate) fn keys(&self) -> Vec<Bytes> {
-        match self {
-            Body::Batch(operations) => operations.iter().map(|operation| operation_key(operation).clone()).collect(),
-            Body::Put(_) | Body::Delete(_) | Body::Increment(_) => vec![self.key()],
-        }
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        let (single, batch): (Option<&Bytes>, &[proto::Operation]) = match self {
+            Body::Put(put) => (Some(&put.key), &[]),
+            Body::Delete(delete) => (Some(&delete.key), &[]),
+            Body::Increment(increment) => (Some(&increment.key), &[]),
+            Body::Batch(operations) => (None, operations.as_slice()),
+        };
+        single.into_iter().chain(batch.iter().map(operation_key))
     }
 
     /// Bytes of keys and values.

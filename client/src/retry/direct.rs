@@ -12,6 +12,7 @@ use crate::{
     transport::{limiter::Permit, pool::OpenStream},
 };
 use futures::FutureExt as _;
+use kvorum_api::{Mode, ShardId};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -26,18 +27,50 @@ pub(crate) struct DirectCall {
     _permit: Permit,
 }
 
+/// Where the calls of a shard go; `None` if they need the retry loop.
+type Choice = (ShardId, Option<OpenStream>);
+
 /// Sends calls of one keyspace and level that start together, and chooses a node once per shard.
 pub(crate) struct DirectSender<'a> {
     inner: &'a Inner,
     pub(crate) now: Instant,
     credential_changes: usize,
-    chosen: Vec<(ShardRoute, Option<OpenStream>)>,
+    is_leaderless: Option<bool>,
+    /// Apart from the earlier ones, so that a single call allocates nothing.
+    last_choice: Option<Choice>,
+    earlier_choices: Vec<Choice>,
 }
 
 impl<'a> DirectSender<'a> {
     pub(crate) fn new(inner: &'a Inner) -> Self {
         let credential_changes = inner.pool.credential_changes();
-        DirectSender { inner, now: Instant::now(), credential_changes, chosen: Vec::new() }
+        DirectSender {
+            inner,
+            now: Instant::now(),
+            credential_changes,
+            is_leaderless: None,
+            last_choice: None,
+            earlier_choices: Vec::new(),
+        }
+    }
+
+    /// Whether the calls' keyspace is known to be AP.
+    pub(super) fn is_leaderless(&mut self, keyspace: &str) -> bool {
+        let cache = &self.inner.pool.cache;
+        *self.is_leaderless.get_or_insert_with(|| cache.mode(keyspace) == Some(Mode::Ap))
+    }
+
+    fn choose<C: Call>(&mut self, call: &C, shard_route: &ShardRoute) -> Option<OpenStream> {
+        for (shard, open) in self.last_choice.iter().chain(&self.earlier_choices) {
+            if *shard == shard_route.shard {
+                return open.clone();
+            }
+        }
+        let open = self.inner.pool.open_stream(shard_route, route(self.inner, call), self.now);
+        if let Some(earlier) = self.last_choice.replace((shard_route.shard, open.clone())) {
+            self.earlier_choices.push(earlier);
+        }
+        open
     }
 
     /// Sends the call, unless it needs the retry loop for its first attempt.
@@ -49,12 +82,7 @@ impl<'a> DirectSender<'a> {
             return None;
         }
         let shard_route = inner.pool.cache.route(call.keyspace(), call.target())?;
-        let known = self.chosen.iter().position(|(known, _)| known.shard == shard_route.shard);
-        let known = known.unwrap_or_else(|| {
-            self.chosen.push((shard_route.clone(), inner.pool.open_stream(&shard_route, route(inner, call), now)));
-            self.chosen.len() - 1
-        });
-        let OpenStream { node, stream, best_latency } = self.chosen[known].1.clone()?;
+        let OpenStream { node, stream, best_latency } = self.choose(call, &shard_route)?;
         let permit = node.limiter.try_acquire(call.bytes(), &node.address).ok()?;
         call.admit(inner, &node.address, now + time_limit).now_or_never()?.ok()?;
         let attempt = Attempt {

@@ -18,7 +18,6 @@ use crate::{
     retry::{Call, CallResponse, run},
 };
 use futures::future::{BoxFuture, Either, select};
-use kvorum_api::Mode;
 use std::{
     pin::{Pin, pin},
     sync::atomic::{AtomicU32, Ordering},
@@ -72,7 +71,7 @@ impl StartedGet {
         let keyspace = &get.context.keyspace;
         let direct = sender.send(get, get.context.timeout);
         let mut latency = None;
-        if inner.pool.cache.mode(keyspace) == Some(Mode::Ap) {
+        if sender.is_leaderless(keyspace) {
             inner.hedge_budget.earn();
             latency =
                 direct.as_ref().map_or_else(|| inner.pool.best_latency(keyspace, &get.target), |it| it.best_latency);

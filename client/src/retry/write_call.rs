@@ -311,7 +311,7 @@ impl Call for WriteCall {
         match outcome {
             Outcome::Written { delivered, applied, repeated, results } => {
                 let keys = self.body.keys();
-                let results = keys.iter().zip(results).map(|(key, result)| convert::result(key, result)).collect();
+                let results = keys.zip(results).map(|(key, result)| convert::result(key, result)).collect();
                 Ok(WriteResponse { meta: delivered.into(), applied, repeated, results })
             }
             Outcome::Found { .. } | Outcome::Failed(_) => Err(unexpected_response(node)),

@@ -108,8 +108,7 @@ impl RoutingCache {
     pub(crate) fn update_leader(&self, keyspace: &str, target: &Target, address: &str) -> bool {
         let mut known = self.known.lock();
         let Some(map) = known.get_mut(keyspace).filter(|map| map.mode == Mode::Cp) else { return true };
-        let placement = target.placement(map.sharding);
-        let Some(entry) = map.shard_of_mut(&placement) else { return true };
+        let Some(entry) = map.shard_of_mut(target) else { return true };
         if entry.leader.as_deref() != Some(address) {
             entry.leader = Some(address.into());
         }
@@ -163,7 +162,7 @@ impl RoutingCache {
 
 fn find_route(known: &BTreeMap<String, KeyspaceMap>, keyspace: &str, target: &Target) -> Option<ShardRoute> {
     let map = known.get(keyspace)?;
-    let entry = map.shard_of(&target.placement(map.sharding))?;
+    let entry = target.with_placement(map.sharding, |placement| map.shard_of(placement))?;
     Some(ShardRoute {
         keyspace: map.id,
         shard: entry.id,

@@ -151,10 +151,23 @@ pub(crate) fn first_of_healthy<'a>(
     stats: impl Fn(&str) -> NodeStats,
 ) -> Option<(&'a Address, Option<Duration>)> {
     let mut best_latency = None;
+    // The best rank by zone, endpoint and latency, and its replica unless several have it.
+    let mut best_rank = (true, true, Duration::MAX);
+    let mut nearest = None;
     let may_serve = |replica: &&Address| route != Route::Local || !inputs.is_foreign(replica);
     for replica in inputs.replicas.iter().filter(may_serve) {
         let NodeStats { health: Health::Good, latency } = stats(replica) else { return None };
         best_latency = best_latency.into_iter().chain(latency).min();
+        if matches!(route, Route::Nearest | Route::Local) {
+            let rank = (inputs.is_foreign(replica), !inputs.endpoints.contains(replica), latency.unwrap_or_default());
+            if rank <= best_rank {
+                nearest = if rank < best_rank { Some(replica) } else { None };
+                best_rank = rank;
+            }
+        }
+    }
+    if let Some(nearest) = nearest {
+        return Some((nearest, best_latency));
     }
     if route == Route::Leader {
         return Some((inputs.replicas.iter().find(|replica| Some(*replica) == inputs.leader)?, best_latency));

@@ -125,9 +125,10 @@ impl KeyspaceMap {
         self.shards[first..].iter().take_while(|shard| range.end.as_ref().is_none_or(|end| shard.range.start < *end))
     }
 
-    /// As [`KeyspaceMap::shard_of`], for updating the leader.
-    pub(crate) fn shard_of_mut(&mut self, placement: &[u8]) -> Option<&mut ShardEntry> {
-        self.index_of(placement).map(|index| &mut self.shards[index])
+    /// The shard of a target, for updating the leader.
+    pub(crate) fn shard_of_mut(&mut self, target: &Target) -> Option<&mut ShardEntry> {
+        let index = target.with_placement(self.sharding, |placement| self.index_of(placement))?;
+        Some(&mut self.shards[index])
     }
 
     /// The shard with the last placement keys below `end`; with `None`, the last shard.
@@ -198,10 +199,10 @@ pub(crate) enum Target {
 }
 
 impl Target {
-    pub(crate) fn placement(&self, sharding: Sharding) -> Bytes {
+    pub(crate) fn with_placement<T>(&self, sharding: Sharding, read: impl FnOnce(&[u8]) -> T) -> T {
         match self {
-            Target::Key(key) => sharding.placement_key(key),
-            Target::Placement(placement) => placement.clone(),
+            Target::Key(key) => sharding.with_placement_key(key, read),
+            Target::Placement(placement) => read(placement),
         }
     }
 }
@@ -306,7 +307,7 @@ mod tests {
             key in prop::collection::vec(any::<u8>(), 1..20), shards in 1..1_200_u32,
         ) {
             let map = KeyspaceMap::from_handshake(&keyspace(&PlacementRange::of_hashes(shards), Some(1)), 1, None);
-            let placement = Target::Key(key.into()).placement(map.sharding);
+            let placement = Target::Key(key.into()).with_placement(map.sharding, Bytes::copy_from_slice);
             let entry = map.shard_of(&placement).expect("the ranges cover everything");
             prop_assert!(entry.range.contains(&placement));
         }

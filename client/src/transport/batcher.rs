@@ -94,19 +94,25 @@ impl Batcher {
         let keyspace = first.keyspace.clone();
         let session_token = first.session_token.clone();
         let belongs = |queued: &QueuedCall| *queued.keyspace == *keyspace && queued.session_token == session_token;
-        let written: Shards = self
-            .queue
-            .iter()
-            .filter(|queued| belongs(queued) && queued.is_write())
-            .map(|queued| queued.shard)
-            .collect();
+        let mut written = Shards::new();
+        for queued in &self.queue {
+            if queued.is_write() && belongs(queued) {
+                written.insert(queued.shard);
+            }
+        }
         let first_written = if first.is_write() { Some(first.shard) } else { None };
         let (shards, lowest_unanswered) = select_shards(first_written, &watermarks(&written));
-        let mut batch =
-            Batch { keyspace: keyspace.clone(), session_token, lowest_unanswered, calls: vec![], replies: vec![] };
+        let capacity = self.queue.len().min(CALLS_MAX);
+        let mut batch = Batch {
+            keyspace: keyspace.clone(),
+            session_token,
+            lowest_unanswered,
+            calls: Vec::with_capacity(capacity),
+            replies: Vec::with_capacity(capacity),
+        };
         let mut bytes = HEAD_BYTES_MAX;
         let mut left = VecDeque::new();
-        for queued in std::mem::take(&mut self.queue) {
+        for queued in self.queue.drain(..) {
             let is_eligible = queued.keyspace == keyspace
                 && queued.session_token == batch.session_token
                 && (!queued.is_write() || shards.contains(&queued.shard));
@@ -132,7 +138,12 @@ impl Batcher {
             batch.calls.push(call);
             batch.replies.push(queued.reply);
         }
-        self.queue = left;
+        // The queue keeps its buffer, up to the size of one frame.
+        if left.is_empty() {
+            self.queue.shrink_to(CALLS_MAX);
+        } else {
+            self.queue = left;
+        }
         Some(batch)
     }
 }

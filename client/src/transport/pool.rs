@@ -288,7 +288,7 @@ impl ConnectionPool {
 
     /// Advances the clock with a server's stamp.
     pub(crate) fn observe(&self, stamp: Stamp) {
-        self.clock().observe(stamp, Instant::now());
+        self.clock().observe_now(stamp);
     }
 
     /// The session state that tracks responses for `keyspace`: the explicit session, or else the handle's implicit one

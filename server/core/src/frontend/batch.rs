@@ -620,7 +620,10 @@ impl Completion {
         let Frontend { telemetry, metrics, .. } = frontend;
         let now = Instant::now();
         let mut respond = |call: &AdmittedCall, response: Result<&Response, Error>| {
-            metrics.record(call.op, now.duration_since(call.started), code_of(&response));
+            // Successful gets are recorded together, below. Writes may be of different kinds.
+            if call.op != Op::Get || response.is_err() {
+                metrics.record(call.op, now.duration_since(call.started), code_of(&response));
+            }
             respond(call, response);
         };
         let Origin { resolved, shard, mut span } = self.origin;
@@ -686,6 +689,9 @@ impl Completion {
             && let Some(call) = self.calls.iter().flatten().next()
         {
             telemetry.record(group(call, succeeded), &mut span, None);
+            if call.op == Op::Get {
+                metrics.record_successes(Op::Get, now.duration_since(call.started), succeeded);
+            }
         }
         self.pending
     }

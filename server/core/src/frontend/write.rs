@@ -10,7 +10,6 @@ use super::{
     pause, recall,
 };
 use crate::{access::Caller, error::Error};
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::{
     frame::{Operation, Outcome},
@@ -45,7 +44,6 @@ impl Frontend {
         let intent = Intent::Write { keyspace: &header.keyspace, operations: &operations };
         let OpenRequest { mut pass, mut resolved, mut deadline, mut observation } =
             self.open(&authorizer, op, &header, intent, Cost::request(bytes)).await?;
-        let keys: Vec<Bytes> = operations.iter().map(Operation::key).cloned().collect();
         let author = authorizer.author();
         let reply = loop {
             if let Some(id) = id
@@ -53,7 +51,7 @@ impl Frontend {
                 && !pause::must_wait(&resolved.keyspace, header.epoch)
             {
                 let settling: BoxFuture<'_, _> =
-                    Box::pin(recall::settle(self, &resolved.keyspace.row, id, operations, deadline));
+                    Box::pin(recall::settle(self, &resolved.keyspace.row, id, operations.clone(), deadline));
                 break settling.await.map(Reply::Framed);
             }
             let mutations = Mutations::Batch(operations.clone());
@@ -72,7 +70,7 @@ impl Frontend {
                 Ok(outcome) => Ok(Reply::Framed(outcome)),
                 Err(error) if header.epoch == 0 && can_forward_write(&error) => {
                     pass.release_permit();
-                    observation.shard = keys.first().map(|key| resolved.keyspace.shard_of_key(key));
+                    observation.shard = operations.first().map(|first| resolved.keyspace.shard_of_key(first.key()));
                     let write =
                         ForwardedWrite { op, bytes, id, ack, author: author.clone(), operations: operations.clone() };
                     Box::pin(self.forwarder.write(&resolved, write, deadline)).await
@@ -87,12 +85,13 @@ impl Frontend {
                 break Err(error);
             }
         };
+        let keys = operations.iter().map(Operation::key).cloned();
         match observation.end(reply)? {
             Reply::Unary(reply) => Ok(reply),
             Reply::Framed(Outcome::Written { delivered, applied, repeated, results }) => Ok(proto::WriteReply {
                 receipt: Some(to_proto::receipt(&delivered)),
                 applied,
-                results: keys.into_iter().zip(results).map(|(key, result)| to_proto::result(key, result)).collect(),
+                results: keys.zip(results).map(|(key, result)| to_proto::result(key, result)).collect(),
                 repeated_request: repeated,
             }),
             Reply::Framed(_) => unreachable!("a write has a write outcome"),

@@ -132,6 +132,13 @@ impl RequestMetrics {
         self.record(op, started.elapsed(), code_of(result));
     }
 
+    /// Records `count` requests that started and succeeded together.
+    pub fn record_successes(&self, op: Op, elapsed: Duration, count: u64) {
+        let op_metrics = &self.ops[op as usize];
+        op_metrics.seconds.record_many(elapsed.as_secs_f64(), count as usize);
+        op_metrics.succeeded.increment(count);
+    }
+
     /// Records a finished request.
     pub fn record(&self, op: Op, elapsed: Duration, code: Code) {
         let op_metrics = &self.ops[op as usize];
