@@ -42,6 +42,11 @@ pub(super) struct Failover<'a> {
 }
 
 impl Failover<'_> {
+    /// A call that has left the known leader on purpose must not be sent back to it.
+    fn may_lead(&self, shard_route: &ShardRoute) -> bool {
+        shard_route.leader.as_deref().is_none_or(|leader| leader == self.node)
+    }
+
     /// Waits for `work`. Fails if `call` needs the leader, and the node is a silent leader that has been replaced.
     pub(super) async fn race<C: Call, F: Future + Unpin>(&self, call: &C, mut work: F) -> Result<F::Output, Failure> {
         if let Ok(output) = timeout_at(self.since + SILENCE_MIN, &mut work).await {
@@ -49,7 +54,7 @@ impl Failover<'_> {
         }
         let needs_leader = route(self.inner, call) == Route::Leader && !needs_forwarding(self.inner, call);
         let shard_route = match self.shard_route {
-            Some(it) if needs_leader && it.replicas.len() > 1 && it.leader.as_deref() == Some(self.node) => it,
+            Some(it) if needs_leader && it.replicas.len() > 1 && self.may_lead(it) => it,
             _ => return Ok(work.await),
         };
         let search = LeaderSearch { pool: &self.inner.pool, keyspace: call.keyspace(), shard_route, node: self.node };
