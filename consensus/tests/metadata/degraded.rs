@@ -15,7 +15,7 @@ impl TestCluster {
     }
 
     /// Lets each of these nodes sync once in every `period`, until `work` ends.
-    async fn with_slow_disks(&self, ids: &[u64], period: Duration, work: impl Future<Output = ()>) {
+    pub(super) async fn with_slow_disks(&self, ids: &[u64], period: Duration, work: impl Future<Output = ()>) {
         let set_stalled = |is_stalled: bool| {
             for id in ids {
                 self.machines[id].journal.stall(is_stalled);

@@ -3,6 +3,7 @@
 mod ap_membership;
 mod ap_recovery;
 mod ap_zones;
+mod auto_leaders;
 mod changes;
 mod commands;
 mod consumers;

@@ -2,20 +2,20 @@
 //!
 //! **Invariant.** The mode only chooses among a shard's replicas. A pinned leader and the leader zone override it.
 
-use super::{ClusterMap, layout::LayoutOptions};
-use kvorum_api::{KeyspaceId, ShardId};
+use super::{ClusterMap, ShardRow, layout::LayoutOptions};
+use kvorum_api::{KeyspaceId, PlacementRange, ShardId};
 use kvorum_storage::tagged;
 use std::fmt;
 
 /// How the preferred leaders of a keyspace are placed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LeaderMode {
-    /// Evenly over the nodes.
+    /// Evenly over the nodes. It is what an absent setting means; the server asks for `Auto` for new keyspaces.
     #[default]
     Spread,
     /// On as few nodes as possible.
     Together,
-    /// Together, except while they need more CPU than one node has.
+    /// Together, except while they need more CPU than one node has, or their shards split by load.
     Auto,
 }
 
@@ -61,9 +61,22 @@ impl LayoutOptions {
     pub fn keeps_leaders_together(&self) -> bool {
         self.leaders != LeaderMode::Spread && !self.is_spread_by_load
     }
+
+    /// Whether the leader of the shard with this range is gathered, instead of balanced by count. Under `Auto` a
+    /// keyspace's only shard is not: it would gain nothing, and be woken and moved whenever its node fails.
+    #[must_use]
+    pub fn gathers_leader_of(&self, range: &PlacementRange) -> bool {
+        self.keeps_leaders_together() && (self.leaders == LeaderMode::Together || *range != PlacementRange::all())
+    }
 }
 
 impl ClusterMap {
+    /// As [`LayoutOptions::gathers_leader_of`].
+    #[must_use]
+    pub fn gathers_leader_of(&self, shard: &ShardRow) -> bool {
+        self.keyspaces.get(&shard.keyspace).is_some_and(|row| row.options.layout.gathers_leader_of(&shard.range))
+    }
+
     /// As [`LayoutOptions::keeps_leaders_together`]; false for an unknown keyspace.
     #[must_use]
     pub fn keeps_leaders_together(&self, keyspace: KeyspaceId) -> bool {

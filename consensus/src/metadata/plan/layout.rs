@@ -267,7 +267,7 @@ pub(super) fn place_shards(
         }
     }
     let mut placed: Vec<ShardPlacement> = placed.into_values().collect();
-    if layout.keeps_leaders_together() {
+    if ranges.iter().all(|range| layout.gathers_leader_of(range)) {
         let is_up = |node: NodeId| nodes.iter().any(|candidate| candidate.node == node && !candidate.is_lost);
         let is_in_zone = |node: NodeId| !layout.leader_zone.is_empty() && map.zone_of(node) == layout.leader_zone;
         gather_new(map, &mut placed, |leader, node| is_up(node) && (is_in_zone(node) || !is_in_zone(leader)));

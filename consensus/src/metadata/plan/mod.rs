@@ -583,7 +583,7 @@ pub(super) fn candidates(map: &ClusterMap, lost: &BTreeSet<NodeId>) -> Vec<Candi
         for replica in &row.replicas {
             loads.entry(replica.node).or_default().0 += 1;
         }
-        if map.drop_of(row.shard).is_none() && !map.keeps_leaders_together(row.keyspace) {
+        if map.drop_of(row.shard).is_none() && !map.gathers_leader_of(row) {
             loads.entry(row.preferred_leader).or_default().1 += 1;
         }
     }

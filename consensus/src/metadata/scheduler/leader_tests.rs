@@ -1,4 +1,4 @@
-//! Tests of `--leaders together` and of pinned leaders.
+//! Tests of `--leaders together` and `auto`, and of pinned leaders.
 
 use super::{
     BalanceConfig, ClusterStats, LEAD_RETRY_MS, LEAD_TIMEOUT_MS, balance,
@@ -15,6 +15,10 @@ use std::{collections::BTreeSet, time::Duration};
 
 fn together() -> LayoutSpec {
     LayoutSpec { leaders: Some(LeaderMode::Together), ..LayoutSpec::default() }
+}
+
+fn auto() -> LayoutSpec {
+    LayoutSpec { leaders: Some(LeaderMode::Auto), ..LayoutSpec::default() }
 }
 
 fn add(map: &mut ClusterMap, name: &str, shards: u32, layout: LayoutSpec) {
@@ -95,6 +99,42 @@ fn leaders_leave_a_dead_node_together_and_do_not_return() {
     let second = leaders(&map, "a");
     assert!(second.len() == 1 && !second.contains(&first), "{second:?}");
     assert_eq!(balance(&map, &ClusterStats::default(), ENABLED).commands, []);
+}
+
+#[test]
+fn auto_keyspaces_of_one_shard_are_balanced_as_spread_ones() {
+    let [with_auto, with_spread] = [auto(), LayoutSpec::default()].map(|layout| {
+        let mut map = cluster(&[0; 5], &[]);
+        for number in 0..20 {
+            add(&mut map, &format!("k{number}"), 1, layout.clone());
+        }
+        add_node(&mut map, 6, 0);
+        settle(&mut map);
+        assert_eq!(balance(&map, &lost(&[1], Duration::from_secs(5)), ENABLED).commands, []);
+        map.shards
+    });
+    assert_eq!(with_auto, with_spread);
+}
+
+#[test]
+fn auto_leaders_of_five_nodes_stay_on_few_and_gather_on_no_degraded_node() {
+    let mut map = cluster(&[0; 5], &[]);
+    add(&mut map, "a", 8, auto());
+    settle(&mut map);
+    let before = leaders(&map, "a");
+    assert!(before.len() <= 3, "{before:?}");
+    let failed = *before.first().unwrap();
+    let degraded = map.nodes.keys().copied().find(|node| !before.contains(node)).unwrap();
+    let stats = ClusterStats { degraded: [degraded].into(), ..lost(&[failed.0], Duration::from_secs(5)) };
+    run_to_completion(&mut map, &stats, ENABLED);
+    let after = leaders(&map, "a");
+    assert!(!after.contains(&failed) && !after.contains(&degraded), "{after:?}");
+
+    let drained = *after.first().unwrap();
+    run(&mut map, &MetadataCommand::SetNodeState { node: drained, state: NodeState::Draining });
+    settle(&mut map);
+    let after = leaders(&map, "a");
+    assert!(after.len() <= 2 && !after.contains(&drained), "{after:?}");
 }
 
 #[test]

@@ -392,10 +392,7 @@ impl<'a> BalanceState<'a> {
                 return;
             }
             let has_leader = self.map.mode_of(row.shard) == Mode::Cp;
-            if !self.may_balance(row.shard, row.preferred_leader)
-                || !has_leader
-                || map.keeps_leaders_together(row.keyspace)
-            {
+            if !self.may_balance(row.shard, row.preferred_leader) || !has_leader || map.gathers_leader_of(row) {
                 continue;
             }
             let from = row.preferred_leader;
@@ -423,7 +420,7 @@ impl<'a> BalanceState<'a> {
         }
         for row in self.map.serving_shards().filter(|row| self.map.drop_of(row.shard).is_none()) {
             let leader = targets.get(&row.shard).copied().unwrap_or(row.preferred_leader);
-            let is_counted = !self.stats.busy.contains(&row.shard) && !self.map.keeps_leaders_together(row.keyspace);
+            let is_counted = !self.stats.busy.contains(&row.shard) && !self.map.gathers_leader_of(row);
             *leads.entry(leader).or_default() += usize::from(is_counted);
         }
         leads

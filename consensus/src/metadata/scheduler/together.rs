@@ -96,7 +96,7 @@ fn may_stay(shards: &[Choice]) -> bool {
 fn shards_by_keyspace(map: &ClusterMap) -> BTreeMap<KeyspaceId, Vec<&ShardRow>> {
     let mut keyspaces: BTreeMap<KeyspaceId, Vec<&ShardRow>> = BTreeMap::new();
     for row in map.serving_shards() {
-        if map.keeps_leaders_together(row.keyspace) && !row.is_leader_pinned && map.drop_of(row.shard).is_none() {
+        if map.gathers_leader_of(row) && !row.is_leader_pinned && map.drop_of(row.shard).is_none() {
             keyspaces.entry(row.keyspace).or_default().push(row);
         }
     }

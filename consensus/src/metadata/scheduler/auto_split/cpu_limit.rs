@@ -1,20 +1,21 @@
 //! The policy of `--leaders auto`: decides from the nodes' CPU use when a keyspace's leaders spread, and when they come
 //! together again.
 //!
-//! A node's CPU use is divided among keyspaces in proportion to their requests.
+//! A node's CPU use is divided among keyspaces in proportion to their requests. Keyspaces that fill a node jointly
+//! spread jointly. With `--split auto`, a hot shard spreads its keyspace too, since only then can it split by load.
 //!
-//! **Invariant.** Leaders come together only if any of their nodes could then run them well below the level at which
-//! they spread. So a steady load changes a keyspace at most once.
+//! **Invariant.** Leaders come together only if any of their nodes could run those of all spread keyspaces well below
+//! the level at which they spread. So a steady load changes a keyspace at most once.
 
-use super::{PolicyInput, history::WINDOWS};
+use super::{PolicyInput, history::WINDOWS, splits_automatically};
 use crate::{
-    load::report::WindowLoad,
+    load::report::{LeaderLoad, WindowLoad},
     metadata::{ClusterMap, KeyspaceRow, LeaderCommand, LeaderMode, MetadataCommand},
 };
 use kvorum_api::KeyspaceId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-/// Leaders spread if their node uses this much of its CPUs, and serves this share of its requests for them.
+/// Leaders spread if their node uses this much of its CPUs, and serves this share of its requests for `auto`.
 const SPREAD_PERCENT_MIN: f64 = 80.0;
 const SPREAD_SHARE_MIN: f64 = 0.25;
 
@@ -32,10 +33,16 @@ impl CpuLimit {
     /// Takes in one window, and returns the changes that are due.
     pub(super) fn step(&mut self, input: &PolicyInput<'_>) -> Vec<MetadataCommand> {
         let before = std::mem::take(&mut self.streaks);
+        let cpu_bound: BTreeSet<KeyspaceId> =
+            input.loads.values().flat_map(|load| cpu_bound_keyspaces(input.map, load)).collect();
         let mut commands = Vec::new();
         for row in input.map.keyspaces.values().filter(|row| has_auto_leaders(row)) {
             let is_spread = row.options.layout.is_spread_by_load;
-            let has_reason = if is_spread { fits_one_node(input, row.id) } else { is_cpu_bound(input, row.id) };
+            let has_reason = if is_spread {
+                fits_one_node(input, row.id) && !may_have_hot_shard_soon(input, row)
+            } else {
+                cpu_bound.contains(&row.id) || has_hot_shard(input, row)
+            };
             if !has_reason {
                 continue;
             }
@@ -52,40 +59,69 @@ impl CpuLimit {
     }
 }
 
-/// Whether a keyspace has asked for `--leaders auto`, and is in use.
+/// Whether a keyspace has `--leaders auto`, and is in use.
 pub(super) fn has_auto_leaders(keyspace: &KeyspaceRow) -> bool {
     keyspace.options.layout.leaders == LeaderMode::Auto && !keyspace.is_dropped() && !keyspace.options.is_restoring
 }
 
-fn is_cpu_bound(input: &PolicyInput<'_>, keyspace: KeyspaceId) -> bool {
-    input.loads.values().any(|load| {
-        f64::from(load.cpu_percent) >= SPREAD_PERCENT_MIN && share(input.map, load, keyspace) >= SPREAD_SHARE_MIN
-    })
+/// The keyspaces that should spread to relieve a node: each with a large share, or with half that of the busiest.
+fn cpu_bound_keyspaces(map: &ClusterMap, load: &WindowLoad) -> Vec<KeyspaceId> {
+    let mut together = shares(map, load, |row| has_auto_leaders(row) && !row.options.layout.is_spread_by_load);
+    if f64::from(load.cpu_percent) < SPREAD_PERCENT_MIN || together.values().sum::<f64>() < SPREAD_SHARE_MIN {
+        return Vec::new();
+    }
+    let busiest = together.values().copied().fold(0.0, f64::max);
+    together.retain(|_, share| *share >= SPREAD_SHARE_MIN.min(busiest / 2.0));
+    together.into_keys().collect()
 }
 
-/// False if a node did not report.
+/// Counts every keyspace that is spread by load, since they may gather on one node. False if a node did not report.
 fn fits_one_node(input: &PolicyInput<'_>, keyspace: KeyspaceId) -> bool {
-    let mut own = 0.0;
+    let mut spread = 0.0;
     let mut other_max: f64 = 0.0;
     for node in input.map.nodes_of(keyspace) {
         let Some(load) = input.loads.get(&node) else { return false };
         let percent = f64::from(load.cpu_percent);
-        let share = share(input.map, load, keyspace);
-        own += percent * share;
+        let share: f64 = shares(input.map, load, |row| row.options.layout.is_spread_by_load).values().sum();
+        spread += percent * share;
         other_max = other_max.max(percent * (1.0 - share));
     }
-    own + other_max <= GATHER_PERCENT_MAX
+    spread + other_max <= GATHER_PERCENT_MAX
 }
 
-/// The share of a node's requests that it served as a leader of the keyspace.
-fn share(map: &ClusterMap, load: &WindowLoad, keyspace: KeyspaceId) -> f64 {
-    let mut own = 0;
-    let mut all = load.other_requests;
+fn has_hot_shard(input: &PolicyInput<'_>, keyspace: &KeyspaceRow) -> bool {
+    splits_automatically(keyspace)
+        && shard_rates(input, keyspace.id).iter().any(|rate| *rate >= input.config.requests_per_second)
+}
+
+/// Judges the whole keyspace, whose load a split does not lower.
+fn may_have_hot_shard_soon(input: &PolicyInput<'_>, keyspace: &KeyspaceRow) -> bool {
+    splits_automatically(keyspace)
+        && 2 * shard_rates(input, keyspace.id).iter().sum::<u64>() >= input.config.requests_per_second
+}
+
+/// The requests a second of each of the keyspace's leaders.
+fn shard_rates(input: &PolicyInput<'_>, keyspace: KeyspaceId) -> Vec<u64> {
+    let leaders = input.loads.values().flat_map(|load| &load.leaders);
+    let own = leaders.filter(|leader| keyspace_of(input.map, leader).is_some_and(|row| row.id == keyspace));
+    own.map(|leader| leader.requests).collect()
+}
+
+/// For each wanted keyspace, the share of a node's requests that it served as a leader of that keyspace.
+fn shares(map: &ClusterMap, load: &WindowLoad, is_wanted: impl Fn(&KeyspaceRow) -> bool) -> BTreeMap<KeyspaceId, f64> {
+    let all = load.other_requests + load.leaders.iter().map(|leader| leader.requests).sum::<u64>();
+    let mut shares: BTreeMap<KeyspaceId, f64> = BTreeMap::new();
     for leader in &load.leaders {
-        all += leader.requests;
-        if map.extent_of(leader.shard).is_some_and(|(owner, _)| owner == keyspace) {
-            own += leader.requests;
+        if let Some(row) = keyspace_of(map, leader)
+            && is_wanted(row)
+        {
+            *shares.entry(row.id).or_default() += leader.requests as f64 / all.max(1) as f64;
         }
     }
-    own as f64 / all.max(1) as f64
+    shares
+}
+
+fn keyspace_of<'a>(map: &'a ClusterMap, leader: &LeaderLoad) -> Option<&'a KeyspaceRow> {
+    let (keyspace, _) = map.extent_of(leader.shard)?;
+    map.keyspaces.get(&keyspace)
 }

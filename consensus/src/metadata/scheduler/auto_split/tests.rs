@@ -267,10 +267,55 @@ fn shards_split_by_load_only_while_their_leaders_may_spread() {
     assert_eq!(with_leaders(LeaderMode::Together, SplitMode::Auto, 2).run(10, 20_000, UNIFORM), 0);
     let mut unsplit = with_leaders(LeaderMode::Auto, SplitMode::Off, 1);
     assert_eq!(unsplit.run(10, 20_000, UNIFORM), 1, "only the switch");
+}
+
+#[test]
+fn hot_shard_with_auto_leaders_splits_far_below_the_cpu_limit() {
     let mut cluster = with_leaders(LeaderMode::Auto, SplitMode::Auto, 1);
-    assert_eq!(cluster.run(10, 10_000, UNIFORM), 0);
-    cluster.run(10, 20_000, UNIFORM);
-    assert!(cluster.served.len() > 1, "{:?}", cluster.served);
+    assert_eq!(cluster.run(10, 500, UNIFORM), 0);
+    cluster.run(10, 4_000, UNIFORM);
+    for _ in 0..40 {
+        assert!(cluster.served.len() > 1, "{:?}", cluster.served);
+        cluster.run(1, 4_000, UNIFORM);
+    }
+    cluster.run(35, 200, UNIFORM);
+    assert_eq!(cluster.served.len(), 1);
+}
+
+#[test]
+fn keyspaces_that_fill_a_node_jointly_spread_and_stay_so() {
+    let mut cluster = with_leaders(LeaderMode::Auto, SplitMode::Off, 3);
+    for number in 0..5 {
+        let layout = LayoutSpec { leaders: Some(LeaderMode::Auto), ..LayoutSpec::default() };
+        let spec = KeyspaceSpec { sharding: Some(Sharding::Hash), shards: Some(3), ..with_layout(layout) };
+        cluster.apply(&MetadataCommand::CreateKeyspace { name: format!("busy{number}"), spec });
+    }
+    let mut limit = CpuLimit::default();
+    let mut switches = 0;
+    for _ in 0..80 {
+        let mut loads: BTreeMap<NodeId, WindowLoad> = BTreeMap::new();
+        for row in cluster.map.shards.values().filter(|row| row.keyspace != KEYSPACE) {
+            let node = if cluster.map.gathers_leader_of(row) { 1 } else { 1 + row.shard.0 % 3 };
+            let load = loads.entry(NodeId(node)).or_default();
+            load.leaders.push(LeaderLoad { shard: row.shard, requests: 1_200, keys: Vec::new() });
+            load.cpu_percent += 6;
+        }
+        let commands = limit.step(&PolicyInput {
+            map: &cluster.map,
+            config: SplitConfig::default(),
+            moves_max: ENABLED.moves_max,
+            now_ms: 0,
+            lost: &BTreeSet::new(),
+            loads: &loads,
+            oversized: &[],
+        });
+        switches += commands.len();
+        for command in &commands {
+            cluster.apply(command);
+        }
+    }
+    assert_eq!(switches, 5);
+    assert!(cluster.map.keeps_leaders_together(KEYSPACE), "it is idle");
 }
 
 #[test]
