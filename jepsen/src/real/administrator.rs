@@ -2,7 +2,10 @@
 
 use super::cluster::{Cluster, NODE_TIMEOUT};
 use anyhow::{Context, Result, ensure};
-use kvorum_client::{Client, Options, admin::KeyspaceSpec};
+use kvorum_client::{
+    Client, Options,
+    admin::{KeyspaceOptions, KeyspaceSpec, LeaderMode, PlacementOptions},
+};
 use std::{
     fs,
     path::PathBuf,
@@ -78,6 +81,18 @@ impl Administrator {
     pub async fn kvctl(&self, line: &str) -> Result<()> {
         let output = self.kvctl_output(line).await?;
         ensure!(output.status.success(), "kvctl {line}: {}", String::from_utf8_lossy(&output.stderr).trim());
+        Ok(())
+    }
+
+    /// Changes every keyspace with `auto` leaders to `spread`. The leaders follow in the background.
+    pub async fn spread_leaders(&self) -> Result<()> {
+        let admin = self.client.admin().with_timeout(NODE_TIMEOUT);
+        for (name, placement) in admin.placements().await? {
+            if placement.leaders == LeaderMode::Auto {
+                let spread = PlacementOptions::default().leaders(LeaderMode::Spread);
+                admin.alter_keyspace_placed(&name, KeyspaceSpec::default(), KeyspaceOptions::default(), spread).await?;
+            }
+        }
         Ok(())
     }
 

@@ -22,6 +22,8 @@ pub enum Feature {
     LargeValues,
     /// Election timeouts and shortcuts that differ between nodes.
     MixedSettings,
+    /// Keyspaces whose leaders the balancer keeps together.
+    AutoLeaders,
     /// More rounds of faults that stay until a majority commits.
     Elections,
     /// Unsafe recovery after the loss of a majority.
@@ -40,7 +42,7 @@ impl Feature {
             Feature::Consumers | Feature::Snapshots | Feature::Transactions | Feature::Elections => 120,
             Feature::ConversionsOnly => 0,
             Feature::Splits | Feature::Damage | Feature::Conversions => 180,
-            Feature::LargeValues | Feature::MixedSettings | Feature::Recovery => 250,
+            Feature::LargeValues | Feature::MixedSettings | Feature::AutoLeaders | Feature::Recovery => 250,
         }
     }
 

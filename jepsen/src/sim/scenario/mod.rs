@@ -31,7 +31,7 @@ use features::Feature;
 use high_load::HighLoad;
 use kvorum_api::{Mode, NodeId, Sharding};
 use kvorum_consensus::{
-    metadata::{KeyspaceSpec, SplitMode},
+    metadata::{KeyspaceSpec, LeaderMode, SplitMode},
     node::{SizeLimits, Timing},
 };
 use kvorum_storage::{command::ChangeImages, journal::JournalOptions};
@@ -151,6 +151,10 @@ impl Scenario {
         if splits.is_some_and(|splits| splits.is_allowed_at_creation) {
             flights.options.layout.split = Some(SplitMode::Manual);
             orders.options.layout.split = Some(SplitMode::Manual);
+        }
+        if has(Feature::AutoLeaders) {
+            flights.options.layout.leaders = Some(LeaderMode::Auto);
+            orders.options.layout.leaders = Some(LeaderMode::Auto);
         }
         let leaderless = ApScenario::new(seed, membership.as_ref(), nodes);
         let consumers = has(Feature::Consumers).then(|| ConsumerScenario::new(seed));
