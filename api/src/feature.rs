@@ -8,6 +8,10 @@
 use crate::{AdminError, Refused};
 use thiserror::Error;
 
+/// The gRPC header, set to `1`, with which a client accepts `auto` as the default for the leaders of a new keyspace.
+/// Released clients leave `spread` out of their requests, so without the header an absent setting means `spread`.
+pub const AUTO_LEADERS_HEADER: &str = "kv-auto-leaders";
+
 /// Declares [`Feature`] from one table of variant, first feature version, and name in messages.
 macro_rules! features {
     ($($(#[$doc:meta])* $variant:ident = $version:literal, $name:literal;)*) => {
@@ -82,7 +86,7 @@ features! {
 
     /// An older build takes every shard that a recovery lists for a Raft group, and drops lost AP replicas unasked.
     ApRecovery = 6, "recovery of ap shards that begin empty";
-    /// So that a new keyspace does not depend on which build leads the metadata group.
+    /// So that a new keyspace does not depend on which build receives the request.
     AutoLeaders = 6, "`auto` as the default for the leaders of new keyspaces";
     Conversions = 6, "conversions and read-only keyspaces";
     CursorShards = 6, "backup cursors that name their shard";

@@ -15,8 +15,10 @@ use crate::{
 };
 use kvorum_api::{
     Effect, Feature, Retry,
+    feature::AUTO_LEADERS_HEADER,
     live::{self, admin_client::AdminClient, keyspaces_client::KeyspacesClient, splits_client::SplitsClient},
 };
+use tonic::{Request, metadata::AsciiMetadataValue};
 
 /// All settings of a new keyspace. What is not set gets its default.
 ///
@@ -102,6 +104,12 @@ pub(super) enum Change {
     Alter,
 }
 
+/// Lets the server choose `auto` for a new keyspace whose request has no leader mode.
+pub(super) fn accept_auto_leaders<T>(mut request: Request<T>) -> Request<T> {
+    request.metadata_mut().insert(AUTO_LEADERS_HEADER, AsciiMetadataValue::from_static("1"));
+    request
+}
+
 pub(super) fn needs_version_6(setting: &str) -> ClientError {
     let message =
         format!("{setting} needs feature version 6: upgrade every node, then run `kvctl cluster upgrade finalize`");
@@ -173,13 +181,13 @@ impl Admin {
             if is_placed {
                 let request = with_timeout(live::convert::<live::PlaceKeyspaceRequest>(&request), budget);
                 return match change {
-                    Change::Create => SplitsClient::new(channel).create_placed(request).await,
+                    Change::Create => SplitsClient::new(channel).create_placed(accept_auto_leaders(request)).await,
                     Change::Alter => SplitsClient::new(channel).alter_placed(request).await,
                 };
             }
             let request = with_timeout(request.clone(), budget);
             match change {
-                Change::Create => KeyspacesClient::new(channel).create(request).await,
+                Change::Create => KeyspacesClient::new(channel).create(accept_auto_leaders(request)).await,
                 Change::Alter => KeyspacesClient::new(channel).alter(request).await,
             }
         };

@@ -38,6 +38,7 @@ use crate::{
     retry::{RetryPolicy, RetryStep, next_step, state::RetryState},
     transport::channel::Channel,
 };
+use keyspace_settings::accept_auto_leaders;
 use kvorum_api::proto;
 use proto::admin_client::AdminClient;
 use status::{NodeReport, cluster_status};
@@ -158,8 +159,10 @@ impl Admin {
     /// may have been created.
     pub async fn create_keyspace(&self, name: &str, spec: KeyspaceSpec) -> Result<KeyspaceDescription, ClientError> {
         let request = proto::CreateKeyspaceRequest { name: name.to_owned(), wish: Some(spec) };
-        self.change(async |mut admin: Stub, budget| admin.create_keyspace(with_timeout(request.clone(), budget)).await)
-            .await
+        self.change(async |mut admin: Stub, budget| {
+            admin.create_keyspace(accept_auto_leaders(with_timeout(request.clone(), budget))).await
+        })
+        .await
     }
 
     /// Alters a keyspace. Unset fields of `spec` are left unchanged.

@@ -1,6 +1,7 @@
 //! What a handler gets beside its message: the caller, the call's metadata, and the parts of the node that it needs.
 
 use crate::rpc;
+use kvorum_api::feature::AUTO_LEADERS_HEADER;
 use kvorum_server_core::{
     access::Caller,
     error::Error,
@@ -60,7 +61,12 @@ pub struct NodeCall {
 
 impl NodeCall {
     pub fn admin(&self) -> Result<AdminCall, Error> {
-        Ok(AdminCall { context: self.context.clone(), caller: self.call.caller.clone(), timeout: self.call.timeout()? })
+        Ok(AdminCall {
+            context: self.context.clone(),
+            caller: self.call.caller.clone(),
+            timeout: self.call.timeout()?,
+            accepts_auto_leaders: self.call.metadata.get(AUTO_LEADERS_HEADER).is_some_and(|it| it.as_bytes() == b"1"),
+        })
     }
 }
 

@@ -301,7 +301,12 @@ impl<'a> Request<'a> {
     }
 
     pub fn admin_call(&self) -> Result<AdminCall, Problem> {
-        Ok(AdminCall { context: self.server.context.clone(), caller: self.caller.clone(), timeout: self.timeout()? })
+        Ok(AdminCall {
+            context: self.server.context.clone(),
+            caller: self.caller.clone(),
+            timeout: self.timeout()?,
+            accepts_auto_leaders: true,
+        })
     }
 
     pub fn txn_call(&self) -> Result<TxnCall<'_>, Problem> {

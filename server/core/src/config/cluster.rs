@@ -12,7 +12,7 @@ use kvorum_api::{
     placement::SHARDS_MAX,
     units::{self, UnitError},
 };
-use kvorum_consensus::metadata::KeyspaceSpec;
+use kvorum_consensus::metadata::{KeyspaceSpec, LayoutSpec, LeaderMode};
 use kvorum_storage::command::ChangeImages;
 use std::{collections::BTreeSet, time::Duration};
 use toml::{Table, Value};
@@ -43,7 +43,7 @@ pub struct Keyspace {
     pub id: KeyspaceId,
     pub name: String,
     pub limits: limits::Limits,
-    /// The full spec, as submitted to the metadata service.
+    /// The spec as configured.
     pub spec: KeyspaceSpec,
 }
 
@@ -193,6 +193,7 @@ fn keyspace(index: usize, entry: &Value) -> Result<Keyspace, ConfigError> {
                 columnar: entry.get("columnar").and_then(Value::as_bool),
                 row_cache: text("row_cache").and_then(kvorum_api::RowCachePolicy::parse),
                 write_order: text("write_order").and_then(kvorum_api::WriteOrder::parse),
+                layout: LayoutSpec { leaders: text("leaders").and_then(LeaderMode::parse), ..LayoutSpec::default() },
                 ..Default::default()
             },
         },

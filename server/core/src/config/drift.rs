@@ -60,6 +60,7 @@ fn fields(keyspace: &Keyspace, row: &KeyspaceRow, map: &ClusterMap) -> Vec<Strin
     compare("columnar", spec.options.columnar.map(|is_on| is_on.to_string()), row.options.columnar.to_string());
     compare("write_order", spec.options.write_order.map(|it| it.to_string()), row.options.write_order.to_string());
     compare("row_cache", spec.options.row_cache.map(|policy| policy.to_string()), row.options.row_cache.to_string());
+    compare("leaders", spec.options.layout.leaders.map(|it| it.to_string()), row.options.layout.leaders.to_string());
     compare("leases", spec.has_leases.map(|leases| leases.to_string()), row.has_leases.to_string());
     fields
 }

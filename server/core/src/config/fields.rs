@@ -119,6 +119,8 @@ pub const FIELDS: &[Field] = &[
         "row cache policy; default `write-through`"),
     field("keyspaces", "write_order", Kind::Word(&["quorum", "clock"]), None,
         "ap with lww: what orders the writes; default `quorum`. `clock` saves a round trip"),
+    field("keyspaces", "leaders", Kind::Word(&["auto", "together", "spread"]), None,
+        "cp: where the leaders go; default `auto`, or `spread` without `balance.enabled`"),
     field("keyspaces", "leases", Kind::Flag, None,
         "cp: serve linearizable reads under the leader lease, which saves a round trip but assumes that clocks run at \
          the same rate"),

@@ -24,9 +24,10 @@ pub use security::{Audit, Auth, CertificateFiles, PeerCertificates, StorageKeySo
 
 use crate::limits::REQUEST_BYTES_MAX;
 use kvorum_api::{
-    ClusterId, NodeId,
+    ClusterId, Mode, NodeId,
     limits::{BATCH_BYTES_MAX, VALUE_BYTES_CEILING},
 };
+use kvorum_consensus::metadata::{KeyspaceSpec, LeaderMode};
 use kvorum_sinks::SinkConfig;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -277,6 +278,16 @@ pub struct Fault {
 }
 
 impl Config {
+    /// Gives a new CP keyspace `auto` leaders unless it has a leader mode. Without the balancer they could never
+    /// spread, so then the mode stays unset, which means `spread`.
+    #[must_use]
+    pub fn with_default_leaders(&self, mut spec: KeyspaceSpec) -> KeyspaceSpec {
+        if self.balance.enabled && spec.mode != Some(Mode::Ap) && spec.options.layout.leaders.is_none() {
+            spec.options.layout.leaders = Some(LeaderMode::Auto);
+        }
+        spec
+    }
+
     /// Loads the file and applies the process's environment. Without a file, the defaults describe a single node on
     /// loopback. `overrides` have the form of environment variables, and take precedence over those.
     ///

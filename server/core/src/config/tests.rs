@@ -203,3 +203,17 @@ fn balance_defaults_overrides_and_validation() {
         assert!(message.contains(field), "{text}: {message}");
     }
 }
+
+#[test]
+fn leaders_default_to_auto_in_cp_while_the_balancer_runs() {
+    for (text, expected) in [
+        ("", Some(LeaderMode::Auto)),
+        ("leaders = \"spread\"", Some(LeaderMode::Spread)),
+        ("mode = \"ap\"", None),
+        ("[balance]\nenabled = false", None),
+    ] {
+        let config = parse(&format!("[[keyspaces]]\nname = \"k\"\n{text}\n")).unwrap();
+        let spec = config.with_default_leaders(config.keyspaces[0].spec.clone());
+        assert_eq!(spec.options.layout.leaders, expected, "{text}");
+    }
+}

@@ -38,7 +38,10 @@ pub fn bootstrap_config(config: &Config, startup: &StartupInfo) -> BootstrapConf
     });
     let mut nodes: Vec<NodeRow> = others.chain([local]).collect();
     nodes.sort_by_key(|row| row.node);
-    let keyspaces = config.keyspaces.iter().map(|keyspace| (keyspace.name.clone(), keyspace.spec.clone()));
+    let keyspaces = config
+        .keyspaces
+        .iter()
+        .map(|keyspace| (keyspace.name.clone(), config.with_default_leaders(keyspace.spec.clone())));
     BootstrapConfig { nodes, keyspaces: keyspaces.collect() }
 }
 

@@ -43,7 +43,17 @@ pub async fn create(
     call: &AdminCall,
     request: proto::ChangeKeyspaceRequest,
 ) -> Result<proto::KeyspaceDescription, Error> {
-    let spec = authorized_spec(call, &request, "Splits/CreatePlaced").await?;
+    let mut spec = authorized_spec(call, &request, "Splits/CreatePlaced").await?;
+    if call.accepts_auto_leaders {
+        let frontend = call.frontend();
+        if !frontend.node.map().has(Feature::AutoLeaders) {
+            // The upgrade may have been finalized a moment ago.
+            refresh_map(frontend, call.deadline().time_left()).await;
+        }
+        if frontend.node.map().has(Feature::AutoLeaders) {
+            spec = call.context.config.with_default_leaders(spec);
+        }
+    }
     let create = MetadataCommand::CreateKeyspace { name: request.name.clone(), spec };
     change(call, Some(create), &request).await
 }

@@ -52,6 +52,8 @@ pub struct AdminCall {
     pub caller: Arc<Caller>,
     /// `None` selects the configured default.
     pub timeout: Option<Duration>,
+    /// False for a client that may mean `spread` when it creates a keyspace without a leader mode.
+    pub accepts_auto_leaders: bool,
 }
 
 impl AdminCall {
