@@ -26,6 +26,10 @@ use kvorum_client::{Client, ClientError, Options, Routing, Transport};
 use output::Output;
 use std::{process::ExitCode, sync::LazyLock, time::Duration};
 
+/// Imports and restores allocate each row on one thread and free it on another, which is slow with glibc's allocator.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 const COMMIT: Option<&str> = option_env!("KVORUM_COMMIT");
 
 /// With the commit, if that is known.

@@ -250,7 +250,7 @@ impl<'a> Loader<'a> {
         let deadline = Instant::now() + self.cluster.timeout;
         loop {
             let turn = failures.load(Ordering::Relaxed);
-            let Err(failure) = self.send_once(&nodes[turn % nodes.len()], route.id, records.clone()).await else {
+            let Err(failure) = self.send_once(&nodes[turn % nodes.len()], route.id, &records).await else {
                 return Ok(());
             };
             let is_final =
@@ -265,17 +265,21 @@ impl<'a> Loader<'a> {
         }
     }
 
-    async fn send_once(&self, node: &str, shard: u64, records: Vec<BackupRecord>) -> Result<(), Failure> {
+    async fn send_once(&self, node: &str, shard: u64, records: &[BackupRecord]) -> Result<(), Failure> {
         let backups = &self.cluster.backups;
         let is_protected = |record: &BackupRecord| record.is_protected && self.keeps_protection;
         if records.iter().any(|record| record.kind() != Kind::Present || is_protected(record)) {
+            let records = records.to_vec();
             return Box::pin(backups.load_records(node, proto::LoadRecordsRequest { shard, records })).await;
         }
-        let row = |record: BackupRecord| {
-            let BackupRecord { kind, key, version, values, expires_ms, .. } = record;
-            BackupRow { kind, key, version, values, expires_ms }
+        let row = |record: &BackupRecord| BackupRow {
+            kind: record.kind,
+            key: record.key.clone(),
+            version: record.version.clone(),
+            values: record.values.clone(),
+            expires_ms: record.expires_ms,
         };
-        Box::pin(backups.load(node, proto::LoadRequest { shard, rows: records.into_iter().map(row).collect() })).await
+        Box::pin(backups.load(node, proto::LoadRequest { shard, rows: records.iter().map(row).collect() })).await
     }
 }
 

@@ -66,15 +66,15 @@ impl Replay {
         file: &DataFile,
         mut records: Vec<BackupRecord>,
     ) -> Result<Vec<BackupRecord>, CollectionError> {
-        let mut picked = Vec::new();
         if file.after_ms >= self.time_ms {
-            return Ok(picked);
+            return Ok(Vec::new());
         }
         // Other scans keep their order, in which the checkpoint of an older kvctl counts.
         if file.kind == FileKind::Changes || file.has_collections {
             records.reverse();
         }
         self.pages.begin_file(file);
+        let mut picked = Vec::with_capacity(records.len());
         for record in records {
             if self.pick(file, &record)? {
                 picked.push(record);

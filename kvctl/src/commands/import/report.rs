@@ -121,14 +121,17 @@ impl Report {
     }
 
     /// Counts rows that were stored durably.
-    pub fn stored(&self, rows: &[Row]) {
-        let bytes: usize = rows.iter().map(Row::bytes).sum();
+    pub fn stored<'a>(&self, rows: impl IntoIterator<Item = &'a Row>) {
+        let mut count = 0_u64;
+        let mut bytes = 0_usize;
         let mut duplicates = self.duplicates.lock();
         for row in rows {
             duplicates.add(&row.key);
+            count += 1;
+            bytes += row.bytes();
         }
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        let imported = self.imported.fetch_add(rows.len() as u64, Ordering::Relaxed) + rows.len() as u64;
+        let imported = self.imported.fetch_add(count, Ordering::Relaxed) + count;
         self.bar.set_message(format!("{} rows", HumanCount(imported)));
     }
 

@@ -308,8 +308,12 @@ impl Encoder {
     }
 
     fn value_of(&self, cells: &Cells) -> Bytes {
-        let mut value = vec![b'{'];
-        for ((label, column), cell) in self.columns.iter().zip(cells.iter()).filter(|(it, cell)| !it.1.omits(cell)) {
+        let fields = || self.columns.iter().zip(cells.iter()).filter(|(it, cell)| !it.1.omits(cell));
+        // Room for two quotes and a comma in each field, so that the buffer seldom grows.
+        let bytes: usize = fields().map(|((label, _), cell)| label.len() + cell.len() + 3).sum();
+        let mut value = Vec::with_capacity(bytes + 2);
+        value.push(b'{');
+        for ((label, column), cell) in fields() {
             if value.len() > 1 {
                 value.push(b',');
             }

@@ -291,8 +291,7 @@ impl ImportContext {
             WriteMode::Crdt(writer) => worst(join_all(puts.into_iter().map(|(row, _)| writer.store(row))).await)?,
         }
         let is_expired = |row: &&Row| expired.iter().any(|expired| expired.line == row.line);
-        let stored: Vec<Row> = rows.iter().filter(|row| !is_expired(row)).cloned().collect();
-        self.report.stored(&stored);
+        self.report.stored(rows.iter().filter(|row| !is_expired(row)));
         self.report.expired(&expired);
         self.checkpointer.complete(rows, false);
         Ok(())
@@ -340,7 +339,7 @@ impl ImportContext {
         for (row, reply) in sent.iter().zip(replies) {
             let mut is_rejected = false;
             match reply {
-                Ok(_) => self.report.stored(slice::from_ref(row)),
+                Ok(_) => self.report.stored([row]),
                 Err(ClientError::NotApplied(_)) => self.report.existed(),
                 Err(error) if is_row_error(&error) => {
                     self.report.rejected_row(row, error.to_string());
