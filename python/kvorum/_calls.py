@@ -218,7 +218,8 @@ class Client(Resource[_native.Client]):
         With `split="auto"` its shards split by load, and at `split_size` bytes. Keys that are equal up to the delimiter
         `keep_together` stay in one shard. `regions` keeps prefixes in zones, as in `{"eu/": ["zone-a", "zone-b"]}`.
         `leaders="together"` keeps the leaders on one node if it holds every shard, or else on a few. That saves CPU,
-        but one failure can interrupt every shard.
+        but one failure can interrupt every shard. `"spread"` uses all nodes, and `"auto"`, the default, spreads them
+        only while the load needs it.
 
         An AP keyspace takes `replicas` for each zone, such as `{"eu": 3, "us": 3}`.
         """

@@ -61,7 +61,7 @@ pub enum LeaderMode {
     Spread,
     /// On as few nodes as possible. A request needs less CPU, but one node's failure interrupts all its shards.
     Together,
-    /// Together until that node's CPU is the limit, and then spread by load.
+    /// Together until that node's CPU is the limit or a hot shard has to split, and then spread by load.
     Auto,
 }
 
@@ -124,7 +124,8 @@ pub struct PlacementOptions {
     pub regions: Option<Vec<Region>>,
     /// As [`Placement::leader_zone`].
     pub leader_zone: Option<String>,
-    /// As [`Placement::leaders`].
+    /// As [`Placement::leaders`]. Without it, a new CP keyspace gets [`LeaderMode::Auto`] if its cluster has feature
+    /// version 6 and the balancer on, and [`LeaderMode::Spread`] otherwise.
     pub leaders: Option<LeaderMode>,
 }
 
@@ -241,7 +242,7 @@ impl Placement {
         }
     }
 
-    /// The options that give a new keyspace these settings. Those that it has by default are left unset.
+    /// The options that give a new keyspace these settings. Those that are off are left unset.
     #[must_use]
     pub fn to_options(&self) -> PlacementOptions {
         PlacementOptions {
@@ -250,7 +251,7 @@ impl Placement {
             keep_together: (!self.keep_together.is_empty()).then(|| self.keep_together.clone()),
             regions: (!self.regions.is_empty()).then(|| self.regions.clone()),
             leader_zone: (!self.leader_zone.is_empty()).then(|| self.leader_zone.clone()),
-            leaders: (self.leaders != LeaderMode::Spread).then_some(self.leaders),
+            leaders: Some(self.leaders),
         }
     }
 }

@@ -186,6 +186,8 @@ impl Settings {
         match name {
             "merge" | "durability" | "write-ack" => self.spec.mode == "ap",
             "leases" | "history" | "history-bytes-max" | "max-bytes" | "default-ttl" => self.spec.mode == "cp",
+            // Also `spread`, since the default depends on the cluster.
+            "leaders" => self.spec.mode == "cp",
             "split-at" => self.spec.shard_by == "range",
             // Left out while they are off, so that the dump suits a cluster of an older release.
             "split" => self.placement.split.is_some(),
@@ -193,7 +195,6 @@ impl Settings {
             "keep-together" => self.placement.keep_together.is_some(),
             "region" => self.placement.regions.is_some(),
             "leader-zone" => self.placement.leader_zone.is_some(),
-            "leaders" => self.placement.leaders.is_some(),
             "write-order" => self.options.write_order == Some(WriteOrder::Clock),
             "read-only" => self.options.read_only == Some(true),
             "strict-regions" => self.options.strict_regions == Some(true),

@@ -35,7 +35,8 @@ pub struct PlacementFlags {
     #[arg(long, value_name = "ZONE|off", value_parser = NonEmptyStringValueParser::new())]
     leader_zone: Option<String>,
     /// Where leaders go (cp): `together` uses one node if it holds every shard, or else a few. That saves CPU, but one
-    /// failure can interrupt every shard. `auto` spreads them only while CPU is the limit [default: spread]
+    /// failure can interrupt every shard. `auto` spreads them only while the load needs it [default: auto; spread
+    /// if the balancer is off]
     #[arg(long, value_name = "together|spread|auto", value_parser = leader_mode)]
     leaders: Option<LeaderMode>,
 }
@@ -84,7 +85,6 @@ impl PlacementFlags {
         options.keep_together.take_if(|delimiter| delimiter.is_empty());
         options.regions.take_if(|regions| regions.is_empty());
         options.leader_zone.take_if(|zone| zone.is_empty());
-        options.leaders.take_if(|mode| *mode == LeaderMode::Spread);
         Ok(options)
     }
 }
@@ -125,7 +125,7 @@ pub fn region_bytes(region: &Region) -> Vec<u8> {
     [&region.prefix[..], b"=", zones.join(",").as_bytes()].concat()
 }
 
-/// The settings that differ from the default, each after a comma.
+/// The settings that are in use, each after a comma.
 pub fn text(placement: &Placement) -> String {
     let mut text = String::new();
     if placement.split != SplitMode::Off {
@@ -232,7 +232,7 @@ mod tests {
         let off = flags("--split off --keep-together off --region off --leader-zone off --leaders spread").unwrap();
         let removal = PlacementOptions::default().split(SplitMode::Off).keep_together("").regions([]).leader_zone("");
         assert_eq!(off.to_options(), Ok(removal.leaders(LeaderMode::Spread)));
-        assert_eq!(off.to_create_options(), Ok(PlacementOptions::default()));
+        assert_eq!(off.to_create_options(), Ok(PlacementOptions::default().leaders(LeaderMode::Spread)));
         assert!(flags("--region off --region eu/=a").unwrap().to_options().unwrap_err().contains("alone"));
     }
 

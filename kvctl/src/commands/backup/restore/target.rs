@@ -92,7 +92,7 @@ impl Target {
             ("--leases", spec.leases == Some(true)),
             ("--split", placement.split.take().is_some()),
             ("--leader-zone", placement.leader_zone.take().is_some()),
-            ("--leaders", placement.leaders.take().is_some()),
+            ("--leaders", placement.leaders.take().is_some_and(|mode| mode != "auto")),
             ("--history", take(&mut backup.history_keep_ms) > 0),
             ("--max-bytes", take(&mut backup.max_bytes) > 0),
             ("--default-ttl", take(&mut backup.default_ttl_ms) > 0),
