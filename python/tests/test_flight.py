@@ -100,7 +100,7 @@ def test_mirror_and_scan_give_the_same_filtered_columns(
 
 
 def test_frames_read_during_transfers_sum_to_the_total(client: Client, create: Create) -> None:
-    bank = create(shards=4)
+    bank = create(shards=4, leaders="spread")
     bank.put_many({f"account{number}": "100" for number in range(32)})
     stop = threading.Event()
 

@@ -13,7 +13,7 @@ mod write_behind;
 #[allow(dead_code, reason = "its `main` is not called")]
 mod write_through;
 
-use crate::cluster::{Cluster, FAST_ELECTIONS, WAIT_TIMEOUT, wait_until};
+use crate::cluster::{Cluster, FAST_ELECTIONS, WAIT_TIMEOUT, calls, wait_until};
 use bytes::Bytes;
 use futures::future::join_all;
 use kvorum_client::{
@@ -46,7 +46,7 @@ fn ap() -> KeyspaceSpec {
 }
 
 async fn create(client: &Client, name: &str, spec: KeyspaceSpec) -> Keyspace<Cp> {
-    client.admin().create_keyspace(name, spec).await.unwrap();
+    calls::create_spread(&client.admin(), name, spec).await.unwrap();
     client.keyspace(name)
 }
 

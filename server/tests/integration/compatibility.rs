@@ -107,6 +107,11 @@ async fn released_command_lines_work() {
         let run = kvctl(&cluster, &words[1..]).await;
         assert!(run.code.to_string() == words[0] && run.out.contains(expected), "{line}: {run:?}");
     }
+    // The first two releases have no such flag.
+    if kvctl(&cluster, &["keyspace", "create", "--help"]).await.out.contains("--leaders") {
+        kvctl(&cluster, &["keyspace", "create", "apart", "--leaders", "spread"]).await.ok();
+        assert_eq!(leaders_of(&cluster, "apart").await, "spread");
+    }
 }
 
 /// `./dev compat` names a build of the program with a released client. Otherwise it runs with this build's.
@@ -252,6 +257,11 @@ pub(crate) async fn read_with(cluster: &Cluster, arguments: &[&str]) -> Run {
 
 async fn read(cluster: &Cluster, command: &str) -> Run {
     read_with(cluster, &command.split(' ').collect::<Vec<_>>()).await
+}
+
+async fn leaders_of(cluster: &Cluster, keyspace: &str) -> Value {
+    let described = read(cluster, &format!("keyspace describe {keyspace} -o json")).await.json();
+    described["placement"]["leaders"].clone()
 }
 
 fn sorted(run: Run) -> String {
@@ -400,6 +410,26 @@ async fn released_data_of_feature_version_5_and_its_files_open_whole() {
     for copy in ["jobs-restored", "imported"] {
         assert!(sorted(read(&cluster, &format!("-k {copy} export")).await) == jobs, "{copy}");
     }
+    Box::pin(only_keyspaces_created_after_finalizing_get_auto_leaders(&cluster)).await;
+}
+
+async fn only_keyspaces_created_after_finalizing_get_auto_leaders(cluster: &Cluster) {
+    let path = |name: &str| cluster.root().join(name).display().to_string();
+    read(cluster, "cluster upgrade finalize").await;
+    for node in &cluster.nodes {
+        wait_until("the node to learn the version", || async {
+            let status = node.admin().upgrade_status(proto::UpgradeStatusRequest {}).await.ok()?;
+            (status.get_ref().behaviour > 5).then_some(())
+        })
+        .await;
+    }
+    fs::write(path("cluster.yaml"), "keyspaces: {events: {}, jobs: {row-cache: write-around}, fresh: {}}").unwrap();
+    read_with(cluster, &["apply", "-f", &path("cluster.yaml")]).await;
+    read_with(cluster, &["backup", "restore", &path("backup"), "-k", "events", "--as", "late"]).await;
+    assert_eq!(leaders_of(cluster, "fresh").await, "auto");
+    for keyspace in ["events", "jobs", "imported", "late"] {
+        assert_eq!(leaders_of(cluster, keyspace).await, "spread", "{keyspace}");
+    }
 }
 
 /// Until then a node of the release may hold a shard, and would plan the same text differently.
@@ -413,7 +443,7 @@ async fn queries_keep_the_released_rules_until_the_upgrade_is_finalized() {
     };
     // While the nodes learn their new addresses, a create can end with an unknown outcome and succeed all the same.
     wait_until("the keyspace", || async {
-        let created = run("keyspace|create|notes|--shard-by|hash:3").await;
+        let created = run("keyspace|create|notes|--shard-by|hash:3|--leaders|spread").await;
         [0, 5].contains(&created.code).then_some(())
     })
     .await;

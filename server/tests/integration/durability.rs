@@ -170,7 +170,7 @@ async fn kill_leaders_of_shards(shards: u32, writer_count: usize) -> Cluster {
     let admin = Client::new(cluster.endpoints(), Options::default()).unwrap().admin();
     let spec = KeyspaceSpec { shard_by: "hash".to_owned(), shards, replicas: 3, ..KeyspaceSpec::default() };
     wait_until("the keyspace to be made", || async {
-        let created = admin.create_keyspace("spread", spec.clone()).await;
+        let created = calls::create_spread(&admin, "spread", spec.clone()).await;
         // After an attempt with an unknown outcome, the keyspace may already exist.
         (created.is_ok() || admin.keyspaces(&["spread"]).await.is_ok_and(|found| !found.is_empty())).then_some(())
     })

@@ -148,7 +148,7 @@ fn decode(messages: Vec<Data>) -> Vec<RecordBatch> {
 #[tokio::test]
 async fn loaded_rows_come_back_filtered_from_every_shard() {
     let cluster = Cluster::start(3).await;
-    kvctl(&cluster, &["keyspace", "create", "orders", "--shard-by", "hash:3"]).await.ok();
+    kvctl(&cluster, &["keyspace", "create", "orders", "--shard-by", "hash:3", "--leaders=spread"]).await.ok();
     let names: ArrayRef = Arc::new(StringArray::from_iter_values((0..ROWS).map(|row| format!("order-{row}"))));
     let totals: ArrayRef = Arc::new(Int64Array::from_iter_values(0..ROWS));
     let mut upload = encode(&RecordBatch::try_from_iter([("name", names), ("total", totals)]).unwrap());

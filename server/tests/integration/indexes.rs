@@ -80,7 +80,7 @@ async fn built(cluster: &Cluster, keyspace: &str) -> Vec<Value> {
 async fn index_answers_as_the_rows_say_under_writes_kills_moves_and_restores() {
     let mut cluster = Cluster::start(3).await;
     let client = connect(&cluster);
-    client.admin().create_keyspace("users", calls::hash(2).unwrap()).await.unwrap();
+    calls::create_spread(&client.admin(), "users", calls::hash(2).unwrap()).await.unwrap();
     let mut model: Model = (0..ROWS).map(|id| (id, id % TEAMS)).collect();
     let users = client.keyspace("users");
     let puts = model.iter().map(|(id, team)| users.put(format!("u{id}"), user(*id, *team)).into_future());

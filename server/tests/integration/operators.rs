@@ -25,7 +25,9 @@ async fn cluster_with_data(nodes: u64, shards: u32, configuration: &'static str)
     let cluster = Cluster::start_with(nodes, |_| configuration.to_owned()).await;
     cluster.leader().await;
     let shard_by = format!("hash:{shards}");
-    kvctl(&cluster, &["keyspace", "create", "orders", "--shard-by", &shard_by, "--replicas", "3"]).await.ok();
+    kvctl(&cluster, &["keyspace", "create", "orders", "--shard-by", &shard_by, "--leaders=spread", "--replicas", "3"])
+        .await
+        .ok();
     for number in 0..KEYS {
         kvctl(&cluster, &["-k", "orders", "put", &format!("k{number}"), &format!("v{number}")]).await.ok();
     }

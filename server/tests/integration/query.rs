@@ -130,7 +130,7 @@ async fn flights_equal_duckdb(mode: &str) {
     let mut fixture = Fixture::start(3, "[query]\nreplica_timeout = \"20s\"\n").await;
     let (file, questions) = flights();
     let only = |source: &str| BTreeSet::from([source.to_owned()]);
-    fixture.create("flights", &format!("--mode {mode} --shard-by hash:4")).await;
+    fixture.create("flights", &format!("--mode {mode} --shard-by hash:4 --leaders spread")).await;
     let key = "{time_hour}/{carrier}{flight}/{origin}";
     fixture.run(&format!("-k|flights|import|{}|--key|{key}|--null|NA", file.display())).await.ok();
     assert_eq!(check_flights(&fixture.client, &questions).await, only("scan"));
@@ -329,7 +329,7 @@ async fn types_and_errors_are_the_same_for_every_sharding_and_source() {
 #[tokio::test]
 async fn groups_and_result_rows_are_limited_by_their_bytes() {
     let fixture = Fixture::start(3, "[query]\nmemory_max = \"512KiB\"\n").await;
-    fixture.create("visits", "--shard-by hash:3").await;
+    fixture.create("visits", "--shard-by hash:3 --leaders spread").await;
     let file = fixture.cluster.root().join("visits.jsonl");
     let row = |n: u64| format!("{{\"id\":{n},\"visitor\":{}}}\n", n % 6_000 * 1_000_003);
     std::fs::write(&file, (0..7_000).chain([12_007]).map(row).collect::<String>()).unwrap();
@@ -391,7 +391,7 @@ async fn limits_are_named_and_the_node_survives_oversized_queries() {
 #[tokio::test]
 async fn names_and_their_warnings_hold_across_nodes() {
     let fixture = Fixture::start(3, "").await;
-    fixture.create("orders", "--shard-by hash:3").await;
+    fixture.create("orders", "--shard-by hash:3 --leaders spread").await;
     for total in [95, 1200, 300] {
         fixture.run(&format!(r#"-k|orders|put|{total}|{{"total":{total},"a.b":1,"a":{{"b":2}}}}"#)).await.ok();
     }

@@ -134,7 +134,7 @@ async fn conditions_on_keys_and_indexes_read_only_their_rows() {
     let fixture = Fixture::start(3, "").await;
     for (name, flags, users) in [
         ("ranged", "--split-at u/1100", USERS),
-        ("hashed", "--shard-by hash:2", USERS),
+        ("hashed", "--shard-by hash:2 --leaders spread", USERS),
         ("ap", "--mode ap --shard-by hash:2", 50),
     ] {
         load_users(&fixture, name, flags, users).await;

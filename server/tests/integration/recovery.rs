@@ -52,7 +52,9 @@ async fn assert_recovery_is_reported(survivor: &[String]) {
 async fn survivor_is_recovered_keeps_its_data_and_is_re_replicated() {
     let mut cluster = Cluster::start_with(3, |_| FAST_RECOVERY.to_owned()).await;
     cluster.leader().await;
-    kvctl(&cluster, &["keyspace", "create", "orders", "--shard-by", "hash:4", "--replicas", "3"]).await.ok();
+    kvctl(&cluster, &["keyspace", "create", "orders", "--shard-by", "hash:4", "--leaders=spread", "--replicas", "3"])
+        .await
+        .ok();
     put_all(&cluster, "default").await;
     put_all(&cluster, "orders").await;
     let session = cluster.root().join("session");

@@ -22,7 +22,8 @@ async fn majority_creates_a_keyspace_and_its_lost_member_is_replaced() {
     cluster.node(1).kill();
     // At once: the dead node is still considered live, and bootstraps some shards.
     wait_until("the keyspace", || async {
-        let created = kvctl(&cluster, &["keyspace", "create", "late", "--shard-by", "hash:6"]).await;
+        let created =
+            kvctl(&cluster, &["keyspace", "create", "late", "--shard-by", "hash:6", "--leaders=spread"]).await;
         (created.code == 0 || created.err.contains("exists")).then_some(())
     })
     .await;

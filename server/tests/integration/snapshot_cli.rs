@@ -33,7 +33,7 @@ async fn fill(cluster: &Cluster, keyspace: &str, count: usize, value: &str) {
 #[tokio::test]
 async fn reads_and_exports_stay_at_a_snapshot_or_say_that_they_do_not() {
     let cluster = Cluster::start(1).await;
-    kvctl(&cluster, &["keyspace", "create", "bank", "--shard-by", "hash:4"]).await.ok();
+    kvctl(&cluster, &["keyspace", "create", "bank", "--shard-by", "hash:4", "--leaders=spread"]).await.ok();
     fill(&cluster, "bank", 20, "5").await;
     let before = kvctl(&cluster, &["-k", "bank", "export"]).await.ok();
     assert!(before.err.contains("across shards") && !before.err.contains("warning"), "{before:?}");

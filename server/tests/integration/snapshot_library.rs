@@ -1,6 +1,6 @@
 //! Snapshots and reads in the past through the Rust library, against real nodes.
 
-use crate::cluster::{Cluster, FAST_ELECTIONS, WAIT_TIMEOUT, wait_until};
+use crate::cluster::{Cluster, FAST_ELECTIONS, WAIT_TIMEOUT, calls, wait_until};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use kvorum_client::{
@@ -17,7 +17,7 @@ async fn client_with_keyspace(cluster: &Cluster, name: &str, shards: u32) -> Cli
     let options = Options { timeout: WAIT_TIMEOUT, ..Options::default() };
     let client = Client::connect(cluster.endpoints(), options).await.unwrap();
     let spec = KeyspaceSpec { shard_by: "hash".to_owned(), shards, ..KeyspaceSpec::default() };
-    client.admin().create_keyspace(name, spec).await.unwrap();
+    calls::create_spread(&client.admin(), name, spec).await.unwrap();
     wait_until("the keyspace", || async { client.keyspace(name).get("k").await.ok() }).await;
     client
 }

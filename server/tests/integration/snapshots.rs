@@ -36,7 +36,9 @@ async fn start(nodes: u64) -> (Cluster, Client) {
 }
 
 async fn create_keyspace(client: &Client, name: &str, shards: u32, replicas: u32) {
-    client.admin().create_keyspace(name, KeyspaceSpec { replicas, ..calls::hash(shards).unwrap() }).await.unwrap();
+    calls::create_spread(&client.admin(), name, KeyspaceSpec { replicas, ..calls::hash(shards).unwrap() })
+        .await
+        .unwrap();
     client.transaction().scan(name, ..).await.unwrap();
 }
 

@@ -50,7 +50,12 @@ async fn analyst_queries_equal_duckdb_from_the_file_and_from_a_keyspace() {
     let file = file.to_str().unwrap();
     let answers = serde_json::from_slice::<Vec<Json>>(&answers).unwrap();
     for (name, flags) in [("flights", ["--mode", "ap"]), ("mirrored", ["--columnar", "-q"])] {
-        kvctl(&cluster, &[&["keyspace", "create", name, "--shard-by", "hash:4"], &flags[..]].concat()).await.ok();
+        kvctl(
+            &cluster,
+            &[&["keyspace", "create", name, "--shard-by", "hash:4", "--leaders=spread"], &flags[..]].concat(),
+        )
+        .await
+        .ok();
         kvctl(&cluster, &["-k", name, "import", file, "--key", "{time_hour}/{carrier}{flight}/{origin}"]).await.ok();
     }
     let statements = fs::read_to_string(directory.join("statements.sql")).unwrap();

@@ -107,7 +107,9 @@ async fn transfer_until(client: &Client, worker: u64, stop: &Cell<bool>) -> Vec<
 #[tokio::test]
 async fn replay_has_the_total_at_every_transaction_across_a_kill_and_resumes() {
     let mut cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
-    kvctl(&cluster, &["keyspace", "create", "bank", "--shard-by", "hash:4", "--changes"]).await.ok();
+    kvctl(&cluster, &["keyspace", "create", "bank", "--shard-by", "hash:4", "--leaders=spread", "--changes"])
+        .await
+        .ok();
     let client = connect(&cluster).await;
     let bank = client.keyspace("bank");
     let mut opening = client.transaction();
@@ -156,7 +158,7 @@ async fn replay_has_the_total_at_every_transaction_across_a_kill_and_resumes() {
 #[tokio::test]
 async fn every_interface_marks_the_ends_and_bad_input_is_refused() {
     let mut cluster = Cluster::start(1).await;
-    kvctl(&cluster, &["keyspace", "create", "k", "--shard-by", "hash:3", "--changes"]).await.ok();
+    kvctl(&cluster, &["keyspace", "create", "k", "--shard-by", "hash:3", "--leaders=spread", "--changes"]).await.ok();
     let client = connect(&cluster).await;
     let keyspace = client.keyspace("k");
     keyspace.put("a/before", "0").await.unwrap();

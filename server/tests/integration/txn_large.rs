@@ -32,7 +32,7 @@ async fn common_count(client: &Client, keyspace: &str) -> i64 {
 
 #[tokio::test]
 async fn large_transactions_are_applied_whole_and_once() {
-    let sharded = "[[keyspaces]]\nname = \"sharded\"\nshard_by = \"hash:4\"\n";
+    let sharded = "[[keyspaces]]\nname = \"sharded\"\nshard_by = \"hash:4\"\nleaders = \"spread\"\n";
     let mut cluster = Cluster::start_with(3, |_| sharded.to_owned()).await;
     let options = Options { timeout: Duration::from_secs(60), ..Options::default() };
     let client = Client::connect(cluster.endpoints(), options).await.unwrap();

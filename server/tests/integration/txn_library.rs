@@ -28,7 +28,7 @@ const HOUR: Duration = Duration::from_secs(3_600);
 pub async fn start(nodes: u64) -> (Cluster, Client) {
     let cluster = Cluster::start_with(nodes, |_| FAST_ELECTIONS.to_owned()).await;
     let client = connect(&cluster);
-    client.admin().create_keyspace("data", calls::hash(8).unwrap()).await.unwrap();
+    calls::create_spread(&client.admin(), "data", calls::hash(8).unwrap()).await.unwrap();
     client.transaction().scan("data", ..).scan("default", ..).await.unwrap();
     (cluster, client)
 }

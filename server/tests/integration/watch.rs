@@ -151,7 +151,7 @@ async fn live_events_carry_values_and_replayed_ones_say_what_was_not_kept() {
 
 #[tokio::test]
 async fn cp_watch_shows_every_change_once_across_kills_moves_and_its_own_restart() {
-    let (mut cluster, keyspace) = start(3, "", &["--shard-by", "hash:4"]).await;
+    let (mut cluster, keyspace) = start(3, "", &["--shard-by", "hash:4", "--leaders=spread"]).await;
     let mut watch = keyspace.watch_prefix("n").await.unwrap();
     let mut seen = BTreeMap::<Bytes, Vec<_>>::new();
     let mut written = BTreeMap::<Bytes, Vec<_>>::new();

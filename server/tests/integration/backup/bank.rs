@@ -54,7 +54,7 @@ async fn restart(cluster: &mut Cluster, node: u64, progress: impl AsyncFn()) {
 async fn backups_under_load_and_kills_hold_whole_transactions_and_every_acknowledged_write() {
     let ((mut cluster, client), (target, _)) = tokio::join!(start(3), start(1));
     for bank in BANKS {
-        client.admin().create_keyspace(bank, calls::hash(3).unwrap()).await.unwrap();
+        calls::create_spread(&client.admin(), bank, calls::hash(3).unwrap()).await.unwrap();
     }
     fill(&client, "default", 0..1_500, 1_000).await;
     let single = destination(&cluster);

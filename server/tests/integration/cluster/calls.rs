@@ -1,6 +1,10 @@
 //! Request builders and error decoding for the integration tests.
 
 use kvorum_api::proto::{self, kv_client::KvClient};
+use kvorum_client::{
+    ClientError,
+    admin::{Admin, KeyspaceSettings, LeaderMode, PlacementOptions},
+};
 use std::collections::BTreeMap;
 use tonic::{Status, transport::Channel};
 use tonic_types::StatusExt as _;
@@ -66,6 +70,12 @@ pub fn get_from(keyspace: &str, key: impl AsRef<[u8]>) -> proto::GetRequest {
 /// The spec of a hash-sharded keyspace.
 pub fn hash(shards: u32) -> Option<proto::KeyspaceSpec> {
     Some(proto::KeyspaceSpec { shard_by: "hash".to_owned(), shards, ..proto::KeyspaceSpec::default() })
+}
+
+/// Creates a keyspace whose shards have different leaders, so that requests across shards also cross nodes.
+pub async fn create_spread(admin: &Admin, name: &str, spec: proto::KeyspaceSpec) -> Result<(), ClientError> {
+    let settings = KeyspaceSettings::from(spec).placement(PlacementOptions::default().leaders(LeaderMode::Spread));
+    Box::pin(admin.create_keyspace_from(name, settings)).await.map(drop)
 }
 
 /// A gRPC error with its `ErrorInfo` decoded.

@@ -57,7 +57,9 @@ fn ids(batch: &proto::ConsumerBatch) -> Vec<&str> {
 async fn any_node_serves_a_consumer_through_a_leader_kill() {
     let mut cluster = Cluster::start(3).await;
     kvctl(&cluster, &["keyspace", "create", "one", "--changes", "new_and_old"]).await.ok();
-    kvctl(&cluster, &["keyspace", "create", "many", "--changes", "new", "--shard-by", "hash:3"]).await.ok();
+    kvctl(&cluster, &["keyspace", "create", "many", "--changes", "new", "--shard-by", "hash:3", "--leaders=spread"])
+        .await
+        .ok();
     let options = Options { timeout: WAIT_TIMEOUT, ..Options::default() };
     let client = Client::connect(cluster.endpoints(), options).await.unwrap();
     batch_is_leased_until_it_is_acknowledged(&cluster, &client).await;

@@ -17,7 +17,9 @@ async fn every_response_continues_the_session_of_its_request() {
     let curl = Curl::of(&cluster.nodes[0]);
     let mut tokens = Vec::new();
     for name in ["one", "two"] {
-        kvctl(&cluster, &["keyspace", "create", name, "--shard-by", "range", "--split-at", "m"]).await.ok();
+        kvctl(&cluster, &["keyspace", "create", name, "--shard-by", "range", "--split-at", "m", "--leaders=spread"])
+            .await
+            .ok();
         let written = curl.put(&format!("/v1/keyspaces/{name}/keys/a?timeout=30s"), "1").is(204);
         tokens.push(written.header("kvorum-session").to_owned());
     }

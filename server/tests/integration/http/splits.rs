@@ -33,6 +33,9 @@ async fn keyspace_is_placed_and_its_shard_is_split() {
     curl.json("PATCH", PLACEMENT, r#"{"placement": {"split": "auto", "split_bytes": 1048576}}"#).is(200);
     let placement = curl.get("/v1/placements?keyspace=shop").json()["keyspaces"][0].clone();
     assert_eq!((&placement["split"], &placement["split_bytes"]), (&json!("auto"), &json!(1 << 20)));
+    assert_eq!(placement["leaders"], "auto");
     assert_eq!(placement["inactive_shards"][0]["id"], parent);
+    curl.json("POST", "/v1/keyspaces?timeout=30s", json!({ "name": "plain", "spec": {} })).is(200);
+    assert_eq!(curl.get("/v1/placements?keyspace=plain").json()["keyspaces"][0]["leaders"], "auto");
     curl.get("/v1/placements?keyspace=nowhere").is(404);
 }

@@ -74,7 +74,7 @@ async fn orders_written_during_a_leader_kill_reach_every_receiver_after_a_minute
         [webhook.section(), kafka.section(), postgres.section("orders"), rabbitmq.section(), minio.section()];
     let mut cluster = Cluster::start_with(3, |_| sections.concat()).await;
     let client = connect(&cluster).await;
-    run(&cluster, "keyspace create orders --changes new --shard-by hash:4").await;
+    run(&cluster, "keyspace create orders --changes new --shard-by hash:4 --leaders spread").await;
     for sink in SINKS {
         let start = if sink == "orders" { "initial" } else { "now" };
         run(&cluster, &format!("consumer create to-{sink} -k orders --from {start} --sink {sink}")).await;

@@ -189,7 +189,7 @@ async fn restart_with(cluster: &mut Cluster, id: u64, section: &str) {
 async fn rolling_restart_fills_another_table() {
     let postgres = Postgres::create().await;
     let sql = postgres.session().await;
-    let (mut cluster, client) = start(&postgres, 3, "--shard-by hash:6").await;
+    let (mut cluster, client) = start(&postgres, 3, "--shard-by hash:6 --leaders spread").await;
     fill(&client).await;
     let file = format!("sink-table-{}", client.admin().describe_consumer("copy").await.unwrap().id.0);
     for node in &cluster.nodes {

@@ -127,7 +127,7 @@ fn cache_aside(redis: &mut Redis, shift_rounds: usize) -> (f64, usize) {
 async fn hit_ratio_is_at_least_that_of_valkey_with_as_many_rows() {
     let cluster = start(1).await;
     run(&cluster, "keyspace alter default --max-bytes 3MiB").await.ok();
-    run(&cluster, "keyspace create cache --shard-by hash:4 --max-bytes 3MiB").await.ok();
+    run(&cluster, "keyspace create cache --shard-by hash:4 --leaders spread --max-bytes 3MiB").await.ok();
     let valkey = Valkey::start(&cluster);
     let mut reference = valkey.connect().await;
     reference.expect("CONFIG SET maxmemory-policy allkeys-lru", "+OK");

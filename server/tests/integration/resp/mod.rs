@@ -47,6 +47,7 @@ databases = ["default", "sharded", "ap", "counters", "siblings", "single"]
 [[keyspaces]]
 name = "sharded"
 shard_by = "hash:4"
+leaders = "spread"
 [[keyspaces]]
 name = "ap"
 mode = "ap"

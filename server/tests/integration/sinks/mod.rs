@@ -43,7 +43,12 @@ impl Shop {
         let cluster = Cluster::start_with(nodes, |_| format!("{FAST_ELECTIONS}\n{sinks}")).await;
         let client = Client::new(cluster.endpoints(), Options { timeout: WAIT_TIMEOUT, ..Options::default() }).unwrap();
         let shard_by = format!("hash:{shards}");
-        kvctl(&cluster, &["keyspace", "create", "orders", "--changes", "new", "--shard-by", &shard_by]).await.ok();
+        kvctl(
+            &cluster,
+            &["keyspace", "create", "orders", "--changes", "new", "--shard-by", &shard_by, "--leaders=spread"],
+        )
+        .await
+        .ok();
         Shop { cluster, client }
     }
 

@@ -132,7 +132,7 @@ async fn halve(client: &Client, shard: u64) {
 #[ignore = "waits for the balancer: ./dev splits"]
 async fn one_shard_on_three_nodes_grows_to_sixteen_on_five_without_a_failed_request() {
     let mut cluster = Cluster::start(3).await;
-    run(&cluster, "keyspace create data --shard-by hash:1 --split manual").await.ok();
+    run(&cluster, "keyspace create data --shard-by hash:1 --split manual --leaders spread").await.ok();
     let admin = client_of(&cluster);
     fill(&admin, 0..2_000).await;
     // With the timeout that users get.

@@ -16,7 +16,7 @@ def client() -> kvorum.Client:
 @pytest.fixture(scope="session")
 def scanned(client: kvorum.Client) -> kvorum.Keyspace:
     """A keyspace without a mirror. Each test replaces its rows."""
-    client.create_keyspace("scanned", shards=3)
+    client.create_keyspace("scanned", shards=3, leaders="spread")
     return client.keyspace("scanned")
 
 
