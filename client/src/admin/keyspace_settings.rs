@@ -5,7 +5,7 @@
 
 use super::keyspace_options::needs_upgrade;
 use crate::{
-    admin::{Admin, BoundOptions, KeyspaceDescription, KeyspaceOptions, KeyspaceSpec, PlacementOptions},
+    admin::{Admin, BoundOptions, KeyspaceDescription, KeyspaceOptions, KeyspaceSpec, LeaderMode, PlacementOptions},
     error::ClientError,
     failure::{Failure, FailureKind},
     kv::write::with_timeout,
@@ -104,10 +104,20 @@ pub(super) enum Change {
     Alter,
 }
 
-/// Lets the server choose `auto` for a new keyspace whose request has no leader mode.
-pub(super) fn accept_auto_leaders<T>(mut request: Request<T>) -> Request<T> {
-    request.metadata_mut().insert(AUTO_LEADERS_HEADER, AsciiMetadataValue::from_static("1"));
-    request
+/// What a new keyspace gets if its request has no leader mode.
+#[derive(Clone, Copy)]
+pub(super) enum UnsetLeaders {
+    ClusterDefault,
+    Spread,
+}
+
+impl UnsetLeaders {
+    pub(super) fn mark<T>(self, mut request: Request<T>) -> Request<T> {
+        if matches!(self, UnsetLeaders::ClusterDefault) {
+            request.metadata_mut().insert(AUTO_LEADERS_HEADER, AsciiMetadataValue::from_static("1"));
+        }
+        request
+    }
 }
 
 pub(super) fn needs_version_6(setting: &str) -> ClientError {
@@ -162,11 +172,17 @@ impl Admin {
         &self,
         change: Change,
         name: &str,
-        settings: KeyspaceSettings,
+        mut settings: KeyspaceSettings,
     ) -> Result<KeyspaceDescription, ClientError> {
+        let mut unset = UnsetLeaders::ClusterDefault;
+        // A cluster before feature version 5 refuses the field, even for the only mode that it has.
+        if matches!(change, Change::Create) && settings.placement.leaders == Some(LeaderMode::Spread) {
+            settings.placement.leaders = None;
+            unset = UnsetLeaders::Spread;
+        }
         if settings == KeyspaceSettings::from(settings.spec.clone()) {
             return match change {
-                Change::Create => self.create_keyspace(name, settings.spec).await,
+                Change::Create => self.create_from_spec(name, settings.spec, unset).await,
                 Change::Alter => self.alter_keyspace(name, settings.spec).await,
             };
         }
@@ -181,13 +197,13 @@ impl Admin {
             if is_placed {
                 let request = with_timeout(live::convert::<live::PlaceKeyspaceRequest>(&request), budget);
                 return match change {
-                    Change::Create => SplitsClient::new(channel).create_placed(accept_auto_leaders(request)).await,
+                    Change::Create => SplitsClient::new(channel).create_placed(unset.mark(request)).await,
                     Change::Alter => SplitsClient::new(channel).alter_placed(request).await,
                 };
             }
             let request = with_timeout(request.clone(), budget);
             match change {
-                Change::Create => KeyspacesClient::new(channel).create(accept_auto_leaders(request)).await,
+                Change::Create => KeyspacesClient::new(channel).create(unset.mark(request)).await,
                 Change::Alter => KeyspacesClient::new(channel).alter(request).await,
             }
         };

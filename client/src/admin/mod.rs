@@ -38,7 +38,7 @@ use crate::{
     retry::{RetryPolicy, RetryStep, next_step, state::RetryState},
     transport::channel::Channel,
 };
-use keyspace_settings::accept_auto_leaders;
+use keyspace_settings::UnsetLeaders;
 use kvorum_api::proto;
 use proto::admin_client::AdminClient;
 use status::{NodeReport, cluster_status};
@@ -158,9 +158,18 @@ impl Admin {
     /// [`crate::FailureKind::Unavailable`] if the metadata group is unavailable. The effect shows whether the keyspace
     /// may have been created.
     pub async fn create_keyspace(&self, name: &str, spec: KeyspaceSpec) -> Result<KeyspaceDescription, ClientError> {
+        self.create_from_spec(name, spec, UnsetLeaders::ClusterDefault).await
+    }
+
+    async fn create_from_spec(
+        &self,
+        name: &str,
+        spec: KeyspaceSpec,
+        unset: UnsetLeaders,
+    ) -> Result<KeyspaceDescription, ClientError> {
         let request = proto::CreateKeyspaceRequest { name: name.to_owned(), wish: Some(spec) };
         self.change(async |mut admin: Stub, budget| {
-            admin.create_keyspace(accept_auto_leaders(with_timeout(request.clone(), budget))).await
+            admin.create_keyspace(unset.mark(with_timeout(request.clone(), budget))).await
         })
         .await
     }
