@@ -360,7 +360,7 @@ async fn keyspace_of_64_mib_takes_1_gib_and_stays_at_its_size() {
     const AT_ONCE: u64 = 64;
     let cluster = start(1).await;
     let node = &cluster.nodes[0];
-    run(&cluster, "keyspace create cache --shard-by hash:4 --leaders spread --max-bytes 64MiB").await.ok();
+    run(&cluster, "keyspace create cache --shard-by hash:4 --max-bytes 64MiB").await.ok();
     let client = connect(&cluster);
     let cache = client.keyspace("cache");
     let mut random = SmallRng::seed_from_u64(1);
