@@ -213,9 +213,11 @@ fn failover_and_large_report_their_figures() {
         text(&output.stdout)
     };
     assert!(run("failover --kills 1 --without-etcd").lines().nth(1).unwrap().starts_with("Kvorum "));
+    let silent = run("failover --silent --kills 1 --without-etcd");
+    assert!(silent.starts_with("silent leader") && silent.contains("\nKvorum "), "{silent}");
     let large = run("large --keys 2000 --seconds 1 --drivers stream --leaders together");
     assert!(
-        ["leaders together: fill to 2000 keys", "ycsb-e", "peak resident", "kill -9"]
+        ["leaders together: fill to 2000 keys", "| ycsb-e", "peak resident", "kill -9"]
             .iter()
             .all(|it| large.contains(it)),
         "{large}"

@@ -129,9 +129,7 @@ impl Case {
         for _ in 0..repetitions {
             native.push(self.native().await?);
             let cell = CaseResult::measure(target, &trial).await?;
-            if let Some(reason) = cell.invalid_reason() {
-                bail!("{}, {}: {reason}", cell.driver, self.name);
-            }
+            cell.check()?;
             ours.push(cell.operations_per_second);
         }
         let native = Spread::of(native);

@@ -60,7 +60,7 @@ pub struct CaseResult {
     pub operations: u64,
     /// Error counts by reason.
     pub errors: BTreeMap<String, u64>,
-    /// Requests that failed before the measurement began.
+    /// Requests that failed before the measurement began, in the preload or the warm-up.
     pub warm_up_errors: u64,
     pub operations_per_second: f64,
     /// Request latency in microseconds; in an open loop, from the scheduled start.
@@ -277,6 +277,22 @@ impl CaseResult {
         text
     }
 
+    /// All failed requests, also those before the measurement.
+    pub fn failed_requests(&self) -> u64 {
+        self.errors.values().sum::<u64>() + self.warm_up_errors
+    }
+
+    /// For a report that has no place for errors: fails if the result is invalid, and warns of any failed request.
+    pub fn check(&self) -> Result<()> {
+        if let Some(reason) = self.invalid_reason() {
+            bail!("invalid measurement of {} by {}: {reason}", self.workload, self.driver);
+        }
+        if self.failed_requests() > 0 {
+            eprintln!("warning: {} by {}{}", self.workload, self.driver, self.describe_errors());
+        }
+        Ok(())
+    }
+
     /// Why the result is invalid, if it is.
     pub fn invalid_reason(&self) -> Option<String> {
         // Errors count requests, and operations count keys.
@@ -440,8 +456,9 @@ async fn open_loop_client(mut caller: Caller, mut chooser: RequestGenerator, que
     tally
 }
 
-/// Writes every key once, so that reads find values and all systems start from the same state.
-pub async fn preload(target: &Target, workload: &Workload) -> Result<()> {
+/// Writes every key once, so that reads find values and all systems start from the same state. Returns how
+/// many requests failed and were sent again.
+pub async fn preload(target: &Target, workload: &Workload) -> Result<u64> {
     let writers = 16;
     let started = Instant::now();
     let batch = (FILL_BYTES / workload.value_bytes.max(1)).clamp(1, FILL_BATCH);
@@ -451,9 +468,10 @@ pub async fn preload(target: &Target, workload: &Workload) -> Result<()> {
     for (number, mut caller) in target.callers(&workload, writers).await?.into_iter().enumerate() {
         let keys = workload.keys;
         clients.spawn(async move {
+            let mut failed = 0_u64;
             for first in ((number * batch) as u64..keys).step_by(writers * batch) {
                 let some: Vec<u64> = (first..keys.min(first + batch as u64)).collect();
-                let mut attempts = 0;
+                let mut attempts = 0_u64;
                 while let Err(reason) = caller.put(&some).await {
                     attempts += 1;
                     if attempts == 50 {
@@ -461,15 +479,21 @@ pub async fn preload(target: &Target, workload: &Workload) -> Result<()> {
                     }
                     sleep(Duration::from_millis(50)).await;
                 }
+                failed += attempts;
             }
-            Ok(())
+            anyhow::Ok(failed)
         });
     }
+    let mut failed = 0_u64;
     while let Some(done) = clients.join_next().await {
-        done??;
+        failed += done??;
+    }
+    if failed > 0 {
+        eprintln!("warning: {failed} requests of the preload failed, and were sent again");
     }
     // Compaction caused by the preload must not be charged to the first case.
-    wait_until_idle(&target.server_pids, DEFERRED_WORK_TIMEOUT + started.elapsed()).await.map(drop)
+    wait_until_idle(&target.server_pids, DEFERRED_WORK_TIMEOUT + started.elapsed()).await?;
+    Ok(failed)
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 //!   replicas.
 
 use crate::{
-    suite::{CaseConfig, LaunchSpec, OneOrMany, Suite, measure, table},
+    suite::{CaseConfig, LaunchSpec, OneOrMany, Suite, failures, measure, table},
     targets::System,
 };
 use anyhow::{Result, bail};
@@ -94,6 +94,7 @@ pub async fn run(arguments: CompareArguments) -> Result<()> {
     let data = arguments.directory.clone().unwrap_or_else(std::env::temp_dir);
     let records = measure(&suite, &plans, &data, arguments.output.as_deref(), |_| Ok(())).await?;
     println!("{}", table(&plans, &records));
+    eprint!("{}", failures(&records));
     match records.iter().find_map(|record| Some((record, record.void.as_ref()?))) {
         Some((record, reason)) => bail!("{} by {} was void: {reason}", record.name, record.cell.driver),
         None => Ok(()),
@@ -171,6 +172,8 @@ fn case(arguments: &CompareArguments, operation: Operation, clients: u64, batch:
         config: String::new(),
         idle_keyspaces: 0,
         hibernated: false,
+        seconds: None,
+        own_cluster: false,
         shards: Some(OneOrMany::One(u64::from(arguments.shards))),
     }
 }

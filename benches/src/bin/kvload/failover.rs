@@ -1,10 +1,10 @@
-//! `kvload failover`: the time from `kill -9` of a leader to the next acknowledged write.
+//! `kvload failover`: the time from `kill -9` or `SIGSTOP` of a leader to the next acknowledged write.
 //!
-//! Every kill has a new cluster of three with default timeouts. Kvorum's client library retries by itself; the etcd
-//! driver asks the survivors for their leader until one accepts the write.
+//! Every kill has a new cluster of three with default timeouts. Kvorum's client library has to notice the failure by
+//! itself. The etcd driver knows of it, and asks the survivors for their leader until one accepts the write.
 
 use crate::{
-    drivers::{Driver, REQUEST_TIMEOUT, Target},
+    drivers::{Driver, REQUEST_TIMEOUT},
     suite::Spread,
     targets::{Cluster, ClusterOptions, System},
     workload::Workload,
@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 /// How long the cluster takes writes before the kill, so that all its connections are open.
 const WARM_UP: Duration = Duration::from_secs(1);
 
-/// The pause between attempts to find etcd's leader.
+/// The pause between attempts to write.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Arguments of `failover`.
@@ -26,6 +26,9 @@ pub struct FailoverArguments {
     /// Kills per system.
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u16).range(1..=1_000))]
     kills: u16,
+    /// Pause the leader instead of killing it: like a host that is gone, it neither answers nor refuses.
+    #[arg(long)]
+    silent: bool,
     /// Measure Kvorum only.
     #[arg(long)]
     without_etcd: bool,
@@ -40,7 +43,8 @@ pub struct FailoverArguments {
 pub async fn run(arguments: FailoverArguments) -> Result<()> {
     let root = arguments.directory.unwrap_or_else(std::env::temp_dir);
     let peer = (!arguments.without_etcd).then_some((Driver::Etcd, None));
-    println!("killed leader, until the next acknowledged write, in ms: median [least, most] of {}", arguments.kills);
+    let fault = if arguments.silent { "silent" } else { "killed" };
+    println!("{fault} leader, until the next acknowledged write, in ms: median [least, most] of {}", arguments.kills);
     for (driver, program) in [(Driver::Stream, arguments.kvd)].into_iter().chain(peer) {
         let system = driver.system();
         let Some(version) = system.version(program.as_deref()) else {
@@ -52,15 +56,15 @@ pub async fn run(arguments: FailoverArguments) -> Result<()> {
         let mut millis = Vec::new();
         for _ in 0..arguments.kills {
             let cluster = Cluster::of_system(system, &options).await?;
-            millis.push(kill_leader(cluster, driver).await?.as_secs_f64() * 1e3);
+            millis.push(fail_leader(cluster, driver, arguments.silent).await?.as_secs_f64() * 1e3);
         }
         println!("{version}: {}", Spread::of(millis).text());
     }
     Ok(())
 }
 
-async fn kill_leader(mut cluster: Cluster, driver: Driver) -> Result<Duration> {
-    let target = cluster.target(driver);
+async fn fail_leader(mut cluster: Cluster, driver: Driver, is_silent: bool) -> Result<Duration> {
+    let mut target = cluster.target(driver);
     let workload = Workload::plain("put")?;
     let mut caller = target.callers(&workload, 1).await?.remove(0);
     let started = Instant::now();
@@ -69,19 +73,25 @@ async fn kill_leader(mut cluster: Cluster, driver: Driver) -> Result<Duration> {
     }
     let leader = target.leader().await?;
     let member = cluster.endpoints.iter().position(|address| *address == leader).context("the leader is unknown")?;
-    let killed_at = Instant::now();
-    cluster.kill(member)?;
+    target.endpoints.remove(member);
+    let failed_at = Instant::now();
+    if is_silent {
+        cluster.pause(member)?;
+    } else {
+        cluster.kill(member)?;
+    }
     let written = async {
-        if caller.put(&[0]).await.is_err() {
-            write_at_new_leader(&cluster.target(driver)).await;
+        if driver == Driver::Etcd {
+            while target.is_ready().await.is_err() {
+                sleep(POLL_INTERVAL).await;
+            }
+        } else {
+            while let Err(reason) = caller.put(&[0]).await {
+                eprintln!("warning: a write failed with {reason}, and is sent again");
+                sleep(POLL_INTERVAL).await;
+            }
         }
     };
-    timeout(3 * REQUEST_TIMEOUT, written).await.context("no write was acknowledged after the kill")?;
-    Ok(killed_at.elapsed())
-}
-
-async fn write_at_new_leader(target: &Target) {
-    while target.is_ready().await.is_err() {
-        sleep(POLL_INTERVAL).await;
-    }
+    timeout(3 * REQUEST_TIMEOUT, written).await.context("no write was acknowledged after the leader failed")?;
+    Ok(failed_at.elapsed())
 }

@@ -293,9 +293,7 @@ async fn busy(cluster: &Cluster, repetitions: usize) -> Result<(BusyResults, Bus
             let mut target = cluster.target(Driver::Unary);
             target.keyspace = keyspace.to_owned();
             let result = CaseResult::measure(&target, &spec).await?;
-            if let Some(reason) = result.invalid_reason() {
-                bail!("invalid measurement: {reason}");
-            }
+            result.check()?;
             results.push(result);
         }
     }

@@ -11,11 +11,12 @@ use crate::{
     pin_generator,
     process_stats::{peak_resident_bytes, wait_until_idle},
     suite::stats::format_value,
-    targets::{Cluster, ClusterOptions, System, parse_leaders, set_leaders},
+    targets::{Cluster, ClusterOptions, System, parse_leaders, placement_of, set_leaders},
     workload::Workload,
 };
 use anyhow::{Context as _, Result, anyhow};
 use clap::Args;
+use comfy_table::{Table, presets::ASCII_MARKDOWN};
 use kvorum_api::ReadLevel;
 use kvorum_client::{Client, Options, Routing, admin::LeaderMode};
 use std::{path::PathBuf, time::Duration};
@@ -48,8 +49,8 @@ pub struct LargeArguments {
     /// The systems to measure: `stream` for Kvorum, and `etcd`.
     #[arg(long, value_delimiter = ',', default_value = "stream,etcd", value_parser = ["stream", "etcd"])]
     drivers: Vec<String>,
-    /// Where Kvorum has its leaders. Each workload runs with each setting, and the fill with the first
-    /// [default: spread,together].
+    /// Where Kvorum has its leaders. All workloads run with each setting in turn, and the fill with the first
+    /// [default: auto,spread].
     #[arg(long, value_delimiter = ',', value_parser = parse_leaders)]
     leaders: Vec<LeaderMode>,
     /// Path of `kvd` (default: next to this program).
@@ -58,6 +59,13 @@ pub struct LargeArguments {
     /// Data directory (default: the temporary directory).
     #[arg(long)]
     directory: Option<PathBuf>,
+}
+
+/// One workload on one system.
+struct Row {
+    /// The system, and where it had its leaders.
+    name: String,
+    result: CaseResult,
 }
 
 pub async fn run(mut arguments: LargeArguments) -> Result<()> {
@@ -70,7 +78,7 @@ pub async fn run(mut arguments: LargeArguments) -> Result<()> {
         "--leaders has no effect without `stream` in --drivers"
     );
     if arguments.leaders.is_empty() {
-        arguments.leaders = vec![LeaderMode::Spread, LeaderMode::Together];
+        arguments.leaders = vec![LeaderMode::Auto, LeaderMode::Spread];
     }
     for driver in &arguments.drivers {
         let (system, program) =
@@ -78,10 +86,11 @@ pub async fn run(mut arguments: LargeArguments) -> Result<()> {
         let missing = || format!("{} cannot be started: {}", system.name(), system.install_command());
         println!("{}", system.version(program).with_context(missing)?);
     }
+    let mut rows = Vec::new();
     for driver in &arguments.drivers {
         if driver == "etcd" {
             let cluster = Cluster::of_system(System::Etcd, &ClusterOptions::three(None, core, &root)).await?;
-            measure(&cluster.target(Driver::Etcd), &arguments, &[None]).await?;
+            rows.extend(measure(&cluster.target(Driver::Etcd), &arguments, &[None]).await?);
             continue;
         }
         let splits =
@@ -92,13 +101,39 @@ pub async fn run(mut arguments: LargeArguments) -> Result<()> {
             Cluster::kvorum(&ClusterOptions::three(arguments.kvd.clone(), core, &root), 1, &config).await?;
         let target = Target { keyspace: KEYSPACE.to_owned(), ..cluster.target(Driver::Stream) };
         let settings: Vec<Option<LeaderMode>> = arguments.leaders.iter().copied().map(Some).collect();
-        measure(&target, &arguments, &settings).await?;
+        rows.extend(measure(&target, &arguments, &settings).await?);
         let name = arrange(&target, settings[0]).await?;
         let took = timeout(SETTLE_TIMEOUT, restart(&mut cluster, arguments.keys)).await;
         let took = took.context("the restarted node did not catch up")??;
         println!("{name}: kill -9, until the node serves current data of every shard: {:.1} s", took.as_secs_f64());
     }
+    rows.sort_by_key(|row| row.result.workload);
+    println!("\nOne run each:\n\n{}", table(&rows));
     Ok(())
+}
+
+fn table(rows: &[Row]) -> Table {
+    let per_cpu = |row: &Row| row.result.operations_per_server_cpu_second.unwrap_or_default();
+    let is_etcd = |row: &Row| row.name == System::Etcd.name();
+    let mut table = Table::new();
+    table.load_style(ASCII_MARKDOWN);
+    table.set_header(["workload", "system", "ops/s", "p99 µs", "ops per server CPU s", "times etcd's", "errors"]);
+    for row in rows {
+        let times = match rows.iter().find(|other| is_etcd(other) && other.result.workload == row.result.workload) {
+            Some(etcd) if !is_etcd(row) => format_value(per_cpu(row) / per_cpu(etcd)),
+            _ => String::new(),
+        };
+        table.add_row([
+            row.result.workload.to_owned(),
+            row.name.clone(),
+            format_value(row.result.operations_per_second),
+            row.result.p99_us.to_string(),
+            format_value(per_cpu(row)),
+            times,
+            row.result.failed_requests().to_string(),
+        ]);
+    }
+    table
 }
 
 /// Moves the leaders, if the system has that setting. Returns the name for its lines.
@@ -109,7 +144,7 @@ async fn arrange(target: &Target, leaders: Option<LeaderMode>) -> Result<String>
     Ok(format!("{name}, leaders {leaders}"))
 }
 
-async fn measure(target: &Target, arguments: &LargeArguments, settings: &[Option<LeaderMode>]) -> Result<()> {
+async fn measure(target: &Target, arguments: &LargeArguments, settings: &[Option<LeaderMode>]) -> Result<Vec<Row>> {
     let name = arrange(target, settings[0]).await?;
     let keys = arguments.keys;
     for part in 0..PARTS {
@@ -122,24 +157,30 @@ async fn measure(target: &Target, arguments: &LargeArguments, settings: &[Option
         println!("{name}: fill to {} keys: {rate} a second, longest write {longest_ms} ms{errors}", range.end);
     }
     wait_until_idle(&target.server_pids, SETTLE_TIMEOUT).await?;
-    for mix in ["ycsb-c", "ycsb-b", "ycsb-e", "ycsb-a"] {
-        let workload = Workload { keys, ..Workload::plain(mix)? };
-        let measured = Duration::from_secs(arguments.seconds);
-        let spec = CaseSpec { workload, load: Load::Closed { clients: 64 }, warm_up: measured / 4, measured };
-        for leaders in settings {
-            let name = arrange(target, *leaders).await?;
+    let mut rows = Vec::new();
+    // Changing the setting between workloads would keep `auto` from seeing a lasting load.
+    for leaders in settings {
+        for mix in ["ycsb-c", "ycsb-b", "ycsb-e", "ycsb-a"] {
+            let workload = Workload { keys, ..Workload::plain(mix)? };
+            let measured = Duration::from_secs(arguments.seconds);
+            let spec = CaseSpec { workload, load: Load::Closed { clients: 64 }, warm_up: measured / 4, measured };
+            let mut name = arrange(target, *leaders).await?;
             let result = CaseResult::measure(target, &spec).await?;
+            if *leaders == Some(LeaderMode::Auto) && placement_of(target).await?.is_spread_by_load {
+                name.push_str(" (spread by load)");
+            }
             result.invalid_reason().map_or(Ok(()), |reason| Err(anyhow!("{mix} on {name} is invalid: {reason}")))?;
             let per_cpu = format_value(result.operations_per_server_cpu_second.unwrap_or_default());
             let rate = format_value(result.operations_per_second);
             println!("{name}: {mix}: {rate} a second, {per_cpu} per server CPU second, {}", result.describe_latency());
+            rows.push(Row { name, result });
         }
     }
     let name = target.driver.system().name();
     let peaks = target.server_pids.iter().map(|pid| peak_resident_bytes(*pid)).collect::<Result<Vec<_>>>()?;
     let caveat = if target.driver == Driver::Etcd { ", including its mapped database file" } else { "" };
     println!("{name}: peak resident memory of a member: {} MiB{caveat}", peaks.into_iter().max().unwrap_or(0) >> 20);
-    Ok(())
+    Ok(rows)
 }
 
 /// Writes one part of `keys` keys. Returns the longest time that a request took, and the failed attempts.

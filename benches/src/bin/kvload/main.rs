@@ -65,7 +65,7 @@ enum Command {
     Cache(cache::CacheArguments),
     /// Measure rebalancing under load when a node joins and when one fails.
     Grow(grow::GrowArguments),
-    /// Kill the leader, and measure the time until the next acknowledged write, for Kvorum and etcd.
+    /// Kill or pause the leader, and measure the time until the next acknowledged write, for Kvorum and etcd.
     Failover(failover::FailoverArguments),
     /// Fill Kvorum with more data than its memory holds, restart a node, and run YCSB beside etcd.
     Large(large::LargeArguments),
@@ -198,10 +198,12 @@ async fn run_one(arguments: RunArguments) -> Result<()> {
     if let Some(rate) = arguments.rate {
         check_rate(rate).await?;
     }
+    let mut preload_errors = 0;
     if spec.workload.kind.mix.iter().any(|(operation, _)| *operation != Operation::Put) {
-        preload(&target, &spec.workload).await?;
+        preload_errors = preload(&target, &spec.workload).await?;
     }
-    let cell = CaseResult::measure(&target, &spec).await?;
+    let mut cell = CaseResult::measure(&target, &spec).await?;
+    cell.warm_up_errors += preload_errors;
     println!("{}", serde_json::to_string(&cell)?);
     if let Some(reason) = cell.invalid_reason() {
         bail!("this run is void: {reason}");

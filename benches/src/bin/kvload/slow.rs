@@ -96,9 +96,7 @@ pub async fn run(arguments: SlowArguments) -> Result<()> {
                 };
                 let (cell, ()) = tokio::join!(CaseResult::measure(&target, &spec), becomes_slow);
                 let cell = cell?;
-                if let Some(reason) = cell.invalid_reason() {
-                    bail!("invalid measurement: {reason}");
-                }
+                cell.check()?;
                 found.push(cell.p999_us);
             }
         }

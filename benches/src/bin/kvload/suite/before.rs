@@ -94,7 +94,7 @@ fn bytes_needed(suite: &Suite, plans: &[&Plan]) -> u64 {
         // Once in the log, once in the tables, and once more during compaction.
         let filled = 3.0 * row * workload.keys as f64;
         let is_writing = !workload.kind.includes(Operation::Scan) && workload.kind.mix != [(Operation::Get, 100)];
-        let seconds = suite.repetitions as f64 * (suite.seconds + suite.warm_up);
+        let seconds = suite.repetitions as f64 * (suite.seconds_of(plan) + suite.warm_up);
         let written = if is_writing { seconds * (PUTS_MAX * row).min(BYTES_PER_SECOND_MAX) } else { 0.0 };
         let system = stages.entry(&plan.stage).or_default().entry(plan.driver.system()).or_default();
         *system = (system.0.max(filled), system.1 + written);

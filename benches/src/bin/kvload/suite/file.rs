@@ -59,7 +59,7 @@ pub struct CaseConfig {
     pub name: String,
     pub workload: String,
     /// Driver names, each with an optional `@level` (default: the driver's strongest), and then `/together`, `/auto`
-    /// or `/spread` (the default) for the keyspace's leaders.
+    /// or `/spread` for the keyspace's leaders (default: the server's).
     pub drivers: Vec<String>,
     /// The driver to which the others are compared; by default the first that is not Kvorum.
     pub against: Option<String>,
@@ -86,6 +86,11 @@ pub struct CaseConfig {
     /// Whether the load begins only when all of Kvorum's CP shards have hibernated.
     #[serde(default)]
     pub hibernated: bool,
+    /// Measured seconds, instead of the suite's.
+    pub seconds: Option<f64>,
+    /// Whether it shares its clusters with no other cell, which would be charged for compacting its data.
+    #[serde(default)]
+    pub own_cluster: bool,
 }
 
 /// Requests per second.
@@ -148,6 +153,8 @@ impl DriverSpec {
 pub struct Stage {
     /// The swept parameter and its value; empty for the cluster shared by all cells without a sweep.
     pub sweep_point: String,
+    /// The cell that has this cluster to itself, if any.
+    pub owner: Option<String>,
     pub nodes: usize,
     /// Shards of Kvorum's keyspaces; ignored by the other systems.
     pub shards: u32,
@@ -198,6 +205,11 @@ impl Suite {
         Ok(())
     }
 
+    /// The measured seconds of one run of a plan.
+    pub fn seconds_of(&self, plan: &Plan) -> f64 {
+        self.cells.iter().find(|cell| cell.name == plan.cell).and_then(|cell| cell.seconds).unwrap_or(self.seconds)
+    }
+
     /// Validates the suite and expands it into plans.
     pub fn plans(&self) -> Result<Vec<Plan>> {
         if !(0.1..=3_600.0).contains(&self.seconds) || !(0.0..=600.0).contains(&self.warm_up) {
@@ -242,6 +254,9 @@ impl Suite {
 
 impl CaseConfig {
     fn plans(&self) -> Result<Vec<Plan>> {
+        if let Some(seconds) = self.seconds.filter(|seconds| !(0.1..=3_600.0).contains(seconds)) {
+            bail!("seconds = {seconds}: 0.1 to 3,600");
+        }
         let lists = [
             ("clients", &self.clients),
             ("keys", &self.keys),
@@ -312,7 +327,9 @@ impl CaseConfig {
         let idle = (0..self.idle_keyspaces)
             .map(|number| format!("\n[[keyspaces]]\nname = \"idle-{number}\"\nmode = \"cp\"\n"));
         let config = self.config.clone() + &idle.collect::<String>();
-        let stage = Stage { sweep_point, nodes, shards, has_tls: self.tls, is_hibernated: self.hibernated, config };
+        let owner = self.own_cluster.then(|| self.name.clone());
+        let stage =
+            Stage { sweep_point, owner, nodes, shards, has_tls: self.tls, is_hibernated: self.hibernated, config };
         check_shape(driver_label.driver, &workload, &stage)?;
         let first_other = || {
             let is_other = |driver_label: &&String| {
@@ -376,6 +393,15 @@ mod tests {
     }
 
     #[test]
+    fn large_values_run_longer_on_their_own_clusters() {
+        let suite: Suite = toml::from_str(include_str!("../../../../suites/quick.toml")).unwrap();
+        let plans = suite.plans().unwrap();
+        let large = plans.iter().find(|plan| plan.cell == "put-64k").unwrap();
+        assert!(suite.seconds_of(large) > suite.seconds_of(&plans[0]));
+        assert!(plans.iter().all(|plan| (plan.stage == large.stage) == (plan.cell == large.cell)));
+    }
+
+    #[test]
     fn suite_errors_name_the_cell() {
         let cell = |rest: &str| error_of(&format!("[[cells]]\nname = \"a\"\n{rest}"));
         let error = cell("workload = \"putt\"\ndrivers = [\"etcd\"]");
@@ -390,6 +416,8 @@ mod tests {
         assert!(error.contains("[peers.redis] is missing"), "{error}");
         let error = cell("workload = \"put\"\ndrivers = [\"etcd\"]\nclinets = 3");
         assert!(error.contains("clinets"), "{error}");
+        let error = cell("workload = \"put\"\ndrivers = [\"etcd\"]\nseconds = -1.0");
+        assert!(error.contains("seconds = -1: 0.1 to 3,600"), "{error}");
         let error = cell("workload = \"put\"\ndrivers = [\"etcd\"]\nkeys = [1, 2]\nclients = [1, 2]");
         assert!(error.contains("only one may be"), "{error}");
         let error = cell("workload = \"put\"\ndrivers = [\"unary\"]\nshards = 4\nbatch = 2");

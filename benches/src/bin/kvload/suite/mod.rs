@@ -16,7 +16,7 @@ mod report;
 pub(crate) mod stats;
 
 pub use file::{CaseConfig, LaunchSpec, OneOrMany, Suite};
-pub use report::cells as table;
+pub use report::{cells as table, failures};
 pub use stats::Spread;
 
 use crate::{
@@ -33,7 +33,6 @@ use crate::{
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use file::{Plan, Stage};
-use kvorum_client::admin::LeaderMode;
 use kvorum_client::{Client, Options};
 use serde::Serialize;
 use stats::format_value;
@@ -98,6 +97,8 @@ pub struct Record {
     /// Why earlier attempts at it were invalid.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub repeated: Vec<String>,
+    /// The requests that failed in those attempts.
+    pub repeated_errors: u64,
     #[serde(flatten)]
     pub cell: CaseResult,
     /// The index of its plan.
@@ -109,7 +110,12 @@ pub struct Record {
 pub async fn run(arguments: SuiteArguments) -> Result<()> {
     let mut suite = Suite::read(&arguments.file)?;
     suite.repetitions = arguments.repetitions.unwrap_or(suite.repetitions);
-    suite.seconds = arguments.seconds.unwrap_or(suite.seconds);
+    if let Some(seconds) = arguments.seconds {
+        suite.seconds = seconds;
+        for cell in &mut suite.cells {
+            cell.seconds = None;
+        }
+    }
     if !arguments.only.is_empty() {
         suite.retain_cells(&arguments.only)?;
     }
@@ -190,10 +196,10 @@ fn runnable_plans(plans: Vec<Plan>, found: &BTreeMap<System, String>) -> Vec<Pla
 }
 
 fn minutes(suite: &Suite, plans: &[Plan]) -> f64 {
-    let each = suite.repetitions as f64 * (suite.seconds + suite.warm_up + OVERHEAD_SECONDS);
+    let repetition: f64 = plans.iter().map(|plan| suite.seconds_of(plan) + suite.warm_up + OVERHEAD_SECONDS).sum();
     let fills: BTreeSet<_> = plans.iter().map(|plan| (&plan.stage, plan.driver.system(), plan.workload.keys)).collect();
     let keys: f64 = fills.iter().map(|(_, _, keys)| *keys as f64).sum();
-    (plans.len() as f64 * each + keys / PRELOAD_KEYS_PER_SECOND) / 60.0
+    (suite.repetitions as f64 * repetition + keys / PRELOAD_KEYS_PER_SECOND) / 60.0
 }
 
 /// A set of cells that are interleaved with each other through all their repetitions.
@@ -359,41 +365,47 @@ impl RunningStage {
         if system == System::Kvorum && plan.workload.kind.includes(Operation::Scan) {
             "load-range".clone_into(&mut target.keyspace);
         }
-        if let Some(leaders) = plan.leaders.filter(|leaders| *leaders != LeaderMode::Spread) {
+        if let Some(leaders) = plan.leaders {
             target.keyspace = keyspace_with_leaders(&target, plan.stage.shards, leaders).await?;
         }
-        self.fill(&target, plan).await.with_context(|| format!("cell {:?}, {}", plan.cell, plan.driver_label))?;
+        let preload_errors =
+            self.fill(&target, plan).await.with_context(|| format!("cell {:?}, {}", plan.cell, plan.driver_label))?;
         let spec = CaseSpec {
             workload: plan.workload,
             load: plan.load,
             warm_up: Duration::from_secs_f64(suite.warm_up),
-            measured: Duration::from_secs_f64(suite.seconds),
+            measured: Duration::from_secs_f64(suite.seconds_of(plan)),
         };
         if system == System::Zookeeper && self.compiled.insert(plan.workload.kind.name) {
             CaseResult::measure(&target, &CaseSpec { measured: JIT_WARM_UP, ..spec }).await?;
         }
         let mut cell = CaseResult::measure(&target, &spec).await?;
         let mut repeated = Vec::new();
+        let mut repeated_errors = 0;
         for attempt in 1..ATTEMPTS_MAX {
             let is_generators_fault = cell.operations > 0 && cell.errors.is_empty();
             let Some(reason) = cell.invalid_reason().filter(|_| attempt == 1 || is_generators_fault) else { break };
             progress(&format!("{}, {}: void, running again: {reason}", plan.cell, plan.driver_label));
             repeated.push(reason);
+            repeated_errors += cell.failed_requests();
             cell = CaseResult::measure(&target, &spec).await?;
         }
+        cell.warm_up_errors += preload_errors;
         cell.driver.clone_from(&plan.driver_label);
         let name = match plan.point {
             Some((parameter, point)) => format!("{} ({parameter} {point})", plan.cell),
             None => plan.cell.clone(),
         };
         let Stage { nodes, shards, .. } = plan.stage;
-        Ok(Record { name, repetition, nodes, shards, void: cell.invalid_reason(), repeated, cell, plan: number })
+        let void = cell.invalid_reason();
+        Ok(Record { name, repetition, nodes, shards, void, repeated, repeated_errors, cell, plan: number })
     }
 
-    /// Preloads the plan's keys, unless they already exist with the same value size.
-    async fn fill(&mut self, target: &Target, plan: &Plan) -> Result<()> {
+    /// Preloads the plan's keys, unless they already exist with the same value size. Returns the failed requests.
+    async fn fill(&mut self, target: &Target, plan: &Plan) -> Result<u64> {
         let preloaded = self.preloaded.entry((plan.driver.system(), target.keyspace.clone())).or_default();
         let wanted = (plan.workload.keys, plan.workload.value_bytes);
+        let mut failed = 0;
         if preloaded.1 != wanted.1 || preloaded.0 < wanted.0 {
             if wanted.0 >= KEYS_ANNOUNCED {
                 let minutes = wanted.0 as f64 / PRELOAD_KEYS_PER_SECOND / 60.0;
@@ -402,10 +414,10 @@ impl RunningStage {
                     plan.cell, plan.driver_label, wanted.0
                 ));
             }
-            preload(target, &plan.workload).await?;
+            failed = preload(target, &plan.workload).await?;
             *preloaded = wanted;
         }
-        Ok(())
+        Ok(failed)
     }
 }
 

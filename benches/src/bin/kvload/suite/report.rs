@@ -9,7 +9,7 @@ use super::{
     file::{Plan, Suite},
     stats::{Spread, format_value},
 };
-use crate::{case::CaseResult, targets::System};
+use crate::{case::CaseResult, load::Load, targets::System};
 use comfy_table::{Table, presets::ASCII_MARKDOWN};
 use kvorum_plot::{self as plot, Sweep};
 use std::{collections::BTreeMap, fmt::Write as _};
@@ -19,6 +19,8 @@ struct Row<'a> {
     plan: &'a Plan,
     name: &'a str,
     cells: Vec<&'a CaseResult>,
+    /// Of all its runs, also the void and the repeated ones.
+    failed_requests: u64,
 }
 
 impl Row<'_> {
@@ -36,16 +38,17 @@ fn peer_of<'a>(rows: &'a [Row<'a>], row: &Row<'_>) -> Option<&'a Row<'a>> {
     rows.iter().find(is_it).filter(|other| other.plan.driver_label != row.plan.driver_label)
 }
 
-/// The rows, in plan order.
+/// The rows, in plan order. One whose runs were all void has no figures.
 fn rows<'a>(plans: &'a [Plan], records: &'a [Record]) -> Vec<Row<'a>> {
     let mut by_plan: BTreeMap<usize, Vec<&Record>> = BTreeMap::new();
-    for record in records.iter().filter(|record| record.void.is_none()) {
+    for record in records {
         by_plan.entry(record.plan).or_default().push(record);
     }
     let row = |(number, records): (usize, Vec<&'a Record>)| Row {
         plan: &plans[number],
         name: &records[0].name,
-        cells: records.iter().map(|record| &record.cell).collect(),
+        cells: records.iter().filter(|record| record.void.is_none()).map(|record| &record.cell).collect(),
+        failed_requests: records.iter().map(|record| record.cell.failed_requests() + record.repeated_errors).sum(),
     };
     by_plan.into_iter().map(row).collect()
 }
@@ -95,7 +98,8 @@ fn round_bound(bound: f64) -> String {
 pub fn comparison(plans: &[Plan], records: &[Record]) -> Option<String> {
     let rows = rows(plans, records);
     let mut table = table(&["cell", "driver / peer", "ops/s", "server CPU µs", "times", "client CPU µs"]);
-    let is_compared = |row: &&Row<'_>| row.plan.driver.system() == System::Kvorum && row.cells[0].rate.is_none();
+    let is_compared =
+        |row: &&Row<'_>| row.plan.driver.system() == System::Kvorum && matches!(row.plan.load, Load::Closed { .. });
     for (row, peer) in rows.iter().filter(is_compared).filter_map(|row| Some((row, peer_of(&rows, row)?))) {
         let both = |metric: fn(&CaseResult) -> Option<f64>| {
             let median = |row: &Row<'_>| row.spread(metric).map_or_else(String::new, |it| format_value(it.median));
@@ -156,7 +160,7 @@ pub fn cells(plans: &[Plan], records: &[Record]) -> String {
             median(row.spread(|cell| Some(cell.server_written_bytes? as f64 / cell.operations.max(1) as f64))),
             median(row.spread(|cell| cell.server_resident_bytes.map(|bytes| bytes as f64 / f64::from(1 << 20)))),
             median(row.spread(|cell| Some(cell.generator_busy))),
-            text(row.spread(|cell| Some(cell.errors.values().sum::<u64>() as f64))),
+            row.failed_requests.to_string(),
         ]);
     }
     table.to_string()
@@ -183,7 +187,7 @@ pub fn plots(suite: &Suite, plans: &[Plan], records: &[Record]) -> Vec<(String, 
         let mut throughput: BTreeMap<&str, Sweep> = BTreeMap::new();
         let mut cost: BTreeMap<&str, Sweep> = BTreeMap::new();
         let mut parameter = "";
-        for row in rows.iter().filter(|row| row.plan.cell == config.name) {
+        for row in rows.iter().filter(|row| row.plan.cell == config.name && !row.cells.is_empty()) {
             let Some((name, point)) = row.plan.point else { continue };
             parameter = name;
             let metrics = [
@@ -224,6 +228,11 @@ pub fn page(
          peer of the same cell, and \"overlap\" where the ranges do not allow one.\n",
         suite.repetitions, suite.seconds,
     );
+    for cell in &suite.cells {
+        if let Some(seconds) = cell.seconds {
+            let _ = writeln!(page, "A run of {} takes {seconds} s.", cell.name);
+        }
+    }
     let runs = plans.len() * suite.repetitions;
     if records.len() < runs {
         let _ = writeln!(page, "\n**Unfinished**: {} of {runs} runs are reported.", records.len());
@@ -268,11 +277,41 @@ mod tests {
     use super::*;
 
     #[test]
+    fn table_counts_the_errors_of_void_and_repeated_runs() {
+        let suite: Suite = toml::from_str(include_str!("../../../../suites/quick.toml")).unwrap();
+        let plans = suite.plans().unwrap();
+        let errors = BTreeMap::from([("TIMEOUT".to_owned(), 100)]);
+        let records = [Record {
+            name: "get".to_owned(),
+            repetition: 1,
+            nodes: 3,
+            shards: 1,
+            void: Some("errors".to_owned()),
+            repeated: vec!["errors".to_owned()],
+            repeated_errors: 20,
+            cell: CaseResult { errors, warm_up_errors: 3, ..CaseResult::default() },
+            plan: 0,
+        }];
+        let text = page(&suite, &plans, &records, ("", ""), ("", &[]));
+        assert!(text.contains("| 123 "), "{text}");
+        assert!(plots(&suite, &plans, &records).is_empty());
+    }
+
+    #[test]
     fn failed_requests_and_repeated_runs_are_listed() {
         let cell = CaseResult { driver: "unary".to_owned(), ..CaseResult::default() };
         let name = "put".to_owned();
-        let mut record =
-            Record { name, repetition: 2, nodes: 3, shards: 1, void: None, repeated: Vec::new(), cell, plan: 0 };
+        let mut record = Record {
+            name,
+            repetition: 2,
+            nodes: 3,
+            shards: 1,
+            void: None,
+            repeated: Vec::new(),
+            repeated_errors: 0,
+            cell,
+            plan: 0,
+        };
         assert!(failures(std::slice::from_ref(&record)).starts_with("No request failed"));
         record.repeated.push("9 % errors".to_owned());
         record.cell.errors.insert("TIMEOUT".to_owned(), 4);

@@ -5,7 +5,7 @@ use crate::drivers::Target;
 use anyhow::{Context as _, Result, ensure};
 use kvorum_client::{
     Admin, Client, Options,
-    admin::{KeyspaceOptions, KeyspaceSpec, LeaderMode, PlacementOptions},
+    admin::{KeyspaceOptions, KeyspaceSpec, LeaderMode, Placement, PlacementOptions},
 };
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -16,6 +16,9 @@ pub fn parse_leaders(word: &str) -> Result<LeaderMode> {
 
 /// The name of the keyspace that is like the target's, but has these leaders. Creates it if there is none.
 pub async fn keyspace_with_leaders(target: &Target, shards: u32, leaders: LeaderMode) -> Result<String> {
+    if placement_of(target).await?.leaders == leaders {
+        return Ok(target.keyspace.clone());
+    }
     let name = format!("{}-{leaders}", target.keyspace);
     let admin = admin(target).await?;
     if !admin.placements().await?.contains_key(&name) {
@@ -38,7 +41,7 @@ pub async fn keyspace_with_leaders(target: &Target, shards: u32, leaders: Leader
 pub async fn set_leaders(target: &Target, leaders: LeaderMode) -> Result<()> {
     let admin = admin(target).await?;
     let name = &target.keyspace;
-    if admin.placement(name).await?.unwrap_or_default().leaders == leaders {
+    if placement_of(target).await?.leaders == leaders {
         return Ok(());
     }
     let placement = PlacementOptions::default().leaders(leaders);
@@ -52,6 +55,11 @@ pub async fn set_leaders(target: &Target, leaders: LeaderMode) -> Result<()> {
         }
     };
     wait_for_leaders(&admin, name, is_placed).await
+}
+
+/// The placement of the target's keyspace.
+pub async fn placement_of(target: &Target) -> Result<Placement> {
+    Ok(admin(target).await?.placement(&target.keyspace).await?.unwrap_or_default())
 }
 
 async fn admin(target: &Target) -> Result<Admin> {

@@ -11,7 +11,7 @@ mod others;
 mod tls;
 
 pub use kvorum::{ADAPTERS_CONFIG, ap_keyspace_config, range_keyspace_config};
-pub use leaders::{keyspace_with_leaders, parse_leaders, set_leaders};
+pub use leaders::{keyspace_with_leaders, parse_leaders, placement_of, set_leaders};
 
 use crate::{
     drivers::{Driver, Target, four_letter_command},
@@ -19,6 +19,7 @@ use crate::{
     process_stats::metric,
 };
 use anyhow::{Context as _, Result, bail};
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
@@ -223,6 +224,14 @@ impl Cluster {
         let killed = child.kill();
         child.wait()?;
         killed.context("the member ended before it was killed")
+    }
+
+    /// Stops a member with `SIGSTOP`, and waits until it has stopped. Its connections stay open.
+    pub fn pause(&self, member: usize) -> Result<()> {
+        let pid = Pid::from_child(&self.members[member]);
+        kill_process(pid, Signal::STOP)?;
+        waitpid(Some(pid), WaitOptions::UNTRACED)?;
+        Ok(())
     }
 
     /// Kills a member and starts it again. Does not wait for it.
