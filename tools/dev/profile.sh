@@ -92,13 +92,14 @@ find_merge() {
   return 1
 }
 
-# The training load: CP and AP, few and many clients, small and large values, transactions, HTTP and Redis.
+# The training load: CP and AP, few and many clients, small and large values, transactions, HTTP, Redis and bulk loads.
 work() {
   kvctl export >"$local_dir/flights.jsonl"
   bin/kvctl --endpoints "$(endpoints)" keyspace create one
-  bin/kvctl --endpoints "$(endpoints)" keyspace create many --shard-by hash:16
+  bin/kvctl --endpoints "$(endpoints)" keyspace create many --shard-by hash:16 --leaders spread
   bin/kvctl --endpoints "$(endpoints)" keyspace create together --shard-by hash:8 --leaders together
   bin/kvctl --endpoints "$(endpoints)" keyspace create carts --mode ap
+  bin/kvctl --endpoints "$(endpoints)" keyspace create large
   local driver level workload
   for driver in unary stream; do
     load one "$driver" put 1
@@ -110,6 +111,8 @@ work() {
     load many "$driver" get 64
     load together "$driver" put 64
     load together "$driver" get 64
+    load together "$driver" transfer 32
+    load large "$driver" put 64 --value-bytes 65536 --keys 1000
     load one "$driver" transfer 32
     load many "$driver" transfer 32
     load one "$driver" scan 8
@@ -122,6 +125,8 @@ work() {
   load carts ap-stream put 50 --level quorum --batch 16
   load carts ap-stream get 50 --level one --batch 32
   load many stream swap 16
+  load together stream ycsb-a 64
+  load one stream ycsb-e 64
   for workload in put get; do
     load one http "$workload" 64 --adapters "$(addresses "$PORT_HTTP")"
     load one resp "$workload" 50 --adapters "$(addresses "$PORT_REDIS")" --batch 16
@@ -132,6 +137,8 @@ work() {
     load one resp "$workload" 50 --adapters "$(addresses "$PORT_REDIS")" --value-bytes 32
   done
   bin/kvctl --endpoints "$(endpoints)" -k many import "$local_dir/flights.jsonl"
+  bin/kvctl --endpoints "$(endpoints)" -k many backup create "$local_dir/backup"
+  bin/kvctl --endpoints "$(endpoints)" -k many backup restore "$local_dir/backup" --as restored
 }
 
 # KEYSPACE DRIVER WORKLOAD CLIENTS, and more flags of kvload.
