@@ -19,7 +19,7 @@ import subprocess
 import tempfile
 import time
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -27,6 +27,7 @@ from typing import Any
 SQL = "select carrier, count(*), avg(dep_delay) from flights group by carrier"
 KEY = "{time_hour}/{carrier}{flight}/{origin}"
 SHARDS, NODES = 8, 3
+SHARDED_DEFAULT = f'[[keyspaces]]\nname = "default"\nshard_by = "hash:{SHARDS}"\n'
 
 
 @dataclass
@@ -37,6 +38,7 @@ class Cluster:
     endpoints: str
     admin_ports: list[int]
     redis_ports: list[int]
+    http_ports: list[int]
     pids: list[int]
 
     def kvctl(self, *arguments: str) -> str:
@@ -107,30 +109,45 @@ def free_ports(count: int) -> list[int]:
 
 
 @contextlib.contextmanager
-def start_cluster(binaries: Path, relay: Callable[[int], int] = lambda port: port) -> Iterator[Cluster]:
-    """`relay` gives the port at which the other nodes reach a peer port."""
-    ports = free_ports(4 * NODES)
-    clients, peers, admins, redis = ports[0::4], ports[1::4], ports[2::4], ports[3::4]
+def running(command: Sequence[str | Path], **options: Any) -> Iterator[subprocess.Popen[bytes]]:
+    with subprocess.Popen(command, **options) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+@contextlib.contextmanager
+def start_cluster(
+    binaries: Path, relay: Callable[[int], int] = lambda port: port, keyspaces: str = "", logs: Path | None = None
+) -> Iterator[Cluster]:
+    """`relay` gives the port at which the other nodes reach a peer port, and `keyspaces` is TOML.
+
+    The nodes write their logs into the directory `logs`. Without one, they print only errors.
+    """
+    ports = free_ports(5 * NODES)
+    clients, peers, admins, redis, http = (ports[kind::5] for kind in range(5))
     relays = [relay(port) for port in peers]
     with tempfile.TemporaryDirectory(prefix="kvquery-") as root, contextlib.ExitStack() as stack:
         subprocess.run([binaries / "kvd", "--new-cluster-key", f"{root}/key"], check=True)
-        shared = f'[log]\nfilter = "error"\n[cluster]\nid = "{"ab" * 16}"\nkey_file = "{root}/key"\n' + "".join(
+        shared = f'{keyspaces}[cluster]\nid = "{"ab" * 16}"\nkey_file = "{root}/key"\n' + "".join(
             f'[[cluster.nodes]]\nid = {n + 1}\nclient = "127.0.0.1:{clients[n]}"\npeer = "127.0.0.1:{relays[n]}"\n'
             for n in range(NODES)
         )
+        if logs is None:
+            shared += '[log]\nfilter = "error"\n'
         pids = []
         for n in range(NODES):
             config = Path(root, f"{n}.toml")
             config.write_text(
                 f'[node]\nid = {n + 1}\ndata = "{root}/{n}"\nlisten_client = "127.0.0.1:{clients[n]}"\n'
-                f'listen_redis = "127.0.0.1:{redis[n]}"\n'
+                f'listen_redis = "127.0.0.1:{redis[n]}"\nlisten_http = "127.0.0.1:{http[n]}"\n'
                 f'listen_peer = "127.0.0.1:{peers[n]}"\nlisten_admin = "127.0.0.1:{admins[n]}"\n{shared}'
             )
-            process = stack.enter_context(subprocess.Popen([binaries / "kvd", "--config", config]))
-            stack.callback(process.kill)
-            pids.append(process.pid)
+            log = stack.enter_context((logs / f"node{n + 1}.log").open("w")) if logs else None
+            pids.append(stack.enter_context(running([binaries / "kvd", "--config", config], stderr=log)).pid)
         wait_until(lambda: all(page(port, "/readyz") for port in admins))
-        yield Cluster(binaries, ",".join(f"127.0.0.1:{port}" for port in clients), admins, redis, pids)
+        yield Cluster(binaries, ",".join(f"127.0.0.1:{port}" for port in clients), admins, redis, http, pids)
 
 
 def row(what: str, target: str, result: str) -> None:

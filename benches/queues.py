@@ -7,17 +7,16 @@ Round trips are a command's median latency, divided by the round trip that a rel
 """
 
 import argparse
-import asyncio
 import json
 import os
 import socket
 import statistics
 import subprocess
-import threading
 import time
 from pathlib import Path
 
 from queries import NODES, Cluster, in_turn, page, ratio, row, start_cluster
+from relay import Relay
 
 ROUND_TRIP_SECONDS = 0.06
 HOT_CLIENTS = 12
@@ -40,30 +39,6 @@ class Client:
         elif not reply.startswith(b":"):
             raise RuntimeError(f"{command[:20]} failed: {reply!r}")
         return time.monotonic() - started
-
-
-def start_relay(port: int) -> int:
-    """Returns a port that passes TCP on to `port` with a delay, and gossip without one."""
-    loop = asyncio.new_event_loop()
-
-    async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        while data := await reader.read(1 << 16):
-            loop.call_later(ROUND_TRIP_SECONDS / 2, writer.write, data)
-        loop.call_later(ROUND_TRIP_SECONDS / 2, writer.close)
-
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        try:
-            far_reader, far_writer = await asyncio.open_connection("127.0.0.1", port)
-            await asyncio.gather(copy(reader, far_writer), copy(far_reader, writer))
-        except OSError:
-            writer.close()
-
-    address = loop.run_until_complete(asyncio.start_server(serve, "127.0.0.1", 0)).sockets[0].getsockname()
-    gossip = socket.socket(type=socket.SOCK_DGRAM)
-    gossip.bind(address)
-    loop.add_reader(gossip, lambda: gossip.sendto(gossip.recv(1 << 16), ("127.0.0.1", port)))
-    threading.Thread(target=loop.run_forever, daemon=True).start()
-    return int(address[1])
 
 
 def leader(cluster: Cluster) -> int:
@@ -129,7 +104,7 @@ def main() -> None:
         for length in (130, 20_000):
             measure_bytes(cluster, length)
         measure_hot_key(cluster, arguments.benchmark, arguments.requests, arguments.rounds)
-    with start_cluster(arguments.binaries.resolve(), start_relay) as cluster:
+    with start_cluster(arguments.binaries.resolve(), Relay(ROUND_TRIP_SECONDS).open) as cluster:
         measure_round_trips(cluster)
 
 

@@ -47,7 +47,7 @@ bench() {
       *) die "bench has no $1: --full, --document, --only CELLS, --repetitions N, --seconds N, --directory D" ;;
     esac && shift
   done
-  if [[ "${1:-}" =~ ^(build|large|parts)$ && "$suite${document[*]-}" != quick ]]; then
+  if [[ "${1:-}" =~ ^(build|large|parts|round-trips)$ && "$suite${document[*]-}" != quick ]]; then
     die "bench $1 takes neither --full nor --document"
   fi
   if [[ "${1:-}" == build && $# -gt 1 ]]; then die "bench build takes no arguments"; fi
@@ -56,6 +56,10 @@ bench() {
     build_tuned kvd kvctl kvload kvquery
   elif [[ "${1:-}" == parts ]]; then
     cargo bench --locked -p kvorum-benches --features rocks -- "${@:2}"
+  elif [[ "${1:-}" == round-trips ]]; then
+    install_peers
+    build_tuned kvd kvctl
+    python3 -B benches/round_trips.py bin "${@:2}"
   else
     install_peers
     build_tuned kvd kvload
@@ -64,6 +68,9 @@ bench() {
       return
     fi
     bin/kvload suite "benches/suites/$suite.toml" --output "$local_dir/bench-$suite" "${document[@]}" "$@"
-    if [[ $# -eq 0 ]]; then bin/kvload failover; fi
+    if [[ $# -eq 0 ]]; then
+      bin/kvload failover
+      bin/kvload failover --silent
+    fi
   fi
 }
