@@ -79,9 +79,7 @@ impl<'a> LeaderSearch<'a> {
         Box::pin(async move {
             let mut interval = SILENCE_MIN;
             loop {
-                while let Some(silent_at) = self.silent_at() {
-                    sleep_until(silent_at).await;
-                }
+                self.until_silent().await;
                 let successor = tokio::select! {
                     biased;
                     () = self.until_ping_is_answered() => None,
@@ -103,6 +101,12 @@ impl<'a> LeaderSearch<'a> {
     fn silent_at(&self) -> Option<Instant> {
         let silent_at = self.pool.last_heard(self.node)? + SILENCE_MIN;
         if silent_at > Instant::now() { Some(silent_at) } else { None }
+    }
+
+    async fn until_silent(&self) {
+        while let Some(silent_at) = self.silent_at() {
+            sleep_until(silent_at).await;
+        }
     }
 
     async fn until_ping_is_answered(&self) {
@@ -134,6 +138,8 @@ impl<'a> LeaderSearch<'a> {
     /// `None` if the replica cannot be asked.
     async fn until_leads(&self, replica: &str) -> Option<LeaderHint> {
         loop {
+            // An overloaded node may answer other calls long before the ping.
+            self.until_silent().await;
             let reply = match self.pool.poll_leaders(replica, self.keyspace)?.await {
                 Ok(reply) => reply,
                 Err(failure) if failure.is_access_refusal() => return None,

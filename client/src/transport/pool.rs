@@ -58,7 +58,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// How long a first handshake may take before other nodes are tried too.
 const HEDGE_DELAY: Duration = Duration::from_millis(250);
 
-/// The delay of a poll for leaders. A large map costs more to send, so it is added once for each so many shards.
+/// The delay of a poll for leaders. A large map costs more to send, so it is added again for each so many shards.
 const POLL_DELAY: Duration = Duration::from_millis(100);
 const SHARDS_PER_POLL_DELAY: usize = 256;
 
@@ -445,9 +445,9 @@ impl ConnectionPool {
     /// the cache nor the breaker. `None` if the address is malformed.
     pub(crate) fn poll_leaders(&self, address: &str, keyspace: &str) -> Option<Handshake> {
         let node = self.node(address).ok()?;
-        let shards = self.cache.read(keyspace, KeyspaceMap::shard_count).unwrap_or(1);
-        let delay = POLL_DELAY * shards.div_ceil(SHARDS_PER_POLL_DELAY) as u32;
         Some(node.leader_polls.join(keyspace.to_owned(), || {
+            let shards = self.cache.read(keyspace, KeyspaceMap::shard_count).unwrap_or(0);
+            let delay = POLL_DELAY * (1 + shards / SHARDS_PER_POLL_DELAY) as u32;
             let handshake = self.handshake(&node, Some(keyspace));
             async move {
                 sleep(delay).await;
