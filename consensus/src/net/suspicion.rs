@@ -19,6 +19,10 @@ const ROUND_TRIPS: u32 = 4;
 /// Shorter heartbeats shorten neither TCP's retransmissions nor the gap between the handshakes of idle nodes.
 const TIMEOUT_MIN: Duration = Duration::from_millis(750);
 
+/// A leader's node that has been quiet this long is sent a handshake, which it can answer well before [`TIMEOUT_MIN`].
+/// Its heartbeats may be late, or configured to be rarer than this node's.
+pub(crate) const PROBE_AFTER: Duration = Duration::from_millis(300);
+
 /// A longer gap between two observations means that this process was paused or starved of CPU.
 const OBSERVATION_GAP_MAX: Duration = Duration::from_millis(300);
 

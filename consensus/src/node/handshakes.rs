@@ -11,6 +11,7 @@ use crate::{
         envelope::Refusal,
         handshake::{BootstrapStep, Handshake, HeldReplica, bootstrap_step, should_initialize_shard},
         peers::VerifiedRequest,
+        suspicion::PROBE_AFTER,
     },
     worker::{StepResult, join_failures},
 };
@@ -66,7 +67,7 @@ fn handshake(node: &Node) -> Handshake {
     }
 }
 
-/// Starts a handshake with every peer whose last one is missing or old.
+/// Starts a handshake with every peer whose last one is missing or old, and with leaders that have fallen quiet.
 pub(super) async fn run_handshakes(node: Arc<Node>) -> StepResult {
     if node.context.peers.rejection().is_some() {
         return Ok(());
@@ -74,9 +75,11 @@ pub(super) async fn run_handshakes(node: Arc<Node>) -> StepResult {
     let now = Instant::now();
     let mine = handshake(&node);
     let is_bootstrapping = mine.groups.values().any(|held| held.is_pristine);
+    let leaders = node.replicas.active_leader_nodes();
     for (peer, seen) in node.context.peers.peer_states() {
         let is_due = is_bootstrapping
             || seen.hello.is_none()
+            || (leaders.contains(&peer) && seen.last_contact.is_some_and(|at| now.duration_since(at) > PROBE_AFTER))
             || seen.clock.is_none_or(|(_, at)| now.duration_since(at) >= HANDSHAKE_INTERVAL);
         // Concurrently, so that an unresponsive peer does not delay the others.
         if is_due && node.handshakes.begin(peer) {

@@ -27,9 +27,13 @@ use crate::{
     worker::StepResult,
 };
 use futures::future::{BoxFuture, join_all};
-use kvorum_api::{AdminError, NodeId, ShardId};
+use kvorum_api::{AdminError, Feature, NodeId, ShardId};
 use kvorum_storage::StorageError;
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::time::Instant;
 
 /// Reports initialized shards to the metadata service.
@@ -79,6 +83,11 @@ impl ReplicaRegistry {
         }
     }
 
+    /// The nodes that lead the groups that are active here.
+    pub(crate) fn active_leader_nodes(&self) -> BTreeSet<NodeId> {
+        self.active().iter().filter_map(|replica| replica.node_of(replica.group()?.core.known_leader().1?)).collect()
+    }
+
     /// Makes the followers of active groups led by a lost or suspected node campaign, one after the other.
     fn campaign_for_lost_leader(&self, lost: NodeId, evidence: Evidence) {
         for replica in self.active() {
@@ -88,6 +97,11 @@ impl ReplicaRegistry {
                 continue;
             }
             let assignment = replica.assignment();
+            // An older leader counts a follower towards its lease before that has learned that leases were switched on.
+            let are_leases_known = assignment.is_pinned || assignment.config.settings.has(Feature::LeasePromises);
+            if evidence == Evidence::Suspected && !are_leases_known {
+                continue;
+            }
             let mut survivors = assignment.config.replicas.iter().filter(|row| row.node != lost);
             let rank = survivors.position(|row| row.replica == replica.id()).unwrap_or(0);
             self.context.tasks.spawn(async move { failover::replace_leader(&group, rank as u32, evidence).await });

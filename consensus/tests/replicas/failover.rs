@@ -97,6 +97,59 @@ async fn slow_append_is_not_silence() {
     assert_eq!(cluster.network.arrived(MessageKind::PreVote), pre_votes);
 }
 
+/// The stall ends before a leader would hand over.
+#[tokio::test(start_paused = true)]
+async fn slow_disk_is_not_silence() {
+    for positions in [0..1, 1..3, 0..3] {
+        let (cluster, leader, followers) = active_group(false).await;
+        let nodes = [leader, followers[0], followers[1]];
+        let slow = &nodes[positions];
+        let term = cluster.status(leader, SHARD).term;
+        let pre_votes = cluster.network.arrived(MessageKind::PreVote);
+        for id in slow {
+            cluster.machines[id].journal.stall(true);
+        }
+        let resume = async {
+            sleep(Duration::from_millis(1_200)).await;
+            for id in slow {
+                cluster.machines[id].journal.stall(false);
+                cluster.journals[id].run();
+            }
+        };
+        tokio::join!(cluster.put(leader, SHARD, "k", "v"), resume).0.unwrap();
+        assert_eq!(cluster.network.arrived(MessageKind::PreVote), pre_votes, "slow: {slow:?}");
+        assert_eq!(cluster.status(leader, SHARD).term, term, "slow: {slow:?}");
+    }
+}
+
+/// The delays begin at each point between two regular handshakes, which alone would leave too long a gap.
+#[tokio::test(start_paused = true)]
+async fn leader_with_late_heartbeats_is_probed_and_not_suspected() {
+    for offset_ms in (0..750).step_by(75) {
+        let (cluster, leader, followers) = active_group(false).await;
+        sleep(Duration::from_millis(offset_ms)).await;
+        let pre_votes = cluster.network.arrived(MessageKind::PreVote);
+        for follower in followers {
+            cluster.network.delay(leader, follower, Duration::from_millis(950));
+            cluster.network.delay_replies_from(leader, follower, Duration::from_millis(190));
+        }
+        sleep(cluster.timing.election_max).await;
+        assert_eq!(cluster.network.arrived(MessageKind::PreVote), pre_votes, "after {offset_ms} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn silence_ends_no_promise_before_the_upgrade_is_finalized() {
+    let cluster = TestCluster::bootstrapped_with(Setup::Shards(1), |cluster| {
+        cluster.map.lock().feature_version = ClusterVersion(5);
+    })
+    .await;
+    cluster.put_anywhere(SHARD, "k", "before").await;
+    let leader = cluster.wait_for_leader(SHARD).await;
+    cluster.network.cut(&[leader]);
+    assert!(time_until_write(&cluster, [1 + leader % 3, 1 + (leader + 1) % 3]).await >= cluster.timing.election_min);
+}
+
 #[tokio::test(start_paused = true)]
 async fn refusal_seen_by_a_minority_causes_no_election() {
     let (cluster, leader, followers) = active_group(false).await;
