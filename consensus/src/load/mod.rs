@@ -37,7 +37,7 @@ const KEY_SAMPLES_MIN: u64 = 3;
 pub const KEYS_MAX: usize = 10;
 
 /// Shards whose keys are in the report of one window.
-const LEADER_LOADS_MAX: usize = 256;
+const KEYED_SHARDS_MAX: usize = 256;
 
 /// Settings of request sampling and of automatic splits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -181,18 +181,19 @@ impl LoadSampler {
         loads
     }
 
-    /// The last complete window, with the sampled keys of the busiest shards that `wants_keys` accepts.
-    pub(crate) fn last_window(&self, wants_keys: impl Fn(ShardId) -> bool) -> WindowLoad {
+    /// The last complete window, with the rate of each leader that `is_wanted` accepts and the keys of the busiest.
+    pub(crate) fn last_window(&self, is_wanted: impl Fn(ShardId) -> bool) -> WindowLoad {
         let windows = self.windows();
         let mut other_samples: u64 = windows.previous.values().map(|sketch| sketch.reads + sketch.writes).sum();
-        let mut wanted: Vec<_> = windows.previous.iter().filter(|(shard, _)| wants_keys(**shard)).collect();
+        let mut wanted: Vec<_> = windows.previous.iter().filter(|(shard, _)| is_wanted(**shard)).collect();
         wanted.retain(|(_, sketch)| sketch.leader_requests > 0);
         wanted.sort_by_key(|(_, sketch)| Reverse(sketch.leader_requests));
         let mut leaders = Vec::new();
-        for (shard, sketch) in wanted.into_iter().take(LEADER_LOADS_MAX) {
+        for (rank, (shard, sketch)) in wanted.into_iter().enumerate() {
             other_samples -= sketch.leader_requests;
             let requests = rate(sketch.leader_requests, self.window);
-            leaders.push(LeaderLoad { shard: *shard, requests, keys: sketch.reservoir.clone() });
+            let keys = if rank < KEYED_SHARDS_MAX { sketch.reservoir.clone() } else { Vec::new() };
+            leaders.push(LeaderLoad { shard: *shard, requests, keys });
         }
         WindowLoad { other_requests: rate(other_samples, self.window), leaders, cpu_percent: 0 }
     }
@@ -281,6 +282,18 @@ mod tests {
         assert_eq!(sampler.recent(0, |_| true), [ShardLoad { shard: SHARD, reads: 960, writes: 0, keys: Vec::new() }]);
         advance(WINDOW).await;
         assert_eq!(sampler.recent(1, |_| true), []);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn window_has_the_rate_of_every_leader_and_the_keys_of_the_busiest() {
+        let sampler = LoadSampler::new(1, WINDOW);
+        for shard in 1..=2_000 {
+            sampler.record(ShardId(shard), b"k", RequestKind::Write, shard);
+        }
+        advance(WINDOW).await;
+        let window = sampler.last_window(|_| true);
+        assert_eq!((window.leaders.len(), window.other_requests), (2_000, 0));
+        assert_eq!(window.leaders.iter().filter(|leader| !leader.keys.is_empty()).count(), KEYED_SHARDS_MAX);
     }
 
     #[tokio::test(start_paused = true)]

@@ -33,7 +33,7 @@ pub struct ShardLoad {
 pub(crate) struct LeaderLoad {
     pub(crate) shard: ShardId,
     pub(crate) requests: u64,
-    /// A uniform sample of their keys; long ones are cut.
+    /// A uniform sample of their keys; long ones are cut. Empty unless the shard is among the node's busiest.
     pub(crate) keys: Vec<Bytes>,
 }
 

@@ -7,12 +7,12 @@
 //! **Invariant.** Leaders come together only if any of their nodes could run those of all spread keyspaces well below
 //! the level at which they spread. So a steady load changes a keyspace at most once.
 
-use super::{PolicyInput, history::WINDOWS, splits_automatically};
+use super::{PolicyInput, auto_keyspace_of, history::WINDOWS};
 use crate::{
-    load::report::{LeaderLoad, WindowLoad},
+    load::report::WindowLoad,
     metadata::{ClusterMap, KeyspaceRow, LeaderCommand, LeaderMode, MetadataCommand},
 };
-use kvorum_api::KeyspaceId;
+use kvorum_api::{KeyspaceId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Leaders spread if their node uses this much of its CPUs, and serves this share of its requests for `auto`.
@@ -35,13 +35,19 @@ impl CpuLimit {
         let before = std::mem::take(&mut self.streaks);
         let cpu_bound: BTreeSet<KeyspaceId> =
             input.loads.values().flat_map(|load| cpu_bound_keyspaces(input.map, load)).collect();
+        let spread_shares = spread_shares(input);
+        let splittable = splittable_rates(input);
+        let hot_rate = input.config.requests_per_second;
         let mut commands = Vec::new();
         for row in input.map.keyspaces.values().filter(|row| has_auto_leaders(row)) {
             let is_spread = row.options.layout.is_spread_by_load;
+            let rates = splittable.get(&row.id);
             let has_reason = if is_spread {
-                fits_one_node(input, row.id) && !may_have_hot_shard_soon(input, row)
+                // Judges the whole keyspace, whose load a split does not lower.
+                let is_far_from_hot = rates.is_none_or(|rates| 2 * rates.iter().sum::<u64>() < hot_rate);
+                is_far_from_hot && fits_one_node(input, &spread_shares, row.id)
             } else {
-                cpu_bound.contains(&row.id) || has_hot_shard(input, row)
+                cpu_bound.contains(&row.id) || rates.into_iter().flatten().any(|rate| *rate >= hot_rate)
             };
             if !has_reason {
                 continue;
@@ -76,35 +82,38 @@ fn cpu_bound_keyspaces(map: &ClusterMap, load: &WindowLoad) -> Vec<KeyspaceId> {
 }
 
 /// Counts every keyspace that is spread by load, since they may gather on one node. False if a node did not report.
-fn fits_one_node(input: &PolicyInput<'_>, keyspace: KeyspaceId) -> bool {
+fn fits_one_node(input: &PolicyInput<'_>, spread_shares: &BTreeMap<NodeId, f64>, keyspace: KeyspaceId) -> bool {
     let mut spread = 0.0;
     let mut other_max: f64 = 0.0;
     for node in input.map.nodes_of(keyspace) {
         let Some(load) = input.loads.get(&node) else { return false };
         let percent = f64::from(load.cpu_percent);
-        let share: f64 = shares(input.map, load, |row| row.options.layout.is_spread_by_load).values().sum();
+        let share = spread_shares[&node];
         spread += percent * share;
         other_max = other_max.max(percent * (1.0 - share));
     }
     spread + other_max <= GATHER_PERCENT_MAX
 }
 
-fn has_hot_shard(input: &PolicyInput<'_>, keyspace: &KeyspaceRow) -> bool {
-    splits_automatically(keyspace)
-        && shard_rates(input, keyspace.id).iter().any(|rate| *rate >= input.config.requests_per_second)
+/// The share of each node's requests that it served for keyspaces that are spread by load.
+fn spread_shares(input: &PolicyInput<'_>) -> BTreeMap<NodeId, f64> {
+    let mut by_node = BTreeMap::new();
+    for (node, load) in input.loads {
+        let share: f64 = shares(input.map, load, |row| row.options.layout.is_spread_by_load).values().sum();
+        by_node.insert(*node, share);
+    }
+    by_node
 }
 
-/// Judges the whole keyspace, whose load a split does not lower.
-fn may_have_hot_shard_soon(input: &PolicyInput<'_>, keyspace: &KeyspaceRow) -> bool {
-    splits_automatically(keyspace)
-        && 2 * shard_rates(input, keyspace.id).iter().sum::<u64>() >= input.config.requests_per_second
-}
-
-/// The requests a second of each of the keyspace's leaders.
-fn shard_rates(input: &PolicyInput<'_>, keyspace: KeyspaceId) -> Vec<u64> {
-    let leaders = input.loads.values().flat_map(|load| &load.leaders);
-    let own = leaders.filter(|leader| keyspace_of(input.map, leader).is_some_and(|row| row.id == keyspace));
-    own.map(|leader| leader.requests).collect()
+/// The requests a second of each leader, for the keyspaces that split by load.
+fn splittable_rates(input: &PolicyInput<'_>) -> BTreeMap<KeyspaceId, Vec<u64>> {
+    let mut rates: BTreeMap<KeyspaceId, Vec<u64>> = BTreeMap::new();
+    for leader in input.loads.values().flat_map(|load| &load.leaders) {
+        if let Some(row) = auto_keyspace_of(input.map, leader.shard) {
+            rates.entry(row.id).or_default().push(leader.requests);
+        }
+    }
+    rates
 }
 
 /// For each wanted keyspace, the share of a node's requests that it served as a leader of that keyspace.
@@ -112,16 +121,12 @@ fn shares(map: &ClusterMap, load: &WindowLoad, is_wanted: impl Fn(&KeyspaceRow) 
     let all = load.other_requests + load.leaders.iter().map(|leader| leader.requests).sum::<u64>();
     let mut shares: BTreeMap<KeyspaceId, f64> = BTreeMap::new();
     for leader in &load.leaders {
-        if let Some(row) = keyspace_of(map, leader)
+        if let Some((keyspace, _)) = map.extent_of(leader.shard)
+            && let Some(row) = map.keyspaces.get(&keyspace)
             && is_wanted(row)
         {
             *shares.entry(row.id).or_default() += leader.requests as f64 / all.max(1) as f64;
         }
     }
     shares
-}
-
-fn keyspace_of<'a>(map: &'a ClusterMap, leader: &LeaderLoad) -> Option<&'a KeyspaceRow> {
-    let (keyspace, _) = map.extent_of(leader.shard)?;
-    map.keyspaces.get(&keyspace)
 }

@@ -36,8 +36,9 @@ impl LoadHistory {
     pub(super) fn push(&mut self, map: &ClusterMap, reports: &BTreeMap<NodeId, WindowLoad>) {
         let mut window = Window::default();
         for (node, report) in reports {
-            window.fixed.insert(*node, report.other_requests as f64);
-            for load in &report.leaders {
+            let without_keys: u64 = report.leaders.iter().filter(|it| it.keys.is_empty()).map(|it| it.requests).sum();
+            window.fixed.insert(*node, (report.other_requests + without_keys) as f64);
+            for load in report.leaders.iter().filter(|it| !it.keys.is_empty()) {
                 let Some((keyspace, range)) = map.extent_of(load.shard) else { continue };
                 let rate = load.requests as f64 / load.keys.len() as f64;
                 let keys = window.keys.entry(keyspace).or_default();
