@@ -13,8 +13,6 @@ use super::{
 use crate::{
     history::{Process, Rank, Receipt, Record, RecordKind, Value, write_jsonl},
     real::{
-        admin_client::until_settled,
-        administrator::Administrator,
         cluster::{Cluster, ClusterSize, Features, NODE_TIMEOUT},
         directory::RunDirectory,
         nemesis::{LED_FOR_MS, Requirement},
@@ -167,17 +165,6 @@ impl RunLog {
     }
 }
 
-/// With the default alone, few transactions and queries would span the leaders of several nodes.
-async fn spread_leaders(cluster: &Cluster) -> Result<String> {
-    const WAIT_MAX: Duration = Duration::from_secs(15);
-    let administrator = Administrator::of(cluster)?;
-    administrator.spread_leaders().await?;
-    Ok(match until_settled(cluster, WAIT_MAX).await {
-        Ok(()) => "leaders are spread, as for every even seed".to_owned(),
-        Err(why) => format!("leaders may still be spreading: {why}"),
-    })
-}
-
 /// Runs an experiment.
 ///
 /// # Errors
@@ -200,10 +187,6 @@ pub async fn run(request: &Request, directory: RunDirectory) -> Result<RunData> 
         clients.log.progress(&format!("faults of disks and clocks will be skipped: {why}"));
     }
     clients.prepare().await?;
-    if seed.is_multiple_of(2) {
-        let outcome = Box::pin(spread_leaders(&cluster)).await?;
-        clients.log.progress(&outcome);
-    }
     let begun_ns = clients.log.now_ns();
     clients.start(&cluster.is_idle);
     clients.log.progress(&format!("warm-up of {} s", experiment.warm_up.as_secs()));
@@ -269,9 +252,11 @@ fn events(experiment: &Experiment, seed: u64) -> Vec<Event> {
     }
 }
 
-fn features(Request { experiment, is_secure, .. }: &Request) -> Features {
+fn features(Request { experiment, seed, is_secure, .. }: &Request) -> Features {
     Features {
         has_leases: experiment.has_leases,
+        // With the default alone, few transactions and queries would span the leaders of several nodes.
+        has_spread_leaders: !seed.is_multiple_of(2),
         is_secure: *is_secure,
         has_adapters: experiment.loads.iter().any(|load| load.kind.uses_adapter()),
         has_webhook: experiment.loads.iter().any(|load| load.kind.name == "webhook"),

@@ -4,7 +4,7 @@ use super::cluster::{Cluster, NODE_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use kvorum_client::{
     Client, Options,
-    admin::{KeyspaceOptions, KeyspaceSpec, LeaderMode, PlacementOptions},
+    admin::{KeyspaceOptions, KeyspaceSpec, PlacementOptions},
 };
 use std::{
     fs,
@@ -22,6 +22,7 @@ pub struct Administrator {
     kvctl: PathBuf,
     directory: PathBuf,
     environment: Vec<(&'static str, String)>,
+    placement: PlacementOptions,
 }
 
 impl Administrator {
@@ -38,7 +39,13 @@ impl Administrator {
         }
         let options = Options { timeout: NODE_TIMEOUT, ..Options::default() };
         let client = Client::new_secure(cluster.endpoints(), options, security)?;
-        Ok(Administrator { client, kvctl: cluster.kvd().with_file_name("kvctl"), directory, environment })
+        Ok(Administrator {
+            client,
+            kvctl: cluster.kvd().with_file_name("kvctl"),
+            directory,
+            environment,
+            placement: cluster.placement(),
+        })
     }
 
     /// Prefers the `kvctl` beside this program to that beside the nodes' `kvd`, which may be of an earlier release.
@@ -84,24 +91,12 @@ impl Administrator {
         Ok(())
     }
 
-    /// Changes every keyspace with `auto` leaders to `spread`. The leaders follow in the background.
-    pub async fn spread_leaders(&self) -> Result<()> {
-        let admin = self.client.admin().with_timeout(NODE_TIMEOUT);
-        for (name, placement) in admin.placements().await? {
-            if placement.leaders == LeaderMode::Auto {
-                let spread = PlacementOptions::default().leaders(LeaderMode::Spread);
-                admin.alter_keyspace_placed(&name, KeyspaceSpec::default(), KeyspaceOptions::default(), spread).await?;
-            }
-        }
-        Ok(())
-    }
-
     /// Creates a CP keyspace of this many hash shards, unless it exists.
     pub async fn ensure_keyspace(&self, name: &str, shards: u32) -> Result<()> {
         let admin = self.client.admin().with_timeout(NODE_TIMEOUT);
         if !admin.keyspace_options().await?.contains_key(name) {
             let spec = KeyspaceSpec { shard_by: "hash".to_owned(), shards, ..KeyspaceSpec::default() };
-            admin.create_keyspace(name, spec).await?;
+            admin.create_keyspace_placed(name, spec, KeyspaceOptions::default(), self.placement.clone()).await?;
         }
         Ok(())
     }

@@ -21,7 +21,9 @@ use super::{
 };
 use crate::workload::{Adapters, BOUNDED_CACHE, REDIS_SESSIONS};
 use anyhow::{Context, Result, bail};
+use kvorum_client::admin::{LeaderMode, PlacementOptions};
 use std::{
+    fs,
     net::SocketAddr,
     path::{Path, PathBuf},
     process::Command,
@@ -64,6 +66,8 @@ pub const LIKES: &str = "likes";
 #[derive(Clone, Debug, Default)]
 pub struct Features {
     pub has_leases: bool,
+    /// Whether keyspaces have `--leaders spread` instead of the default.
+    pub has_spread_leaders: bool,
     pub is_secure: bool,
     /// The HTTP and Redis listeners.
     pub has_adapters: bool,
@@ -133,7 +137,9 @@ impl Cluster {
             node.preload(preload)?;
             node.settings = features.settings.iter().filter(|setting| setting.node == node.number).cloned().collect();
         }
-        let (initial_config, join_config) = configurations(&nodes[..initial_members as usize], &key, &features);
+        let leaders = if features.has_spread_leaders { spread_setting(&kvd, directory.path())? } else { "" };
+        let (initial_config, join_config) =
+            configurations(&nodes[..initial_members as usize], &key, &features, leaders);
         let seeds: Vec<SocketAddr> = nodes[..initial_members as usize].iter().map(|node| node.addresses.peer).collect();
         for node in nodes[initial_members as usize..].iter_mut() {
             node.join_via(seeds.clone());
@@ -229,6 +235,13 @@ impl Cluster {
         there.map(|node| node.addresses.client.to_string()).collect()
     }
 
+    /// The placement with which workloads and faults create keyspaces.
+    #[must_use]
+    pub fn placement(&self) -> PlacementOptions {
+        let placement = PlacementOptions::default();
+        if self.features.has_spread_leaders { placement.leaders(LeaderMode::Spread) } else { placement }
+    }
+
     /// The other ways to the nodes that [`Cluster::endpoints`] lists.
     pub fn adapters(&self) -> Result<Adapters> {
         let there = self.nodes.iter().filter(|node| node.member_state() != MemberState::Waiting);
@@ -239,6 +252,7 @@ impl Cluster {
             kvctl: Some(Arc::new(Administrator::of(self)?.with_own_kvctl())),
             webhook: self.webhook.clone(),
             zones: self.features.zones.clone(),
+            placement: self.placement(),
         })
     }
 
@@ -425,9 +439,19 @@ impl Cluster {
     }
 }
 
+/// The line of `[[keyspaces]]` that spreads leaders. Empty for an earlier release, which refuses it and spreads anyway.
+fn spread_setting(kvd: &Path, directory: &Path) -> Result<&'static str> {
+    const SETTING: &str = "leaders = \"spread\"\n";
+    let probe = directory.join("probe.toml");
+    fs::write(&probe, format!("[[keyspaces]]\nname = \"probe\"\n{SETTING}"))?;
+    let output = Command::new(kvd).arg("--config").arg(&probe).arg("--print-config").output()?;
+    fs::remove_file(&probe)?;
+    Ok(if output.status.success() { SETTING } else { "" })
+}
+
 /// The configuration without `[node]`, for initial members and for joining nodes. It uses small files, and
 /// replaces a lost node within the experiment.
-fn configurations(nodes: &[Node], key: &Path, features: &Features) -> (String, String) {
+fn configurations(nodes: &[Node], key: &Path, features: &Features, leaders: &str) -> (String, String) {
     let has_leases = features.has_leases;
     let hibernate_after_ms = features.hibernate_after.as_millis();
     // Unique among concurrent runs.
@@ -447,9 +471,9 @@ fn configurations(nodes: &[Node], key: &Path, features: &Features) -> (String, S
             node.number
         ));
     }
-    text.push_str(&format!("\n[[keyspaces]]\nname = \"{ORDERED}\"\nleases = {has_leases}\n"));
+    text.push_str(&format!("\n[[keyspaces]]\nname = \"{ORDERED}\"\nleases = {has_leases}\n{leaders}"));
     text.push_str(&format!(
-        "\n[[keyspaces]]\nname = \"{SPREAD}\"\nshard_by = \"hash:{SPREAD_SHARDS}\"\nleases = {has_leases}\n"
+        "\n[[keyspaces]]\nname = \"{SPREAD}\"\nshard_by = \"hash:{SPREAD_SHARDS}\"\nleases = {has_leases}\n{leaders}"
     ));
     for (name, merge) in [(CARTS, "lww"), (TAGS, "set"), (LIKES, "counter")] {
         text.push_str(&format!("\n[[keyspaces]]\nname = \"{name}\"\nmode = \"ap\"\nmerge = \"{merge}\"\n"));

@@ -10,7 +10,7 @@ use crate::{
 };
 use anyhow::{Result, ensure};
 use futures::future::BoxFuture;
-use kvorum_client::{Effect, Io};
+use kvorum_client::{Effect, Io, admin::PlacementOptions};
 use parking_lot::Mutex;
 use rand::Rng as _;
 use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc, time::Duration};
@@ -40,6 +40,8 @@ pub struct Adapters {
     pub webhook: Option<Arc<Webhook>>,
     /// The zone of each node; empty if they have none.
     pub zones: Vec<String>,
+    /// For new keyspaces.
+    pub placement: PlacementOptions,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

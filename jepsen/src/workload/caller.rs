@@ -7,7 +7,10 @@ use super::{Adapters, recorder::Recorder};
 use crate::history::{Process, Rank, Receipt, Record, RecordKind, Value};
 use anyhow::{Result, bail};
 use futures::TryFutureExt as _;
-use kvorum_client::{Admin, Client, ClientError, Cp, Effect, Keyspace, Options, ReadLevel, Security};
+use kvorum_client::{
+    Admin, Client, ClientError, Cp, Effect, Keyspace, Options, ReadLevel, Security,
+    admin::{KeyspaceSettings, KeyspaceSpec},
+};
 use rand::{Rng as _, rngs::SmallRng};
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -190,6 +193,12 @@ impl Caller {
     #[must_use]
     pub fn adapters(&self) -> &Adapters {
         &self.config.adapters
+    }
+
+    /// The settings of a new keyspace, with this run's placement of leaders.
+    #[must_use]
+    pub fn settings(&self, spec: KeyspaceSpec) -> KeyspaceSettings {
+        KeyspaceSettings::from(spec).placement(self.config.adapters.placement.clone())
     }
 
     /// Timeout of one operation.

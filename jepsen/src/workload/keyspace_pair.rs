@@ -19,7 +19,7 @@ pub async fn create_keyspace_pair(caller: &mut Caller, cp_name: &str, ap_name: &
             changes: "keys".to_owned(),
             ..KeyspaceSpec::default()
         };
-        admin.create_keyspace(name, spec).await?;
+        admin.create_keyspace_from(name, caller.settings(spec)).await?;
         caller.keyspace(name).aggregate("count()").level(level).timeout(CREATE_TIMEOUT).await?;
     }
     Ok(())

@@ -210,7 +210,8 @@ impl Workload for RedisSessions {
             let shard_by = "hash".to_owned();
             let spec =
                 KeyspaceSpec { shard_by, shards: 3, read_level: "session".to_owned(), ..KeyspaceSpec::default() };
-            caller.admin().with_timeout(CREATE_TIMEOUT).create_keyspace(REDIS_SESSIONS, spec).await?;
+            let admin = caller.admin().with_timeout(CREATE_TIMEOUT);
+            admin.create_keyspace_from(REDIS_SESSIONS, caller.settings(spec)).await?;
             Ok(())
         })
     }

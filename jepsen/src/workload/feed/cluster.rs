@@ -79,7 +79,8 @@ impl Store for ClusterStore {
             let shard_by = "hash".to_owned();
             let changes = self.changes.to_owned();
             let spec = KeyspaceSpec { mode, shard_by, shards: SHARDS, changes, ..KeyspaceSpec::default() };
-            admin.create_keyspace_with(self.name, spec, KeyspaceOptions::default().columnar(true)).await?;
+            let settings = caller.settings(spec).options(KeyspaceOptions::default().columnar(true));
+            admin.create_keyspace_from(self.name, settings).await?;
         }
         // Waits until every shard serves.
         let keyspace = caller.keyspace(self.name);

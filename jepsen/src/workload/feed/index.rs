@@ -109,7 +109,7 @@ impl Workload for IndexLookups {
         Box::pin(async move {
             let admin = caller.admin().with_timeout(CREATE_TIMEOUT);
             let spec = KeyspaceSpec { shard_by: "hash".to_owned(), shards: SHARDS, ..KeyspaceSpec::default() };
-            admin.create_keyspace(INDEXED, spec).await?;
+            admin.create_keyspace_from(INDEXED, caller.settings(spec)).await?;
             admin.create_index(INDEXED, FIELD, "i64").await?;
             // Waits until every shard serves.
             caller.keyspace(INDEXED).aggregate("count()").timeout(CREATE_TIMEOUT).await?;

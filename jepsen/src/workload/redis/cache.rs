@@ -111,7 +111,7 @@ impl Workload for FullCache {
         Box::pin(async move {
             let admin = caller.admin().with_timeout(ADMIN_TIMEOUT);
             let spec = KeyspaceSpec { shard_by: "hash".to_owned(), shards: 2, ..KeyspaceSpec::default() };
-            admin.create_keyspace(BOUNDED_CACHE, spec).await?;
+            admin.create_keyspace_from(BOUNDED_CACHE, caller.settings(spec)).await?;
             admin.configure_bound(BOUNDED_CACHE, BoundOptions::default().max_bytes(MAX_BYTES)).await?;
             let keyspace = caller.application_client(ADMIN_TIMEOUT).keyspace(BOUNDED_CACHE);
             for row in 0..INITIAL_ROWS {

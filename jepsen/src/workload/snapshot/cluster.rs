@@ -106,7 +106,7 @@ impl Store for ClusterStore {
         let range = KeyspaceSpec { split_at: vec!["h".into(), "p".into()], ..KeyspaceSpec::default() };
         let hash = KeyspaceSpec { shard_by: "hash".to_owned(), shards: 3, ..KeyspaceSpec::default() };
         for (keyspace, spec) in [(Sharding::Range, range), (Sharding::Hash, hash)] {
-            admin.create_keyspace(name(keyspace), spec).await?;
+            admin.create_keyspace_from(name(keyspace), caller.settings(spec)).await?;
             let handle = caller.keyspace(name(keyspace)).with_timeout(CREATE_TIMEOUT);
             // A query needs a row that has its column.
             handle.put(format!("a{MARK}zero"), "0").await?;

@@ -79,7 +79,8 @@ impl Store for ClusterStore {
         let hash = KeyspaceSpec { shard_by: "hash".to_owned(), shards: 3, ..KeyspaceSpec::default() };
         for (name, spec) in [(TXN_RANGE, range), (TXN_HASH, hash)] {
             if !admin.keyspace_options().await?.contains_key(name) {
-                admin.create_keyspace(name, KeyspaceSpec { mode: "cp".to_owned(), ..spec }).await?;
+                let settings = caller.settings(KeyspaceSpec { mode: "cp".to_owned(), ..spec });
+                admin.create_keyspace_from(name, settings).await?;
             }
             // Waits until every shard serves.
             caller.keyspace(name).aggregate("count()").level(ReadLevel::Linearizable).timeout(CREATE_TIMEOUT).await?;
