@@ -7,7 +7,6 @@ use crate::{
     error::StorageError,
     fence::Fence,
 };
-use kvorum_api::LogPosition;
 use std::sync::atomic::Ordering;
 
 impl CpShard {
@@ -31,24 +30,22 @@ impl CpShard {
     /// An engine error, `Installing`, or `OutOfRange` if the shard has split.
     pub fn recall(&self, request: &RequestId) -> Result<Option<Outcome>, StorageError> {
         let _writer = self.writer.lock();
+        self.read_outcome(request)
+    }
+
+    /// The stored outcome of a request. Unlike [`CpShard::recall`] it does not wait for `apply`, which a full disk can
+    /// block. So `None` proves nothing, and an outcome may be ahead of the applied position. May block on disk I/O.
+    #[must_use]
+    pub fn try_recall(&self, request: &RequestId) -> Option<Outcome> {
+        self.read_outcome(request).ok()?.filter(|it| !matches!(it, Outcome::RequestIdExpired { .. }))
+    }
+
+    fn read_outcome(&self, request: &RequestId) -> Result<Option<Outcome>, StorageError> {
         self.unless_installing(|| {
             let state = self.state();
             state.check_unsealed()?;
             dedup::recall(&*self.engine, self.spec.shard, &state, request)
         })
-    }
-
-    /// The stored outcome of a request, with a position that includes it. Unlike [`CpShard::recall`] it does not wait
-    /// for `apply`, which a full disk can block, so `None` proves nothing. May block on disk I/O.
-    #[must_use]
-    pub fn try_recall(&self, request: &RequestId) -> Option<(Outcome, LogPosition)> {
-        let read = || {
-            let state = self.state();
-            state.check_unsealed()?;
-            let stored = dedup::recall(&*self.engine, self.spec.shard, &state, request)?;
-            Ok(stored.filter(|it| !matches!(it, Outcome::RequestIdExpired { .. })).zip(state.applied.position))
-        };
-        self.unless_installing(|| self.between_batches(read)).ok()?.flatten()
     }
 
     /// No request id with a later `first_sent` was executed here. Only the first call after an open or an install reads

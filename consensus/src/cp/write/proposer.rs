@@ -39,7 +39,7 @@ use futures::{
 };
 use kvorum_api::{Effect, Refused, WriteError, error::NamedRefusal};
 use kvorum_storage::{
-    Operation, RequestId,
+    Operation, Outcome, RequestId,
     command::{Command, Proposal},
     consumer::is_refused_when_full,
     history::HistoryCommand,
@@ -172,22 +172,33 @@ impl Proposer {
         if requests.iter().all(Option::is_none) {
             return batch;
         }
-        let context = &self.core.context;
-        let shard = self.core.store.shard.clone();
-        let recall = move || requests.iter().map(|request| shard.try_recall(request.as_ref()?)).collect::<Vec<_>>();
         // A disk that hangs must not turn the refusals into timeouts.
-        let Ok(recalled) = tokio::time::timeout(context.timing.heartbeat, context.env.blocking.run(recall)).await
-        else {
-            return batch;
-        };
+        let lookup = tokio::time::timeout(self.core.context.timing.heartbeat, self.applied_outcomes(requests));
+        let Ok(Some(recalled)) = lookup.await else { return batch };
+        let position = self.core.applied();
         let mut others = Vec::with_capacity(batch.len());
         for (pending, stored) in batch.into_iter().zip(recalled) {
             match stored {
-                Some((outcome, position)) => pending.responder.respond(Ok(AppliedCommand { outcome, position })),
+                Some(outcome) => pending.responder.respond(Ok(AppliedCommand { outcome, position })),
                 None => others.push(pending),
             }
         }
         others
+    }
+
+    /// The stored outcome of each request, once the applied position includes them. `None` if there is none to give.
+    async fn applied_outcomes(&self, requests: Vec<Option<RequestId>>) -> Option<Vec<Option<Outcome>>> {
+        let shard = self.core.store.shard.clone();
+        let recall = move || requests.iter().map(|request| shard.try_recall(request.as_ref()?)).collect::<Vec<_>>();
+        let outcomes = self.core.context.env.blocking.run(recall).await;
+        if outcomes.iter().all(Option::is_none) {
+            return None;
+        }
+        // Reads rely on a leader having applied what it acknowledges. openraft saves a commit before it applies it.
+        let committed = self.core.store.with_bounds(|bounds| bounds.committed.as_ref().map(position));
+        let mut applied = self.core.store.shard.watch_applied();
+        let is_applied = applied.wait_for(|applied| *applied >= committed).await.is_ok();
+        is_applied.then_some(outcomes)
     }
 
     /// The request id of a command that a full disk or backlog would refuse.

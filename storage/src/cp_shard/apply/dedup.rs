@@ -248,7 +248,7 @@ impl DedupTable {
     }
 }
 
-/// What [`DedupTable::admit`] would return, from the rows alone. The caller keeps writers out.
+/// What [`DedupTable::admit`] would return, from the rows alone. `None` is certain only if writers are kept out.
 pub(crate) fn recall(
     engine: &dyn Engine,
     shard: ShardId,

@@ -256,6 +256,12 @@ fn recall_answers_as_a_retry_would(fixture: &mut dyn Fixture) {
     }
     let recalled = replica.shard.recall(&request).unwrap();
     assert_eq!(recalled, Some(replica.request(request, vec![increment("n", 1)])));
+    {
+        // Another entry is being applied.
+        let _writer = replica.shard.writer.lock();
+        assert_eq!(replica.shard.batches.write(|_| replica.shard.try_recall(&request)), recalled);
+    }
+    assert_eq!(replica.shard.try_recall(&replica.id(1, 3, 3)), None);
     assert_eq!(replica.shard.recall(&replica.id(1, 3, 3)).unwrap(), expired(RequestExpiry::BelowWatermark));
     pass(&mut replica, HOUR_MS);
     assert_eq!(replica.shard.recall(&request).unwrap(), expired(RequestExpiry::TooOld));
