@@ -1,7 +1,7 @@
 //! Test stand-ins for a GPU: a PTX interpreter, and a mock `libcuda` that runs it.
 //!
-//! Both are one C++ library, because a process under test must load the mock as its driver. `c++` compiles it once for
-//! each process.
+//! Both are one C++ library, because a process under test must load the mock as its driver. `c++` takes seconds to
+//! compile it and each test is a process, so the result is cached beside the test program.
 //!
 //! **Invariant.** An unknown instruction, an access out of bounds or to freed memory, and a barrier that some threads
 //! never reach are faults that name their cause. None is ever skipped.
@@ -10,12 +10,17 @@ use super::{Call, device::THREADS};
 use std::{
     ffi::{CStr, CString, OsString, c_char},
     io,
+    path::Path,
     process::Command,
     sync::LazyLock,
 };
-use tempfile::TempDir;
+use tempfile::{NamedTempFile, TempDir};
+use xxhash_rust::xxh3::xxh3_64;
 
 const SOURCE: &str = concat!(include_str!("instructions.h"), include_str!("interpreter.h"), include_str!("driver.cpp"));
+
+/// `nodelete`: `cudarc` opens and closes a library to see whether it exists.
+const FLAGS: [&str; 7] = ["-std=c++17", "-O1", "-ffp-contract=off", "-w", "-shared", "-fPIC", "-Wl,-z,nodelete"];
 
 /// The first name that `cudarc` tries, so the mock hides an installed driver.
 const LIBRARY_NAME: &str = "libcuda.so";
@@ -27,16 +32,34 @@ const POISON: u64 = 0xDEAD_BEEF_DEAD_BEEF;
 const OFFSET_BITS: u32 = 36;
 const FIRST_ALLOCATION: usize = 4;
 
-static LIBRARY: LazyLock<io::Result<Vec<u8>>> = LazyLock::new(compile);
+static LIBRARY: LazyLock<io::Result<Vec<u8>>> = LazyLock::new(read_or_compile);
+
+fn read_or_compile() -> io::Result<Vec<u8>> {
+    let hash = xxh3_64(format!("{FLAGS:?}{SOURCE}").as_bytes());
+    let cached = std::env::current_exe()?.with_file_name(format!("mock-cuda-{hash:016x}"));
+    if let Ok(library) = std::fs::read(&cached) {
+        return Ok(library);
+    }
+    let library = compile()?;
+    // The directory may be read-only.
+    let _ = write_atomically(&cached, &library);
+    Ok(library)
+}
+
+fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let file = NamedTempFile::new_in(path.parent().expect("a file is in a directory"))?;
+    std::fs::write(file.path(), bytes)?;
+    file.as_file().sync_all()?;
+    file.persist(path)?;
+    Ok(())
+}
 
 fn compile() -> io::Result<Vec<u8>> {
     let directory = tempfile::tempdir()?;
     let input = directory.path().join("mock.cpp");
     let output = directory.path().join("mock.so");
     std::fs::write(&input, SOURCE)?;
-    // `nodelete`: `cudarc` opens and closes a library to see whether it exists.
-    let flags = ["-std=c++17", "-O1", "-ffp-contract=off", "-w", "-shared", "-fPIC", "-Wl,-z,nodelete", "-o"];
-    let compiled = Command::new("c++").args(flags).arg(&output).arg(&input).output()?;
+    let compiled = Command::new("c++").args(FLAGS).arg("-o").arg(&output).arg(&input).output()?;
     assert!(compiled.status.success(), "{}", String::from_utf8_lossy(&compiled.stderr));
     std::fs::read(output)
 }
