@@ -54,7 +54,7 @@ fn run_with_nvrtc_names(names: &[&str], cases: &[Case]) {
             return println!("SKIPPED: {reason}; .ci/run installs one");
         }
         let child = Command::new(std::env::current_exe().unwrap())
-            .args([std::thread::current().name().unwrap(), "--exact", "--nocapture"])
+            .args([std::thread::current().name().unwrap(), "--exact", "--include-ignored", "--nocapture"])
             .env("LD_LIBRARY_PATH", driver.library_path())
             .env("MOCK_CASE", case.to_string())
             .envs(["MOCK_DRIVER", "MOCK_CAPABILITY", "MOCK_NVRTC"].into_iter().zip(versions.map(|it| it.to_string())))
@@ -118,11 +118,21 @@ fn generated_ptx_passes_the_suite() {
 }
 
 #[test]
+#[ignore = "takes long in the interpreter: ./dev gpu"]
+fn selections_are_right_for_many_seeds() {
+    fn case() {
+        suite::check_row_seeds(&open().unwrap(), 40..200);
+        assert_eq!(counters().shared_contention_max, 1);
+    }
+    run_on_mock(&[(EMBEDDED_KERNEL, case), (GENERATED_KERNELS, case)]);
+}
+
+#[test]
 fn selections_pass_the_suite() {
     fn case() {
         let cuda = open().unwrap();
         suite::check_rows(&cuda);
-        suite::check_row_seeds(&cuda, 0..200);
+        suite::check_row_seeds(&cuda, 0..40);
         // So many columns leave a thread one row.
         let (schema, chunks) = suite::chunks(1, &[2_100]);
         let scan = select_tests::top_ten(&schema, "half < id or x < few", "y");
