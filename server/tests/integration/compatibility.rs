@@ -22,6 +22,7 @@ use prost::Message as _;
 use prost_types::FileDescriptorSet;
 use serde_json::{Value, json};
 use std::{
+    collections::BTreeSet,
     fs,
     io::{BufRead as _, BufReader, Write as _},
     net::TcpStream,
@@ -82,10 +83,14 @@ async fn released_configuration_starts_a_node_with_the_released_metrics() {
 #[test]
 fn released_flags_are_known() {
     let lines = RELEASES.map(|release| released_text(release, "flags")).concat();
+    let mut checked = BTreeSet::new();
     for line in lines.lines() {
         let (command, flags) = line.split_once(':').unwrap();
         let (name, command) = command.split_once(' ').unwrap_or((command, ""));
         for flag in flags.split_whitespace() {
+            if !checked.insert((name, command, flag)) {
+                continue;
+            }
             let mut program = if name == "kvd" { kvd() } else { Command::new(program::program()) };
             // Parsing ends at the last argument, so nothing runs, and the error names the first unknown one.
             let output = program.args(command.split_whitespace()).args([flag, "--not-a-flag"]).output().unwrap();

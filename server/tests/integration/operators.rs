@@ -3,7 +3,7 @@
 use crate::cluster::{
     Cluster, http,
     program::{Run, kvctl, kvctl_json},
-    small_config, wait_until,
+    small_config, wait_until, wait_until_settled,
 };
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -101,7 +101,7 @@ async fn node_joins_and_another_is_drained_and_removed() {
         "{instructions}"
     );
     assert_eq!(cluster.join().await, 4);
-    wait_until("its share", || async {
+    wait_until_settled("its share", || async {
         let held = nodes(&cluster).await[&4]["replicas"].as_u64()?;
         (held >= 6).then_some(())
     })
@@ -139,7 +139,7 @@ async fn node_joins_and_another_is_drained_and_removed() {
     kvctl(&cluster, &["node", "forget", "2"]).await.refused(&["node 2 is alive", "drain it", "stop it"]);
 
     assert!(cluster.node(2).stop().await.success());
-    wait_until("node 2 to be forgotten", || async {
+    wait_until_settled("node 2 to be forgotten", || async {
         let forgotten = kvctl(&cluster, &["node", "forget", "2"]).await;
         (forgotten.code == 0).then_some(())
     })
@@ -175,7 +175,7 @@ async fn dead_node_is_replaced_and_rejected_when_it_returns() {
         (status.code == 0 && status.err.contains("has 2 of 3 replicas")).then_some(())
     })
     .await;
-    wait_until("full replication", || async {
+    wait_until_settled("full replication", || async {
         let shards = shards(&cluster).await;
         let is_full = |shard: &Value| {
             let nodes = holders(shard);
@@ -224,7 +224,7 @@ async fn dead_node_is_replaced_and_rejected_when_it_returns() {
 async fn blocked_move_is_explained_and_cancelled() {
     let mut cluster = cluster_with_data(3, 1, NO_BALANCER).await;
     assert_eq!(cluster.join().await, 4);
-    wait_until("node 4 to be seen alive", || async {
+    wait_until_settled("node 4 to be seen alive", || async {
         let seen = nodes(&cluster).await;
         (seen.get(&4)?["liveness"] == "alive").then_some(())
     })
@@ -264,7 +264,7 @@ async fn blocked_move_is_explained_and_cancelled() {
 
     kvctl(&cluster, &["operator", "cancel", &operator, "--dry-run"]).await.ok();
     kvctl(&cluster, &["operator", "cancel", &operator]).await.ok();
-    wait_until("the operator to be cancelled", || async {
+    wait_until_settled("the operator to be cancelled", || async {
         let shown = kvctl_json(&cluster, &["operator", "show", &operator]).await;
         (shown["state"] == "cancelled").then_some(())
     })
@@ -335,12 +335,12 @@ async fn impossible_operations_are_rejected_with_a_remedy() {
 
     // A dead node cannot take over leadership or receive replicas.
     cluster.node(3).kill();
-    wait_until("node 3 to be detected as lost", || async {
+    wait_until_settled("node 3 to be detected as lost", || async {
         (nodes(&cluster).await[&3]["liveness"] == "lost").then_some(())
     })
     .await;
     let leader = ["shard", "transfer-leader", shard.as_str(), "--to", "3"];
-    wait_until("the metadata leader to see node 3 as lost", || async {
+    wait_until_settled("the metadata leader to see node 3 as lost", || async {
         let run = kvctl(&cluster, &[&leader[..], &["--dry-run"]].concat()).await;
         (run.code == 2 && run.err.contains("node 3 does not answer")).then_some(())
     })
@@ -359,7 +359,7 @@ async fn move_that_reduces_zone_spread_is_rejected() {
         node.ready().await;
         cluster.nodes.push(node);
     }
-    wait_until("all nodes to be seen alive", || async {
+    wait_until_settled("all nodes to be seen alive", || async {
         nodes(&cluster).await.values().all(|node| node["liveness"] == "alive").then_some(())
     })
     .await;

@@ -4,7 +4,7 @@ use crate::cluster;
 use crate::cluster::{
     Cluster,
     program::{kvctl, kvctl_at, kvctl_json},
-    wait_until,
+    wait_until, wait_until_settled,
 };
 use serde_json::Value;
 
@@ -39,7 +39,7 @@ fn outcomes_by_shard(plan: &Value) -> Vec<(u64, String)> {
 }
 
 async fn assert_recovery_is_reported(survivor: &[String]) {
-    wait_until("doctor to ask for new nodes", || async {
+    wait_until_settled("doctor to ask for new nodes", || async {
         let report = kvctl_at(survivor, &["doctor"]).await.out;
         report.contains("3 replicas need as many nodes: add 2 nodes").then_some(())
     })
@@ -67,7 +67,7 @@ async fn survivor_is_recovered_keeps_its_data_and_is_re_replicated() {
     cluster.node(2).kill();
     cluster.node(3).kill();
     let survivor = vec![cluster.nodes[0].address()];
-    let planned = wait_until("a plan without blockers", || async {
+    let planned = wait_until_settled("a plan without blockers", || async {
         let planned = kvctl_at(&survivor, &[&plan[..], &["-o", "json"]].concat()).await.ok().json();
         (planned["in_the_way"] == serde_json::json!([])).then_some(planned)
     })
@@ -114,7 +114,7 @@ async fn survivor_is_recovered_keeps_its_data_and_is_re_replicated() {
 
     cluster.join().await;
     cluster.join().await;
-    wait_until("three replicas of every shard", || async {
+    wait_until_settled("three replicas of every shard", || async {
         let shards = kvctl_json(&cluster, &["shard", "list"]).await;
         let is_fully_replicated = |shard: &Value| shard["nodes"].as_array().is_some_and(|nodes| nodes.len() == 3);
         let open = kvctl_json(&cluster, &["operator", "list"]).await;
@@ -169,7 +169,7 @@ async fn recovery_lists_the_transaction_that_it_tears() {
     cluster.node(3).start();
 
     let survivors = [cluster.node(3).address(), cluster.node(4).address()];
-    let planned = wait_until("the nodes to be silent for long enough", || async {
+    let planned = wait_until_settled("the nodes to be silent for long enough", || async {
         let run = kvctl_at(&survivors, &["recover", "plan", "--lost", "1,2", "-o", "json"]).await;
         Some(run)
             .filter(|run| run.code == 0)

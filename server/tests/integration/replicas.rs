@@ -3,11 +3,11 @@
 use crate::cluster::{
     Cluster,
     program::{self, kvctl, kvctl_json},
-    wait_until,
+    wait_until, wait_until_settled,
 };
 
 async fn until_replicas(cluster: &Cluster, keyspace: &str, count: usize) {
-    wait_until(&format!("{count} replicas of {keyspace}"), || async {
+    wait_until_settled(&format!("{count} replicas of {keyspace}"), || async {
         let described = kvctl_json(cluster, &["keyspace", "describe", keyspace]).await;
         let has_count = |shard: &serde_json::Value| shard["replicas"].as_array().unwrap().len() == count;
         let is_idle = !kvctl(cluster, &["operator", "list"]).await.out.contains("running");
@@ -31,7 +31,7 @@ async fn majority_creates_a_keyspace_and_its_lost_member_is_replaced() {
         kvctl(&cluster, &["-k", "late", "put", &format!("k{number}"), "blue", "--timeout", "30s"]).await.ok();
     }
     cluster.join().await;
-    wait_until("the new node to be seen alive", || async {
+    wait_until_settled("the new node to be seen alive", || async {
         (kvctl(&cluster, &["node", "forget", "1", "--dry-run"]).await.code == 0).then_some(())
     })
     .await;

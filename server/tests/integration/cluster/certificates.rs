@@ -5,7 +5,7 @@ use kvorum_api::NodeId;
 use kvorum_server_core::{cluster_key::ClusterKeys, tls::PeerTls};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, SanType, date_time_ymd};
 use rustls::{
-    ClientConfig, RootCertStore, SupportedProtocolVersion,
+    ClientConfig, NamedGroup, RootCertStore, SupportedProtocolVersion,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
 };
 use std::{
@@ -21,6 +21,11 @@ use tonic::transport::{Channel, Endpoint};
 /// A certificate and its private key, in PEM.
 pub type Identity = (String, String);
 
+/// The default curve, P-384, makes a handshake many times slower. The tests of `kvctl cert` cover it.
+fn generate_key() -> KeyPair {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()
+}
+
 pub struct TestCa(CertifiedIssuer<'static, KeyPair>);
 
 impl TestCa {
@@ -30,7 +35,7 @@ impl TestCa {
 
     pub fn with(change: impl FnOnce(&mut CertificateParams)) -> TestCa {
         let mut params = CertificateParams::default();
-        let key = KeyPair::generate().unwrap();
+        let key = generate_key();
         params.distinguished_name.push(DnType::CommonName, format!("test CA {:02x?}", &key.public_key_raw()[1..5]));
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         change(&mut params);
@@ -61,7 +66,7 @@ impl TestCa {
         let (uris, hosts): (Vec<_>, Vec<_>) =
             hosts.iter().map(|it| (*it).to_owned()).partition(|it| it.contains("://"));
         let mut params = CertificateParams::new(hosts).unwrap();
-        let key = KeyPair::generate().unwrap();
+        let key = generate_key();
         params.subject_alt_names.extend(uris.into_iter().map(|uri| SanType::URI(uri.try_into().unwrap())));
         params.distinguished_name.push(DnType::CommonName, name);
         change(&mut params);
@@ -81,7 +86,10 @@ impl TestCa {
         let mut roots = RootCertStore::empty();
         roots.add(self.0.der().clone()).unwrap();
         #[allow(deprecated, reason = "as in the server")]
-        let builder = ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+        let mut provider = rustls::crypto::ring::default_provider();
+        // P-384 is the first choice, and slow. Some tests connect a thousand times.
+        provider.kx_groups.retain(|group| group.name() != NamedGroup::secp384r1);
+        let builder = ClientConfig::builder_with_provider(provider.into());
         let builder = builder.with_protocol_versions(&[version]).unwrap().with_root_certificates(roots);
         let mut config = match identity {
             None => builder.with_no_client_auth(),

@@ -41,6 +41,7 @@ pub const CLUSTER: &str = "00112233445566778899aabbccddeeff";
 pub const FAST_ELECTIONS: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const STARTS_MAX: usize = 5;
 
 /// Ports of one node.
@@ -455,14 +456,28 @@ pub fn prerequisite(variable: &str) -> PathBuf {
 }
 
 /// Polls until the probe returns `Some`; panics after `WAIT_TIMEOUT`.
-pub async fn wait_until<T, F: Future<Output = Option<T>>>(what: &str, mut probe: impl FnMut() -> F) -> T {
+pub async fn wait_until<T, F: Future<Output = Option<T>>>(what: &str, probe: impl FnMut() -> F) -> T {
+    poll_every(POLL_INTERVAL, what, probe).await
+}
+
+/// Like `wait_until`, for a state that takes seconds to reach and then lasts. A probe that starts `kvctl` would
+/// otherwise keep half a core busy.
+pub async fn wait_until_settled<T, F: Future<Output = Option<T>>>(what: &str, probe: impl FnMut() -> F) -> T {
+    poll_every(SLOW_POLL_INTERVAL, what, probe).await
+}
+
+async fn poll_every<T, F: Future<Output = Option<T>>>(
+    interval: Duration,
+    what: &str,
+    mut probe: impl FnMut() -> F,
+) -> T {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         if let Some(value) = probe().await {
             return value;
         }
         assert!(Instant::now() < deadline, "timed out waiting for {what}");
-        sleep(POLL_INTERVAL).await;
+        sleep(interval).await;
     }
 }
 
