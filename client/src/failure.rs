@@ -37,6 +37,9 @@ pub(crate) const NOT_LEADER: &str = "NOT_LEADER";
 /// The node does not know the keyspace, or not yet.
 pub(crate) const UNKNOWN_KEYSPACE: &str = "UNKNOWN_KEYSPACE";
 
+/// The node got no answer from the metadata group.
+pub(crate) const METADATA_UNAVAILABLE: &str = "METADATA_UNAVAILABLE";
+
 /// The caller's request rate or the keyspace's size is at its quota.
 pub(crate) const QUOTA_EXCEEDED: &str = "QUOTA_EXCEEDED";
 

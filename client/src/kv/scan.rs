@@ -21,7 +21,7 @@ use super::{
 use crate::{
     client::{Client, Inner},
     error::ClientError,
-    failure::Failure,
+    failure::{Failure, METADATA_UNAVAILABLE},
     options::finite,
     retry::{Attempt, Call, RetryPolicy, run, state::RetryState},
     routing::{
@@ -233,17 +233,24 @@ impl IntoFuture for Scan {
 pub(crate) async fn known_sharding(inner: &Inner, context: &ReadContext) -> Result<Sharding, ClientError> {
     let deadline = Instant::now() + context.timeout;
     let mut state = RetryState::new(&inner.options, Instant::now(), context.timeout);
-    let mut failures = Vec::new();
+    let cached = || inner.pool.cache.read(&context.keyspace, |map| map.sharding);
     if let Some((_, sharding)) = inner.pool.cache.id_and_sharding(&context.keyspace) {
         return Ok(sharding);
     }
-    for address in inner.pool.addresses_unresponsive_last() {
-        if let Some(sharding) = inner.pool.cache.read(&context.keyspace, |map| map.sharding) {
-            return Ok(sharding);
-        }
-        let started_at = Instant::now();
-        let remaining = deadline.saturating_duration_since(started_at);
-        if let Err(failure) = inner.pool.connect(&address, Some(&context.keyspace), remaining).await {
+    loop {
+        let mut failures = Vec::new();
+        let mut has_reply = false;
+        state.begin_round(inner.pool.addresses_unresponsive_last().into(), true);
+        while let Some(address) = state.round.pop_front() {
+            if let Some(sharding) = cached() {
+                return Ok(sharding);
+            }
+            let started_at = Instant::now();
+            let remaining = deadline.saturating_duration_since(started_at);
+            let Err(failure) = inner.pool.connect(&address, Some(&context.keyspace), remaining).await else {
+                has_reply = true;
+                continue;
+            };
             state.record_failure(&inner.pool, &address, started_at, &failure, RetryPolicy::Always);
             if failure.is_access_refusal() {
                 return Err(failure.into());
@@ -253,11 +260,17 @@ pub(crate) async fn known_sharding(inner: &Inner, context: &ReadContext) -> Resu
                 break;
             }
         }
-    }
-    match inner.pool.cache.read(&context.keyspace, |map| map.sharding) {
-        Some(sharding) => Ok(sharding),
-        None if failures.is_empty() => Ok(Sharding::Range),
-        None => Err(Failure::of_handshakes(failures, context.timeout).into()),
+        if let Some(sharding) = cached() {
+            return Ok(sharding);
+        }
+        let is_unconfirmed = |failure: &Failure| failure.is(METADATA_UNAVAILABLE);
+        if has_reply && failures.iter().all(is_unconfirmed) {
+            // The request itself reports the unknown keyspace.
+            return Ok(Sharding::Range);
+        }
+        if !failures.iter().any(is_unconfirmed) || !state.back_off(inner, deadline).await {
+            return Err(Failure::of_handshakes(failures, context.timeout).into());
+        }
     }
 }
 

@@ -134,7 +134,10 @@ async fn invalid_request_error_names_the_field() {
     let (_root, node) = node().await;
     let mut kv = node.kv();
     let unknown = proto::PutRequest { header: calls::header_of("carts"), ..calls::put("k", "v") };
-    let error = refusal(kv.put(unknown).await);
+    let error = cluster::wait_until("a confirmed map", || async {
+        Some(refusal(node.kv().put(unknown.clone()).await)).filter(|error| error.reason != "METADATA_UNAVAILABLE")
+    })
+    .await;
     assert_eq!((error.code, error.reason.as_str(), error.effect()), (Code::NotFound, "UNKNOWN_KEYSPACE", "none"));
     assert!(error.message.contains("this cluster has default"), "{}", error.message);
 

@@ -140,7 +140,9 @@ async fn refusals_are_the_same_in_every_protocol() {
     let cluster = start(1, "").await;
     let node = &cluster.nodes[0];
     let put = Put { node, keyspace: "default", key: "k", token: None };
-    Put { keyspace: "missing", ..put }.by_all().await.assert_refused("UNKNOWN_KEYSPACE", "ERR");
+    let missing = Put { keyspace: "missing", ..put };
+    let confirmed = || async { Some(missing.by_all().await).filter(|all| !format!("{all:?}").contains("not confirm")) };
+    wait_until("a confirmed map", confirmed).await.assert_refused("UNKNOWN_KEYSPACE", "ERR");
     Put { key: &"k".repeat(5_000), ..put }.by_all().await.assert_refused("OVER_LIMIT", "ERR");
 
     let printed = kvd().arg("--config").arg(node.directory.join("node.toml")).arg("--admin-token").output().unwrap();

@@ -12,6 +12,7 @@ use kvorum_api::{
     frame::{Body, Call, Condition, Failure, Operation, Outcome, Request, RequestIdSuffix, ResponseFrame},
     proto::{self, admin_client::AdminClient, kv_stream_client::KvStreamClient},
 };
+use kvorum_client::{Client, Options};
 use std::collections::BTreeMap;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -219,9 +220,7 @@ async fn call_any_node(cluster: &Cluster, request: &Request) -> BTreeMap<u64, Ou
             let outcomes = stream.call(&Request { calls: left.clone(), ..request.clone() }).await;
             for (id, outcome) in outcomes {
                 match &outcome {
-                    // This node's map may not have the new keyspace yet.
-                    Outcome::Failed(failure)
-                        if failure.metadata["retry"] != "never" || failure.reason == "UNKNOWN_KEYSPACE" => {}
+                    Outcome::Failed(failure) if failure.metadata["retry"] != "never" => {}
                     _ => {
                         left.retain(|call| call.id != id);
                         responses.insert(id, outcome);
@@ -275,9 +274,54 @@ async fn sharded_keyspace_lifecycle_works_through_any_node() {
 
     let dropped = proto::DropKeyspaceRequest { name: "orders".into() };
     admin(&cluster.nodes[0]).await.drop_keyspace(dropped).await.unwrap();
-    let gone =
-        Stream::open(&cluster.nodes[0]).await.call(&request_frame("orders", vec![get(1, "order-1", None)])).await;
-    assert_eq!(failure(&gone[&1]).reason, "UNKNOWN_KEYSPACE");
+    assert_unknown(&cluster.nodes[0], "orders").await;
+}
+
+/// Asserts that a node reports a keyspace as unknown, as soon as it can confirm its map.
+async fn assert_unknown(node: &Kvd, keyspace: &str) {
+    let request = request_frame(keyspace, vec![get(1, "k", None)]);
+    let reason = wait_until("a confirmed map", || async {
+        let outcomes = Stream::open(node).await.call(&request).await;
+        Some(failure(&outcomes[&1]).reason.clone()).filter(|reason| reason != "METADATA_UNAVAILABLE")
+    })
+    .await;
+    assert_eq!(reason, "UNKNOWN_KEYSPACE");
+}
+
+#[tokio::test]
+async fn node_that_missed_a_create_never_denies_the_keyspace() {
+    let mut cluster = Cluster::start(3).await;
+    wait_until("the map on disk", || async { cluster.nodes[2].data().join("map").exists().then_some(()) }).await;
+    cluster.node(3).stop().await;
+    create(&cluster.nodes[0], "orders", hashed(2)).await;
+    cluster.node(1).kill();
+    cluster.node(2).kill();
+    cluster.node(3).start();
+    let alone = &cluster.nodes[2];
+    wait_until("the node", || alone.try_status()).await;
+    let frame = request_frame("orders", vec![write(1, put("k", "v"))]);
+    let refused = Stream::open(alone).await.call(&frame).await;
+    assert_eq!(failure(&refused[&1]).reason, "METADATA_UNAVAILABLE");
+    let unary = refusal(alone.kv().put(calls::put_in("orders", "k", "v")).await);
+    let list = proto::ListKeyspacesRequest { names: vec!["orders".to_owned()] };
+    let listed = refusal(alone.admin().list_keyspaces(list).await);
+    for error in [unary, listed] {
+        assert_eq!((error.reason.as_str(), error.effect()), ("METADATA_UNAVAILABLE", "none"), "{error:?}");
+        assert!(error.metadata["retry"] == "elsewhere" && error.message.contains("orders"), "{error:?}");
+    }
+
+    let options = Options { timeout: cluster::WAIT_TIMEOUT, ..Options::default() };
+    let client = Client::new(vec![alone.address()], options).unwrap();
+    let orders = client.keyspace("orders");
+    cluster.node(1).start();
+    cluster.node(2).start();
+    // A scan fetches the shard map in a way of its own.
+    let scanning = Box::pin(async { orders.scan().await.map(drop) });
+    let writing = Box::pin(async { orders.put("k", "v").await.map(drop) });
+    let (scanned, written) = tokio::join!(scanning, writing);
+    scanned.unwrap();
+    written.unwrap();
+    assert_unknown(&cluster.nodes[2], "odrers").await;
 }
 
 #[tokio::test]

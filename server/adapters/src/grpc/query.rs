@@ -70,7 +70,7 @@ pub async fn run_shard(node: &NodeCall, request: live::ShardTaskRequest) -> Repl
 }
 
 pub async fn mirrors(node: &NodeCall, request: proto::MirrorsRequest) -> Result<proto::MirrorsReply, Error> {
-    node.context.queries.mirror_statuses(&node.call.caller, &request.keyspace)
+    node.context.queries.mirror_statuses(&node.call.caller, &request.keyspace).await
 }
 
 fn with_keepalives<T: Default + Send + 'static>(replies: query::Replies<T>) -> Reply<Replies<T>> {

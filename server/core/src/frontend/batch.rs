@@ -10,7 +10,7 @@ use super::{
     dispatch::{Mutations, Write, WriteCall},
     pause::{self, PauseEnd},
     recall, request,
-    router::{Keyspace, ShardRoute},
+    router::{Keyspace, RoutingTable, ShardRoute},
     telemetry::{RequestGroup, counts_lookups, within},
     zone,
 };
@@ -133,13 +133,38 @@ struct Frame<'a> {
     calls: usize,
 }
 
+/// The table for a frame of `bytes` bytes whose keyspace this node does not know. The wait is admitted as one request,
+/// and is taken off the deadlines of the calls.
+///
+/// # Errors
+/// As [`Frontend::admit`] and [`Frontend::table_with`].
+pub async fn wait_for_table(
+    frontend: &Frontend,
+    caller: &Caller,
+    request: &mut Request,
+    bytes: usize,
+) -> Result<Arc<RoutingTable>, Error> {
+    let started = Instant::now();
+    let intent = Intent::Read { keyspace: &request.keyspace, keys: &[] };
+    let _pass = frontend.admit(&caller.authorizer()?, [intent], Cost::request(bytes))?;
+    let shortest_ms = request.calls.iter().map(|call| call.deadline_ms).filter(|ms| *ms > 0).min();
+    let timeout = shortest_ms.map_or(frontend.limits.request_timeout_default, |ms| Duration::from_millis(ms.into()));
+    let table = frontend.table_with(&request.keyspace, timeout / 2).await?;
+    let waited_ms = started.elapsed().as_millis() as u32;
+    for call in request.calls.iter_mut().filter(|call| call.deadline_ms > 0) {
+        call.deadline_ms = call.deadline_ms.saturating_sub(waited_ms).max(1);
+    }
+    Ok(table)
+}
+
 /// Admits, routes and submits the calls of a frame in order. Results are emitted as they arise, before later calls are
-/// examined. `zone` is the one that the caller names.
+/// examined. `zone` is the one that the caller names. `table` has the keyspace, or is from [`wait_for_table`].
 pub fn start_calls(
     frontend: &Arc<Frontend>,
     caller: &Caller,
     zone: Option<Arc<str>>,
     request: Request,
+    table: Result<Arc<RoutingTable>, Error>,
     mut emit: impl FnMut(StartResult),
 ) {
     let started = Instant::now();
@@ -149,6 +174,7 @@ pub fn start_calls(
         StartResult::Refused { id, error }
     };
     let open = || -> Result<_, Error> {
+        let table = table?;
         let authorizer = caller.authorizer()?;
         // Otherwise the lookup would tell which keyspaces exist.
         authorizer.require_visible(&request.keyspace)?;
@@ -161,7 +187,7 @@ pub fn start_calls(
             locality: Locality { zone, is_local_quorum: false },
             ..RequestHeader::default()
         };
-        Ok((authorizer, frontend.resolve(&header)?))
+        Ok((authorizer, frontend.resolve_in(table, &header)?))
     };
     let (authorizer, mut resolved) = match open() {
         Ok(opened) => opened,

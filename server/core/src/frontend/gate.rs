@@ -178,8 +178,9 @@ impl Frontend {
     /// be due to that into one that sends the caller to another node.
     #[must_use]
     pub fn blame_poison(&self, error: Error) -> Error {
-        let needs_map = error.is(&Reason::MetadataUnavailable) || error.is(&Reason::UnknownKeyspace);
-        if needs_map && let Some(why) = self.node.poison() {
+        if error.is(&Reason::MetadataUnavailable)
+            && let Some(why) = self.node.poison()
+        {
             return WriteError::Poisoned { why, effect: error.effect() }.into();
         }
         error
@@ -189,7 +190,7 @@ impl Frontend {
     /// the deadline of a stream.
     ///
     /// # Errors
-    /// As [`Frontend::admit`] and [`Frontend::resolve`].
+    /// As [`Frontend::admit`], [`Frontend::table_for`] and [`Frontend::resolve_in`].
     pub async fn open<'a>(
         &'a self,
         authorizer: &Authorizer<'a>,
@@ -213,8 +214,8 @@ impl Frontend {
             _ => deadline.shard_timeout.min(self.limits.request_timeout_default),
         };
         let started = Instant::now();
-        let resolved = self.resolve_or_refresh(header, wait_max).await;
-        let mut resolved = resolved.map_err(|error| self.blame_poison(error.into()))?;
+        let table = self.table_for(header, wait_max).await?;
+        let mut resolved = self.resolve_in(table, header)?;
         let deadline = Deadline { shard_timeout: deadline.shard_timeout.saturating_sub(started.elapsed()), ..deadline };
         let mut observation = self.telemetry.observe(authorizer.caller, op, &mut resolved);
         observation.count = count;

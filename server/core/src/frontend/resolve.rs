@@ -1,14 +1,17 @@
 //! Resolving a header: its stamp is checked against the clock, and its keyspace and session token against the map.
+//!
+//! **Invariant.** The local map may lag, so a caller is told that a keyspace does not exist only from a table that
+//! [`Frontend::table_with`] has confirmed with the metadata leader after the request arrived.
 
 use super::{
     Frontend, Locality, RequestHeader,
     convert::malformed,
-    router::{Keyspace, RoutingTable, ShardRoute},
+    router::{Keyspace, NAME_CHARS_SHOWN_MAX, RoutingTable, ShardRoute},
     zone,
 };
-use crate::error::Error;
+use crate::error::{Error, Reason};
 use futures::future::select;
-use kvorum_api::{KeyspaceId, Mode, ReadError, ReadLevel, Refused, SessionToken, Stamp, WriteAck, limits};
+use kvorum_api::{KeyspaceId, Mode, ReadError, ReadLevel, Refused, Retry, SessionToken, Stamp, WriteAck, limits};
 use kvorum_consensus::{RequestContext, metadata::ClusterMap};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -32,27 +35,42 @@ impl Frontend {
     /// unknown this first refreshes the map, under a permit of its own.
     ///
     /// # Errors
-    /// The keyspace is unknown; or a refresh is needed, but the node is draining or overloaded.
-    pub async fn keyspace(&self, name: &str) -> Result<Arc<Keyspace>, Refused> {
+    /// The keyspace is unknown; or a refresh is needed, but it fails or the node is draining or overloaded.
+    pub async fn keyspace(&self, name: &str) -> Result<Arc<Keyspace>, Error> {
         if let Ok(keyspace) = self.router.table().keyspace(name) {
             return Ok(keyspace.clone());
         }
         self.check_running()?;
         let _permit = self.admission.request(name.len() as u64)?;
-        self.table_with(name, self.limits.request_timeout_default).await.keyspace(name).cloned()
+        let table = self.table_with(name, self.limits.request_timeout_default).await?;
+        Ok(table.keyspace(name)?.clone())
     }
 
-    /// The routing table, after a refresh of at most `timeout` if it lacks `keyspace`. For an admitted request.
-    pub async fn table_with(&self, keyspace: &str, timeout: Duration) -> Arc<RoutingTable> {
+    /// A routing table that lacks `keyspace` only if that does not exist. For an admitted request.
+    ///
+    /// # Errors
+    /// The local map lacks it, and could not be confirmed within `timeout`. Another node may know it.
+    pub async fn table_with(&self, keyspace: &str, timeout: Duration) -> Result<Arc<RoutingTable>, Error> {
         let table = self.router.table();
-        if table.keyspace(keyspace).is_ok() {
-            return table;
+        if table.has_keyspace(keyspace) {
+            return Ok(table);
         }
         // Boxed so that this rare path does not enlarge every request's future.
-        if let Err(why) = Box::pin(self.node.catch_up_with_map(timeout)).await {
-            tracing::debug!(keyspace, %why, "cannot refresh the cluster map; the keyspace lookup may be stale");
+        let confirmed = Box::pin(self.node.catch_up_with_map(timeout)).await;
+        let table = self.refresh_routes();
+        if let Err(why) = confirmed
+            && !table.has_keyspace(keyspace)
+        {
+            let name: String = keyspace.chars().take(NAME_CHARS_SHOWN_MAX).collect();
+            tracing::debug!(keyspace = %name, %why, "cannot refresh the cluster map for a keyspace lookup");
+            let message = format!(
+                "keyspace {name:?} is not in the cluster map of node {}, which the metadata group did not confirm as \
+                 current: check the name, try again or on another node, or run `kvctl doctor`",
+                self.id
+            );
+            return Err(self.blame_poison(Error::new(Reason::MetadataUnavailable, message, Retry::Elsewhere)));
         }
-        self.refresh_routes()
+        Ok(table)
     }
 
     /// The routing table, with all that this node knows now.
@@ -72,30 +90,34 @@ impl Frontend {
         self.refresh_routes()
     }
 
-    /// Like `resolve`, but first waits for a newer map if the keyspace is unknown, and for the clock check if the stamp
-    /// cannot be judged.
+    /// The table in which to resolve a new request. Waits for the clock check if the stamp cannot be judged, and for a
+    /// newer map if the keyspace is unknown.
     ///
     /// # Errors
-    /// As `resolve`.
-    pub async fn resolve_or_refresh(
-        &self,
-        header: &RequestHeader,
-        wait_max: Duration,
-    ) -> Result<ResolvedRequest, ReadError> {
-        let started = Instant::now();
-        self.table_with(&header.keyspace, wait_max).await;
+    /// As [`Frontend::table_with`].
+    pub async fn table_for(&self, header: &RequestHeader, wait_max: Duration) -> Result<Arc<RoutingTable>, Error> {
+        let mut time_left = wait_max;
         if self.node.time_doubt().is_some() && self.node.observe(header.stamp).is_err() {
-            let checked = self.node.wait_for_clock_check(wait_max.saturating_sub(started.elapsed()));
-            select(Box::pin(checked), Box::pin(self.wait_for_drain())).await;
+            let started = Instant::now();
+            select(Box::pin(self.node.wait_for_clock_check(wait_max)), Box::pin(self.wait_for_drain())).await;
+            time_left = wait_max.saturating_sub(started.elapsed());
         }
-        self.resolve(header)
+        self.table_with(&header.keyspace, time_left).await
+    }
+
+    /// Resolves a header in the current table, for a request whose keyspace was already looked up.
+    ///
+    /// # Errors
+    /// As [`Frontend::resolve_in`].
+    pub fn resolve(&self, header: &RequestHeader) -> Result<ResolvedRequest, ReadError> {
+        self.resolve_in(self.router.table(), header)
     }
 
     /// Validates a header and resolves its keyspace and session token.
     ///
     /// # Errors
     /// The header is invalid, the keyspace is unknown, or the node is draining.
-    pub fn resolve(&self, header: &RequestHeader) -> Result<ResolvedRequest, ReadError> {
+    pub fn resolve_in(&self, table: Arc<RoutingTable>, header: &RequestHeader) -> Result<ResolvedRequest, ReadError> {
         if header.trace.len() > limits::TRACEPARENT_BYTES_MAX {
             return Err(ReadError::Refused(Refused::OverLimit {
                 field: "header.traceparent",
@@ -106,7 +128,6 @@ impl Frontend {
             }));
         }
         self.check_running()?;
-        let table = self.router.table();
         let stamp = match self.advance_clock(header.stamp) {
             Ok(()) => header.stamp,
             Err(_) if self.may_ignore_stamp(&table, header) => Stamp::default(),

@@ -32,7 +32,7 @@ use std::{
 pub type ReplicatorLookup = Arc<dyn Fn(ShardId) -> Option<Arc<dyn Replicator>> + Send + Sync>;
 
 /// Maximum characters of an unknown keyspace name echoed in an error.
-const NAME_CHARS_SHOWN_MAX: usize = 64;
+pub(super) const NAME_CHARS_SHOWN_MAX: usize = 64;
 
 /// The route to one shard.
 pub struct ShardRoute {
@@ -190,6 +190,11 @@ impl RoutingTable {
         }
         let converting = keyspaces.values().filter(|keyspace| keyspace.row.is_converting()).cloned().collect();
         RoutingTable { map, converting, keyspaces, retired }
+    }
+
+    #[must_use]
+    pub fn has_keyspace(&self, name: &str) -> bool {
+        self.keyspaces.contains_key(name)
     }
 
     /// Looks up a keyspace by name.

@@ -22,7 +22,8 @@ const PAUSE_WAIT_MAX: Duration = Duration::from_millis(250);
 /// Describes the requested keyspaces that the caller may see.
 ///
 /// # Errors
-/// The node is stopping, the caller's stamp is too far ahead, or the caller needs the time and this node lacks it.
+/// The node is stopping, the caller's stamp is too far ahead, or the caller needs the time and this node lacks it. Or
+/// the node knows none of the keyspaces, and cannot confirm its map.
 pub async fn handshake(
     frontend: &Frontend,
     caller: &Caller,
@@ -41,13 +42,7 @@ pub async fn handshake(
     };
     let names: Vec<&String> = request.keyspaces.iter().filter(|name| authorizer.sees(name)).collect();
     let known = frontend.router.table();
-    if let Some(unknown) = names.iter().find(|name| known.keyspace(name).is_err()) {
-        match frontend.keyspace(unknown).await.map_err(|refused| frontend.blame_poison(refused.into())) {
-            // The reply leaves out what does not exist.
-            Err(error) if !error.is(&Reason::UnknownKeyspace) => return Err(error),
-            Ok(_) | Err(_) => {}
-        }
-    }
+    look_up(frontend, &names).await?;
     let mut converting = Vec::new();
     for keyspace in &known.converting {
         if names.contains(&&keyspace.row.name) {
@@ -85,6 +80,22 @@ pub async fn handshake(
         nodes: nodes(&table),
         map_revision: table.routing_revision(),
     })
+}
+
+/// Refreshes the map if it lacks one of `names`. The reply leaves out what is still missing.
+async fn look_up(frontend: &Frontend, names: &[&String]) -> Result<(), Error> {
+    for name in names {
+        let Err(error) = frontend.keyspace(name).await else { continue };
+        let table = frontend.router.table();
+        // The known keyspaces must stay usable without the metadata group. A call to another gets this error itself.
+        let is_partial = error.is(&Reason::MetadataUnavailable) && names.iter().any(|name| table.has_keyspace(name));
+        if !is_partial && !error.is(&Reason::UnknownKeyspace) {
+            return Err(error);
+        }
+        // That refresh covers the other names too.
+        break;
+    }
+    Ok(())
 }
 
 fn nodes(table: &RoutingTable) -> Vec<proto::Node> {

@@ -14,7 +14,7 @@ async fn bound_is_set_described_and_removed() {
     curl.json("POST", BOUND, r#"{"max_bytes": "64MiB"}"#).is(400);
     curl.json("POST", BOUND, r#"{"eviction": "allkeys-lru"}"#).fails(400, "INVALID");
     curl.json("POST", BOUND, r#"{"max_bytes": 65536, "eviction": "random"}"#).fails(400, "INVALID");
-    curl.get("/v1/keyspaces/nowhere/bound").is(404);
+    curl.get_confirmed("/v1/keyspaces/nowhere/bound").await.is(404);
     let settings = json!({ "max_bytes": 65_536, "default_ttl_ms": 3_600_000, "eviction": "volatile-ttl" });
     assert_eq!(curl.json("POST", &format!("{BOUND}?timeout=30s"), &settings).json(), settings);
     assert_eq!(curl.get("/v1/bounds").json()["keyspaces"]["default"], settings);

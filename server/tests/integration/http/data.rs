@@ -22,7 +22,7 @@ async fn every_node_serves_every_route() {
     scans(&nodes);
     transactions(&nodes);
     leases(&nodes);
-    administration_and_queries(&nodes);
+    administration_and_queries(&nodes).await;
     ap_keyspaces(&nodes);
     watches(&nodes);
 
@@ -184,7 +184,7 @@ fn leases([one, two, three]: &[Curl; 3]) {
     two.put(&format!("{key}?lease={id}"), "up").fails(404, "LEASE_NOT_FOUND");
 }
 
-fn administration_and_queries([one, two, _]: &[Curl; 3]) {
+async fn administration_and_queries([one, two, _]: &[Curl; 3]) {
     let query = |sql: &str| two.json("POST", "/v1/keyspaces/hashed/query", json!({ "sql": sql }));
     let result = query("select odd, sum(n) as total from hashed group by odd order by odd").json();
     assert_eq!((&result["columns"], &result["rows"]), (&json!(["odd", "total"]), &json!([[0, 6], [1, 9]])));
@@ -215,7 +215,7 @@ fn administration_and_queries([one, two, _]: &[Curl; 3]) {
     assert_eq!(one.get("/v1/keyspace-options").json()["keyspaces"]["clocked"]["write_order"], "clock");
     one.json("PATCH", "/v1/keyspaces/clocked", json!({ "options": { "write_order": "fast" } })).is(400);
     one.send("DELETE", "/v1/keyspaces/hashed").is(200);
-    one.get("/v1/keyspaces/hashed/keys/k1").fails(404, "UNKNOWN_KEYSPACE");
+    one.get_confirmed("/v1/keyspaces/hashed/keys/k1").await.fails(404, "UNKNOWN_KEYSPACE");
 }
 
 fn ap_keyspaces([one, two, three]: &[Curl; 3]) {

@@ -12,7 +12,7 @@ async fn drop_through_the_url_of_a_key_can_be_undone() {
     curl.send("DELETE", "/v1/keyspaces/default?now=true").is(400);
     curl.send("POST", "/v1/keyspaces/default/drop?now=true").is(400);
     curl.send("DELETE", "/v1/keyspaces/default").is(200);
-    curl.get(&format!("{KEYS}/report")).is(404);
+    curl.get_confirmed(&format!("{KEYS}/report")).await.is(404);
     assert_eq!(curl.get("/v1/drops").json()["dropped"][0]["name"], "default");
     curl.json("POST", "/v1/keyspaces/default/undrop", "{}").is(200);
     assert_eq!(curl.get(&format!("{KEYS}/report")).text(), "kept");

@@ -13,7 +13,7 @@ async fn index_is_created_listed_and_dropped() {
     assert_eq!(curl.json("POST", INDEXES, r#"{"field": "email", "type": "text"}"#).json()["type"], "text");
     curl.json("POST", INDEXES, r#"{"field": "email", "type": "text"}"#).is(409);
     assert_eq!(curl.get(INDEXES).json()["indexes"][0]["field"], "email");
-    curl.get("/v1/keyspaces/nowhere/indexes").is(404);
+    curl.get_confirmed("/v1/keyspaces/nowhere/indexes").await.is(404);
     curl.json("POST", &format!("{INDEXES}/drop"), r#"{"field": "email"}"#).is(200);
     curl.json("POST", &format!("{INDEXES}/drop"), r#"{"field": "email"}"#).is(404);
 }

@@ -99,6 +99,12 @@ impl Curl {
         Reply::parse(output.stdout.strip_prefix(b"HTTP/1.1 100 Continue\r\n\r\n").unwrap_or(&output.stdout))
     }
 
+    /// A get in a keyspace that does not exist, which a node says only once it has confirmed its map.
+    async fn get_confirmed(&self, path: &str) -> Reply {
+        let confirmed = || async { Some(self.get(path)).filter(|reply| reply.status != 503) };
+        crate::cluster::wait_until("a confirmed map", confirmed).await
+    }
+
     #[track_caller]
     fn send(&self, method: &str, path: &str) -> Reply {
         self.with(&["-X", method]).get(path)

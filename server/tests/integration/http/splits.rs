@@ -37,5 +37,5 @@ async fn keyspace_is_placed_and_its_shard_is_split() {
     assert_eq!(placement["inactive_shards"][0]["id"], parent);
     curl.json("POST", "/v1/keyspaces?timeout=30s", json!({ "name": "plain", "spec": {} })).is(200);
     assert_eq!(curl.get("/v1/placements?keyspace=plain").json()["keyspaces"][0]["leaders"], "auto");
-    curl.get("/v1/placements?keyspace=nowhere").is(404);
+    curl.get_confirmed("/v1/placements?keyspace=nowhere").await.is(404);
 }

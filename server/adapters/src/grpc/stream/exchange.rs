@@ -5,7 +5,7 @@
 
 use crate::rpc;
 use bytes::Bytes;
-use futures::{FutureExt as _, Stream, StreamExt as _, stream::FuturesUnordered};
+use futures::{FutureExt as _, Stream, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use kvorum_api::{
     Refused, Retry,
     frame::{BYTES_MAX, CALLS_MAX, Outcome, ReplyFormat, ReplyWriter, Request, Response},
@@ -17,6 +17,7 @@ use kvorum_server_core::{
     frontend::{
         Frontend, ReadOptions,
         batch::{self, Completion, StartResult, Work},
+        router::RoutingTable,
     },
     observability::metrics,
 };
@@ -64,6 +65,14 @@ pub struct Exchange {
     bytes_in_flight: usize,
 }
 
+/// A frame that has waited for a newer map, with what it counted against the limits of the stream.
+struct ParkedFrame {
+    request: Request,
+    table: Result<Arc<RoutingTable>, Error>,
+    calls: usize,
+    bytes: usize,
+}
+
 enum Event {
     /// Another response frame can be sent.
     Writable,
@@ -71,6 +80,8 @@ enum Event {
     Done(Completion),
     /// A frame arrived; `None` once the client has closed its side.
     Frame(Option<Result<StreamFrame, Status>>),
+    /// The wait of a frame for a newer map has ended.
+    Unparked(ParkedFrame),
     /// The node is shutting down.
     Draining,
     /// The caller's credential is no longer valid.
@@ -126,12 +137,13 @@ impl Exchange {
         let mut draining = std::pin::pin!(self.frontend.wait_for_drain());
         let mut revoked = Box::pin(self.caller.clone().revoked());
         let mut running = FuturesUnordered::new();
+        let mut parked = FuturesUnordered::<BoxFuture<'static, ParkedFrame>>::new();
         // Calls are always polled, so that their values are charged and they keep no other waiting for memory.
         let mut completed = VecDeque::new();
         let mut unsent = self.frontend.account(&self.caller).charge(0);
         // Once `Some`, no more frames are read, and the stream ends with this status (`None` for OK).
         let mut end_status: Option<Option<Status>> = None;
-        while end_status.is_none() || !running.is_empty() || self.has_responses() {
+        while end_status.is_none() || !running.is_empty() || !parked.is_empty() || self.has_responses() {
             // Frames of small responses come and go without touching the node's counter.
             unsent.resize(self.full_bytes);
             let reads = end_status.is_none() && self.can_read();
@@ -142,6 +154,7 @@ impl Exchange {
                     Ok(_) => Event::Writable,
                     Err(_) => Event::Disconnected,
                 },
+                Some(frame) = parked.next(), if !parked.is_empty() => Event::Unparked(frame),
                 Some(done) = running.next(), if !running.is_empty() => Event::Done(done),
                 () = &mut draining, if end_status.is_none() => Event::Draining,
                 frame = frames.next(), if reads => Event::Frame(frame),
@@ -169,20 +182,32 @@ impl Exchange {
                     completed.push_back(done);
                 }
                 Event::Done(done) => running.extend(self.complete(done).map(Work::run)),
+                Event::Unparked(frame) => {
+                    self.calls_in_flight -= frame.calls;
+                    self.bytes_in_flight -= frame.bytes;
+                    running.extend(self.start_calls(frame.request, frame.table).into_iter().map(Work::run));
+                }
                 Event::Draining => end_status = Some(Some(Error::from(Refused::Draining).into())),
                 Event::Revoked => end_status = Some(Some(Error::from(Denial::Changed).into())),
                 Event::Frame(None) => end_status = Some(None),
                 Event::Disconnected => return,
                 // A malformed or oversized message, or a broken connection.
                 Event::Frame(Some(Err(why))) => end_status = Some(Some(rpc::rewrite_status(why))),
-                Event::Frame(Some(Ok(frame))) => match Request::decode(frame.body) {
-                    Ok(request) => running.extend(self.start_calls(request).into_iter().map(Work::run)),
-                    Err(error) => {
-                        metrics::undecodable();
-                        let error = Error::new(Reason::Malformed, error, Retry::Never).with_detail("field", "frame");
-                        end_status = Some(Some(error.into()));
+                Event::Frame(Some(Ok(frame))) => {
+                    let bytes = frame.body.len();
+                    let table = self.frontend.router.table();
+                    match Request::decode(frame.body) {
+                        Ok(request) if table.has_keyspace(&request.keyspace) => {
+                            running.extend(self.start_calls(request, Ok(table)).into_iter().map(Work::run));
+                        }
+                        Ok(request) => parked.push(self.park(request, bytes)),
+                        Err(error) => {
+                            metrics::undecodable();
+                            let error = Error::new(Reason::Malformed, error, Retry::Never);
+                            end_status = Some(Some(error.with_detail("field", "frame").into()));
+                        }
                     }
-                },
+                }
             }
         }
         if let Some(Some(status)) = end_status {
@@ -191,14 +216,28 @@ impl Exchange {
         }
     }
 
+    /// Sets a frame aside while the map is refreshed, because its keyspace may be new. Other frames go on.
+    #[cold]
+    fn park(&mut self, mut request: Request, bytes: usize) -> BoxFuture<'static, ParkedFrame> {
+        let calls = request.calls.len().max(1);
+        self.calls_in_flight += calls;
+        self.bytes_in_flight += bytes;
+        let frontend = self.frontend.clone();
+        let caller = self.caller.clone();
+        Box::pin(async move {
+            let table = batch::wait_for_table(&frontend, &caller, &mut request, bytes).await;
+            ParkedFrame { request, table, calls, bytes }
+        })
+    }
+
     /// Routes the calls of a frame. Refused calls and those that complete without waiting are answered immediately;
     /// the rest are returned.
-    fn start_calls(&mut self, request: Request) -> Vec<Work> {
+    fn start_calls(&mut self, request: Request, table: Result<Arc<RoutingTable>, Error>) -> Vec<Work> {
         metrics::stream_frame("in");
         let frontend = self.frontend.clone();
         let caller = self.caller.clone();
         let mut waiting = Vec::new();
-        batch::start_calls(&frontend, &caller, self.zone.clone(), request, |start| match start {
+        batch::start_calls(&frontend, &caller, self.zone.clone(), request, table, |start| match start {
             StartResult::Refused { id, error } => self.push_error(id, error),
             StartResult::Work(work) => {
                 self.calls_in_flight += work.calls();

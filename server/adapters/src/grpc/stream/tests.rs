@@ -12,6 +12,7 @@ use kvorum_server_core::{
         testing::maps::{add, map},
         testing::{Fixture, NOW_MS},
     },
+    services::handshake::handshake,
 };
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -186,10 +187,48 @@ async fn invalid_calls_are_rejected_individually_with_effect() {
     assert_eq!(reason(&responses[&5]), ("MALFORMED", "none"));
     assert_eq!(reason(&responses[&6]), ("STAMP_AHEAD", "none"));
     assert!(fixture.shards.values().all(|shard| shard.write_calls.lock().is_empty()), "nothing was tried");
-    client.send(request_frame("nowhere", vec![put(7, "k"), get(8, "k")])).await;
-    let (responses, _) = client.responses(2).await;
-    assert_eq!(reason(&responses[&7]), ("UNKNOWN_KEYSPACE", "none"));
-    assert_eq!(reason(&responses[&8]), ("UNKNOWN_KEYSPACE", "none"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn frame_for_a_new_keyspace_waits_for_the_map() {
+    let mut newer = map();
+    newer.revision += 2;
+    add(&mut newer, "new", Sharding::Range, vec![(PlacementRange::all(), vec![1])]);
+    let fixture = Fixture::with_stale_routes(map(), newer, "");
+    let mut client = open(&fixture);
+    client.send(request_frame("new", vec![put(1, "k")])).await;
+    let (responses, _) = client.responses(1).await;
+    assert!(matches!(responses[&1], Outcome::Written { applied: true, .. }), "{responses:?}");
+}
+
+/// The fixture has no metadata group.
+#[tokio::test(start_paused = true)]
+async fn unconfirmed_keyspace_is_retryable_and_delays_no_other_frame() {
+    let fixture = fixture("");
+    let mut client = open(&fixture);
+    client.send(request_frame("nowhere", vec![put(1, "k"), get(2, "k")])).await;
+    client.send(request_frame("here", vec![get(3, "k")])).await;
+    // A parked frame is answered even after the client has closed its side.
+    client.frames = None;
+    let (first, _) = client.responses(1).await;
+    assert_eq!(first.into_keys().collect::<Vec<_>>(), [3]);
+    let (parked, _) = client.responses(2).await;
+    for outcome in parked.values() {
+        assert_eq!(reason(outcome), ("METADATA_UNAVAILABLE", "none"));
+        assert_eq!(failure(outcome).metadata["retry"], "elsewhere");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn handshake_without_metadata_fails_only_if_it_names_no_known_keyspace() {
+    let fixture = fixture("");
+    let caller = rpc::caller(&fixture.frontend.access, &tonic::Extensions::new());
+    let mut request = kvorum_api::proto::HandshakeRequest { stamp: 0, keyspaces: vec!["nowhere".to_owned()] };
+    let error = handshake(&fixture.frontend, &caller, &request, None).await.unwrap_err();
+    assert!(error.is(&Reason::MetadataUnavailable) && error.message().contains("nowhere"), "{error}");
+    request.keyspaces.push("here".to_owned());
+    let reply = handshake(&fixture.frontend, &caller, &request, None).await.unwrap();
+    assert_eq!(reply.keyspaces.len(), 1);
 }
 
 #[tokio::test]

@@ -31,6 +31,7 @@ pub async fn convert(call: &AdminCall, request: proto::ConvertRequest) -> Result
     let frontend = call.frontend();
     let deadline = call.deadline();
     refresh_map(frontend, deadline.time_left()).await;
+    frontend.table_with(&request.name, deadline.time_left()).await?;
     let map = frontend.node.map();
     map.require(Feature::Conversions).map_err(|it| it.invalid("request"))?;
     let source = named(&map, &request.name)?;
@@ -111,6 +112,7 @@ pub async fn status(call: &AdminCall, request: proto::ConversionRequest) -> Resu
     if request.id != 0 {
         caught_up?;
     }
+    frontend.table_with(&request.name, deadline.time_left()).await?;
     let map = frontend.node.map();
     let row = named(&map, &request.name)?;
     match selected(row, request.id) {

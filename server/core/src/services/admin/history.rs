@@ -59,7 +59,7 @@ pub async fn describe(
     }
     let _pass = frontend.admit(&authorizer, [], Cost::request(name.len()))?;
     let deadline = call.deadline();
-    let keyspace = frontend.table_with(name, deadline.time_left()).await.keyspace(name)?.clone();
+    let keyspace = frontend.table_with(name, deadline.time_left()).await?.keyspace(name)?.clone();
     let settings = Some(describe::history(&keyspace.row));
     if request.settings_only || keyspace.row.mode == Mode::Ap || !frontend.node.map().has(Feature::Snapshots) {
         return Ok(proto::HistoryDescription { settings, ..Default::default() });

@@ -48,6 +48,7 @@ pub async fn create(call: &AdminCall, request: proto::CreateIndexRequest) -> Res
     let frontend = call.frontend();
     // The metadata leader checks this too, but one of an older build could not even decode the command.
     refresh_map(frontend, call.deadline().time_left()).await;
+    frontend.table_with(&keyspace, call.deadline().time_left()).await?;
     let map = frontend.node.map();
     let row = map.keyspace(&keyspace).ok_or_else(|| unknown_keyspace(&keyspace))?;
     check_indexable(&map, row.mode)?;
@@ -66,6 +67,7 @@ pub async fn drop(call: &AdminCall, request: proto::DropIndexRequest) -> Result<
     let proto::DropIndexRequest { keyspace, field } = request;
     let frontend = call.frontend();
     refresh_map(frontend, call.deadline().time_left()).await;
+    frontend.table_with(&keyspace, call.deadline().time_left()).await?;
     let map = frontend.node.map();
     let row = map.keyspace(&keyspace).ok_or_else(|| unknown_keyspace(&keyspace))?;
     check_indexable(&map, row.mode)?;
@@ -114,12 +116,14 @@ pub async fn list(call: &AdminCall, request: proto::ListIndexesRequest) -> Resul
     }
     let _pass = frontend.admit(&authorizer, [], Cost::request(name.len()))?;
     let deadline = call.deadline();
-    let is_unknown = |map: &ClusterMap| !name.is_empty() && map.keyspace(name).is_none();
-    if !request.definitions_only || is_unknown(&frontend.node.map()) {
+    if !request.definitions_only {
         refresh_map(frontend, deadline.time_left()).await;
     }
+    if !name.is_empty() {
+        frontend.table_with(name, deadline.time_left()).await?;
+    }
     let map = frontend.node.map();
-    if is_unknown(&map) {
+    if !name.is_empty() && map.keyspace(name).is_none() {
         return Err(unknown_keyspace(name).into());
     }
     let mut rows: Vec<&KeyspaceRow> = map.keyspaces.values().collect();

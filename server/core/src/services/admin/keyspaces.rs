@@ -2,13 +2,12 @@
 
 use super::{AdminCall, bounds, drops::PROPAGATION_WAIT, indexes, keyspace_spec, splits};
 use crate::{
-    error::Error,
+    error::{Error, Reason},
     services::{describe, query::shard::check_merge_rule, row_cache, snapshot::moment::refresh_map},
 };
 use kvorum_analytics::keyspace::parse_schema;
 use kvorum_api::{
-    AdminError, Effect, Feature, MergeRule, Mode, Refused, RowCachePolicy, WriteOrder, live as proto,
-    placement::zone_counts,
+    AdminError, Effect, Feature, MergeRule, Mode, RowCachePolicy, WriteOrder, live as proto, placement::zone_counts,
 };
 use kvorum_consensus::metadata::{ClusterMap, ConvertCommand, DropCommand, KeyspaceRow, KeyspaceSpec, MetadataCommand};
 
@@ -21,10 +20,10 @@ pub async fn list(call: &AdminCall, request: proto::ListKeyspacesRequest) -> Res
     for name in &request.names {
         match frontend.keyspace(name).await {
             Ok(_) => {}
-            Err(Refused::UnknownKeyspace { .. }) if frontend.node.poison().is_none() => {
+            Err(error) if error.is(&Reason::UnknownKeyspace) => {
                 return Err(AdminError::NotFound { what: format!("keyspace {name:?}") }.into());
             }
-            Err(refused) => return Err(refused.into()),
+            Err(error) => return Err(error),
         }
     }
     let table = frontend.router.table();

@@ -15,8 +15,8 @@ use std::collections::BTreeSet;
 pub async fn start(call: &AdminCall, request: proto::StartRepairRequest) -> Result<proto::StartRepairReply, Error> {
     call.authorize(&request, "").await?;
     let frontend = call.frontend();
-    let table = frontend.router.table();
     let name = &request.keyspace;
+    let table = frontend.table_with(name, call.deadline().time_left()).await?;
     let unknown = |_| AdminError::NotFound { what: format!("keyspace {name:?}") };
     let keyspace = table.keyspace(name).map_err(unknown)?;
     if keyspace.row.mode == Mode::Cp {

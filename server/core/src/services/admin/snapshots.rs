@@ -140,7 +140,7 @@ impl<'a> OpenCall<'a> {
         }
         let mut keyspaces = BTreeMap::new();
         for name in names {
-            let table = self.frontend.table_with(name, self.deadline.time_left()).await;
+            let table = self.frontend.table_with(name, self.deadline.time_left()).await?;
             keyspaces.insert(name, table.keyspace(name)?.clone());
         }
         Ok(keyspaces.into_values().collect())

@@ -160,15 +160,16 @@ impl Queries {
     }
 
     /// The state of this node's mirrors of a keyspace.
-    pub fn mirror_statuses(&self, caller: &Caller, keyspace: &str) -> Result<proto::MirrorsReply, Error> {
+    pub async fn mirror_statuses(&self, caller: &Caller, keyspace: &str) -> Result<proto::MirrorsReply, Error> {
         let authorizer = caller.authorizer()?;
         let read = Need::read(keyspace, &[]);
         let is_monitor = read.met_by(authorizer.grants()).is_none() && authorizer.allows(Need::MONITOR);
         if !is_monitor {
             authorizer.require(read)?;
         }
+        let keyspace = self.frontend.keyspace(keyspace).await?;
         let mut mirrors = Vec::new();
-        for route in self.frontend.router.table().keyspace(keyspace)?.shards() {
+        for route in keyspace.shards() {
             let Some(mirror) = self.mirrors.get(route.row.shard) else { continue };
             let mut status = wire::mirror_status(route.row.shard, &mirror.status());
             // It may quote a row that could not be read.

@@ -103,7 +103,8 @@ impl PreparedQuery {
             }
         };
         let wait_max = frontend.limits.request_timeout_default;
-        let mut resolved = frontend.resolve_or_refresh(&scan.header, wait_max).await?;
+        let table = frontend.table_for(&scan.header, wait_max).await.map_err(QueryFailure::StaleMap)?;
+        let mut resolved = frontend.resolve_in(table, &scan.header)?;
         if resolved.keyspace.row.is_paused() {
             let id = resolved.keyspace_id();
             frontend.routes_when(wait_max, |map| !is_paused_in(map, id)).await;

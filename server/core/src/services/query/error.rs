@@ -22,6 +22,9 @@ pub enum QueryFailure {
     /// The snapshot cannot be opened or read.
     #[error(transparent)]
     Snapshot(Error),
+    /// This node cannot tell whether the keyspace exists.
+    #[error(transparent)]
+    StaleMap(Error),
     /// The query is wrong, or does not fit the data.
     #[error("{0}")]
     Invalid(String),
@@ -83,7 +86,7 @@ impl QueryFailure {
     pub fn is_transient(&self) -> bool {
         match self {
             QueryFailure::Read(error) => error.retry() != Retry::Never,
-            QueryFailure::Snapshot(error) => error.retry() != Retry::Never,
+            QueryFailure::Snapshot(error) | QueryFailure::StaleMap(error) => error.retry() != Retry::Never,
             _ => false,
         }
     }
@@ -130,7 +133,7 @@ impl From<QueryFailure> for Error {
         let new = |reason, retry| Error::new(reason, &failure, retry);
         match &failure {
             QueryFailure::Read(error) => error.clone().into(),
-            QueryFailure::Snapshot(error) => error.clone(),
+            QueryFailure::Snapshot(error) | QueryFailure::StaleMap(error) => error.clone(),
             QueryFailure::Invalid(_) => new(Reason::QueryInvalid, Retry::Never),
             QueryFailure::Limit { limit, max: Some(max), .. } => {
                 new(Reason::QueryLimit, Retry::Never).with_limit(limit, *max)

@@ -10,7 +10,7 @@ pub fn query_ended(op: &'static str, elapsed: Duration, result: Option<&Result<(
     let outcome = match result {
         None => "cancelled",
         Some(Ok(())) => "ok",
-        Some(Err(QueryFailure::Read(_) | QueryFailure::Snapshot(_))) => "refused",
+        Some(Err(QueryFailure::Read(_) | QueryFailure::Snapshot(_) | QueryFailure::StaleMap(_))) => "refused",
         Some(Err(QueryFailure::Invalid(_))) => "invalid",
         Some(Err(QueryFailure::Limit { .. })) => "limit",
         Some(Err(QueryFailure::ShardUnavailable { .. } | QueryFailure::Split { .. })) => "unavailable",

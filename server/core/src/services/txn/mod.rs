@@ -496,7 +496,7 @@ impl<'a> OpenCall<'a> {
     }
 
     async fn cp_keyspace(&self, name: &str) -> Result<Arc<Keyspace>, Error> {
-        let keyspace = self.frontend.table_with(name, self.timeout).await.keyspace(name)?.clone();
+        let keyspace = self.frontend.table_with(name, self.timeout).await?.keyspace(name)?.clone();
         if keyspace.row.mode != Mode::Cp {
             let problem = format!("{name} is an AP keyspace: transactions and leases need one with --mode cp");
             return Err(malformed("keyspace", problem).into());

@@ -121,7 +121,7 @@ pub async fn open_as_node(frontend: &Frontend, request: WatchRequest) -> Result<
 async fn build(frontend: &Frontend, request: WatchRequest) -> Result<kvorum_client::watch::Watch, WatchFailure> {
     let start: Start =
         if request.from.is_empty() { Start::Now } else { request.from.parse().map_err(WatchError::from)? };
-    frontend.keyspace(&request.keyspace).await.map_err(|refused| frontend.blame_poison(refused.into()))?;
+    frontend.keyspace(&request.keyspace).await?;
     let client = frontend.forwarder.client(&frontend.router.table()).map_err(WatchError::from)?;
     let keyspace = client.keyspace(&request.keyspace);
     let watch = if request.prefix { keyspace.watch_prefix(request.key) } else { keyspace.watch(request.key) };

@@ -199,6 +199,9 @@ pub async fn statuses(call: &AdminCall, request: &proto::ListConsumersRequest) -
     }
     let _pass = frontend.admit(&authorizer, [], Cost::request(keyspace.len()))?;
     refresh_map(frontend, deadline.time_left()).await;
+    if !keyspace.is_empty() {
+        frontend.table_with(keyspace, deadline.time_left()).await?;
+    }
     let map = frontend.node.map();
     if !keyspace.is_empty() && !map.keyspaces.values().any(|row| row.name == *keyspace) {
         let shown: String = keyspace.chars().take(64).collect();
