@@ -12,7 +12,10 @@ use crate::{
 };
 use kvorum_client::{
     Options, Routing, Security, WriteAck,
-    admin::{IndexInfo, KeyspaceOptions, KeyspaceSpec, LeaderMode, PlacementOptions, Region, SplitMode, WriteOrder},
+    admin::{
+        IndexInfo, KeyspaceOptions, KeyspaceSettings, KeyspaceSpec, LeaderMode, PlacementOptions, Region, SplitMode,
+        WriteOrder,
+    },
     snapshot::{CreateSnapshot, HistoryOptions},
     txn::TransactOptions,
 };
@@ -204,7 +207,8 @@ impl Client {
             options = options.write_order(order);
         }
         Ok(Op::new(async move {
-            admin.create_keyspace_placed(&name, spec, options, placement).await?;
+            let settings = KeyspaceSettings::from(spec).options(options).placement(placement);
+            Box::pin(admin.create_keyspace_from(&name, settings)).await?;
             Ok(NONE)
         }))
     }

@@ -1,8 +1,8 @@
 //! Keyspace options (such as the columnar mirror), row cache statistics and the lag of zones, through [`Admin`].
 
-use super::status::broadcast;
+use super::{keyspace_settings::Change, status::broadcast};
 use crate::{
-    admin::{Admin, KeyspaceDescription, KeyspaceSpec, PlacementOptions},
+    admin::{Admin, KeyspaceDescription, KeyspaceSettings, KeyspaceSpec, PlacementOptions},
     error::ClientError,
     failure::Failure,
     kv::write::with_timeout,
@@ -161,7 +161,7 @@ impl Admin {
         spec: KeyspaceSpec,
         options: KeyspaceOptions,
     ) -> Result<KeyspaceDescription, ClientError> {
-        self.create_keyspace_placed(name, spec, options, PlacementOptions::default()).await
+        self.change_keyspace(Change::Create, name, KeyspaceSettings::from(spec).options(options)).await
     }
 
     /// As [`Admin::alter_keyspace`], with options.

@@ -124,8 +124,8 @@ pub struct PlacementOptions {
     pub regions: Option<Vec<Region>>,
     /// As [`Placement::leader_zone`].
     pub leader_zone: Option<String>,
-    /// As [`Placement::leaders`]. Without it, a new CP keyspace gets [`LeaderMode::Auto`] if its cluster has feature
-    /// version 6 and the balancer on, and [`LeaderMode::Spread`] otherwise.
+    /// As [`Placement::leaders`]. Without it, [`Admin::create_keyspace_from`] takes the cluster's default, usually
+    /// [`LeaderMode::Auto`], and [`Admin::create_keyspace_placed`] takes [`LeaderMode::Spread`].
     pub leaders: Option<LeaderMode>,
 }
 
@@ -242,7 +242,8 @@ impl Placement {
         }
     }
 
-    /// The options that give a new keyspace these settings. Those that are off are left unset.
+    /// The options that give a new keyspace these settings through [`Admin::create_keyspace_placed`]. Those that are
+    /// off are left unset, and so is [`LeaderMode::Spread`].
     #[must_use]
     pub fn to_options(&self) -> PlacementOptions {
         PlacementOptions {
@@ -251,7 +252,7 @@ impl Placement {
             keep_together: (!self.keep_together.is_empty()).then(|| self.keep_together.clone()),
             regions: (!self.regions.is_empty()).then(|| self.regions.clone()),
             leader_zone: (!self.leader_zone.is_empty()).then(|| self.leader_zone.clone()),
-            leaders: Some(self.leaders),
+            leaders: (self.leaders != LeaderMode::Spread).then_some(self.leaders),
         }
     }
 }
@@ -283,6 +284,7 @@ impl MisplacedReplica {
 
 impl Admin {
     /// As [`Admin::create_keyspace_with`], with placement settings that hold from the keyspace's first moment.
+    /// Leaders are spread unless `placement` has a mode. [`Admin::create_keyspace_from`] takes the cluster's default.
     ///
     /// ```no_run
     /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
@@ -305,7 +307,8 @@ impl Admin {
         options: KeyspaceOptions,
         placement: PlacementOptions,
     ) -> Result<KeyspaceDescription, ClientError> {
-        let settings = KeyspaceSettings::from(spec).options(options).placement(placement);
+        let leaders = placement.leaders.unwrap_or(LeaderMode::Spread);
+        let settings = KeyspaceSettings::from(spec).options(options).placement(placement.leaders(leaders));
         self.change_keyspace(Change::Create, name, settings).await
     }
 

@@ -4,7 +4,7 @@ use super::cluster::{Cluster, NODE_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use kvorum_client::{
     Client, Options,
-    admin::{KeyspaceOptions, KeyspaceSpec, PlacementOptions},
+    admin::{KeyspaceSettings, KeyspaceSpec, PlacementOptions},
 };
 use std::{
     fs,
@@ -96,7 +96,8 @@ impl Administrator {
         let admin = self.client.admin().with_timeout(NODE_TIMEOUT);
         if !admin.keyspace_options().await?.contains_key(name) {
             let spec = KeyspaceSpec { shard_by: "hash".to_owned(), shards, ..KeyspaceSpec::default() };
-            admin.create_keyspace_placed(name, spec, KeyspaceOptions::default(), self.placement.clone()).await?;
+            let settings = KeyspaceSettings::from(spec).placement(self.placement.clone());
+            Box::pin(admin.create_keyspace_from(name, settings)).await?;
         }
         Ok(())
     }

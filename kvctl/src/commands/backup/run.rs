@@ -19,7 +19,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kvorum_api::proto;
 use kvorum_client::{
     ClientError, FailureKind,
-    admin::{Admin, BoundSettings, LeaderMode, Placement, SplitMode, WriteOrder},
+    admin::{Admin, BoundSettings, Placement, SplitMode, WriteOrder},
 };
 use prost::Message as _;
 use std::{
@@ -536,8 +536,6 @@ async fn unlisted_placement(admin: &Admin, name: &str) -> Result<Option<Placemen
 
 fn encoded_placement(placement: &Placement) -> Base64 {
     let mut options = placement.to_options();
-    // In a backup, absent means spread. A cluster before feature version 5 would refuse the setting.
-    options.leaders.take_if(|mode| *mode == LeaderMode::Spread);
     // After a split, batches may cross shards even with `--split off`. In a new keyspace that takes `manual`.
     if placement.splits > 0 && placement.split == SplitMode::Off {
         options = options.split(SplitMode::Manual);

@@ -12,7 +12,7 @@ use crate::{
 };
 use kvorum_client::{
     Client, ClientError,
-    admin::{BoundOptions, DropOptions, KeyspaceDescription},
+    admin::{BoundOptions, DropOptions, KeyspaceDescription, KeyspaceSettings},
     auth::Grant,
     consumer::ConsumerSpec,
     snapshot::HistoryOptions,
@@ -200,7 +200,8 @@ impl Change {
         let reply = match &self.action {
             Action::CreateKeyspace(settings, _) => {
                 let Settings { spec, options, placement, .. } = Settings::clone(settings);
-                let created = admin.create_keyspace_placed(name, spec, options, placement).await?;
+                let settings = KeyspaceSettings::from(spec).options(options).placement(placement);
+                let created = Box::pin(admin.create_keyspace_from(name, settings)).await?;
                 aftermath.created.insert(name.clone(), created);
                 return Ok(());
             }

@@ -8,7 +8,7 @@ use crate::{
 use kvorum_api::proto::CreateKeyspaceRequest;
 use kvorum_client::{
     Client,
-    admin::{KeyspaceSettings, KeyspaceSpec, LeaderMode},
+    admin::{KeyspaceOptions, KeyspaceSpec, LeaderMode},
 };
 use serde_json::json;
 use std::{collections::BTreeSet, fs};
@@ -89,9 +89,15 @@ async fn auto_is_the_default_and_copies_of_a_keyspace_keep_its_setting() {
     let admin = client_of(&cluster).admin();
     admin.create_keyspace("auto-library", KeyspaceSpec::default()).await.unwrap();
     let placement = admin.placement("spread").await.unwrap().unwrap().to_options();
-    Box::pin(admin.create_keyspace_from("spread-library", KeyspaceSettings::default().placement(placement)))
-        .await
-        .unwrap();
+    assert_eq!(placement.leaders, None);
+    Box::pin(admin.create_keyspace_placed(
+        "spread-library",
+        KeyspaceSpec::default(),
+        KeyspaceOptions::default(),
+        placement,
+    ))
+    .await
+    .unwrap();
     // What a released kvctl sends for `--leaders spread`.
     let released = CreateKeyspaceRequest { name: "spread-released".to_owned(), wish: calls::hash(1) };
     cluster.nodes[0].admin().create_keyspace(released).await.unwrap();
