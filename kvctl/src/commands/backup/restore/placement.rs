@@ -141,7 +141,7 @@ pub async fn create(
                 }
                 return Ok(keyspace);
             }
-            Err(error) if placement != least && is_refusal(&error) => {
+            Err(error) if placement != least && (is_refusal(&error) || is_default_denied(&placement, &error)) => {
                 first_refusal.get_or_insert(error);
             }
             Err(error) => return Err(error.into()),
@@ -160,6 +160,12 @@ pub fn fit_split_keys(spec: &mut proto::KeyspaceSpec) {
 
 pub fn is_refusal(error: &ClientError) -> bool {
     error.failure().is_some_and(|failure| failure.kind == FailureKind::Request || failure.reason == "UNIMPLEMENTED")
+}
+
+/// Default leaders take `Restores/BeginPlaced`, but a Rego policy may allow only `Backup/BeginRestore`.
+fn is_default_denied(placement: &PlacementOptions, error: &ClientError) -> bool {
+    *placement == PlacementOptions { leaders: Some("auto".to_owned()), ..PlacementOptions::default() }
+        && error.failure().is_some_and(|failure| failure.reason == "DENIED")
 }
 
 fn regions_only(wanted: &PlacementOptions) -> PlacementOptions {

@@ -231,6 +231,10 @@ pub async fn begin_placed_restore(
     request: proto::BeginPlacedRestoreRequest,
 ) -> Result<proto::BackupKeyspace, Error> {
     let placement = request.placement;
+    // A policy that denies the restore of a keyspace with default settings names the other call.
+    if placement == Some(proto::PlacementOptions { leaders: Some("auto".to_owned()), ..Default::default() }) {
+        call.caller.include_call("Backup/BeginRestore");
+    }
     let request = request.restore.unwrap_or_default();
     call.authorize(&request, "").await?;
     let table = newest_table(call).await?;
