@@ -28,7 +28,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// After a failed confirmation, callers fail at once for this long, so that requests that need no metadata are not
-/// delayed.
+/// delayed. A newer map ends that, since it shows that the metadata group answers again.
 const CONFIRM_BACKOFF: Duration = Duration::from_secs(2);
 
 /// How many nodes without a metadata replica are queried for the leader.
@@ -42,8 +42,8 @@ pub(crate) enum FreshnessCheck {
     Never,
     /// The map was current when the check began, at this time.
     ConfirmedAt(Instant),
-    /// The check failed, and ended at this time.
-    FailedAt(Instant),
+    /// The check failed, and ended at this time, with this revision of the local map.
+    FailedAt(Instant, u64),
 }
 
 impl MetadataService {
@@ -72,10 +72,12 @@ impl MetadataService {
             let mut last_check = self.freshness.lock().await;
             match *last_check {
                 FreshnessCheck::ConfirmedAt(begun) if begun >= called_at => return Ok(()),
-                FreshnessCheck::FailedAt(ended) if ended.elapsed() < CONFIRM_BACKOFF => {
+                FreshnessCheck::FailedAt(ended, revision)
+                    if ended.elapsed() < CONFIRM_BACKOFF && revision == self.map().revision =>
+                {
                     return Err(MetadataError::FailedRecently);
                 }
-                FreshnessCheck::Never | FreshnessCheck::ConfirmedAt(_) | FreshnessCheck::FailedAt(_) => {}
+                FreshnessCheck::Never | FreshnessCheck::ConfirmedAt(_) | FreshnessCheck::FailedAt(..) => {}
             }
             let begun = Instant::now();
             // A fixed timeout even if this caller has less time, because others share the result.
@@ -83,7 +85,7 @@ impl MetadataService {
             *last_check = if fresh.is_ok() {
                 FreshnessCheck::ConfirmedAt(begun)
             } else {
-                FreshnessCheck::FailedAt(Instant::now())
+                FreshnessCheck::FailedAt(Instant::now(), self.map().revision)
             };
             fresh.map(drop)
         };
