@@ -51,7 +51,10 @@ async fn assert_all_settings_or_none(cluster: &Cluster) {
         let mut keyspaces = KeyspacesClient::new(node.channel());
         let too_small = refusal(keyspaces.create(request(cluster, settings(&name, 1))).await);
         assert_eq!((too_small.reason.as_str(), too_small.effect()), ("INVALID", "none"));
-        assert_eq!(refusal(describe(cluster, &name).await).reason, "NOT_FOUND");
+        let confirmed = || async {
+            Some(refusal(describe(cluster, &name).await).reason).filter(|reason| reason != "METADATA_UNAVAILABLE")
+        };
+        assert_eq!(wait_until("a confirmed map", confirmed).await, "NOT_FOUND");
 
         let created = keyspaces.create(request(cluster, settings(&name, 1 << 20))).await.unwrap().into_inner();
         assert_eq!((created.history.unwrap().keep_ms, created.bound.unwrap().max_bytes), (60_000, 1 << 20));

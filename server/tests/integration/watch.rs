@@ -470,8 +470,12 @@ async fn any_node_serves_a_plain_grpc_watch_of_all_shards() {
     }
     let damaged = other.watch(proto::WatchRequest { from: "x".to_owned(), ..request.clone() }).await.unwrap_err();
     assert_eq!(damaged.code(), tonic::Code::InvalidArgument);
-    let unknown = other.watch(proto::WatchRequest { keyspace: "x".to_owned(), ..request }).await.unwrap_err();
-    assert_eq!(unknown.code(), tonic::Code::NotFound);
+    let unknown = proto::WatchRequest { keyspace: "x".to_owned(), ..request };
+    let confirmed = || async {
+        let code = other.clone().watch(unknown.clone()).await.unwrap_err().code();
+        (code != tonic::Code::Unavailable).then_some(code)
+    };
+    assert_eq!(wait_until("a confirmed map", confirmed).await, tonic::Code::NotFound);
     assert!(cluster.node(2).stop().await.success());
     assert_eq!(cluster.node(2).log_count("requests were cut off"), 0, "open watches do not hold up a stop");
 }

@@ -119,6 +119,18 @@ async fn policy_that_names_a_released_call_also_covers_its_replacements() {
     secured.call::<()>(&owner, "Keyspaces/Alter", protect).await.unwrap();
 }
 
+#[cfg(feature = "rego")]
+#[tokio::test]
+async fn policy_against_restores_covers_one_with_default_leaders() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), "package kvorum\ndeny if input.call == \"Backup/BeginRestore\"\n").unwrap();
+    let secured = Secured::start(1, &format!("[auth]\npolicy_file = {:?}", file.path())).await;
+    let placement = Some(proto::PlacementOptions { leaders: Some("auto".to_owned()), ..Default::default() });
+    let request = proto::BeginPlacedRestoreRequest { restore: None, placement };
+    let refused = secured.call::<()>(&secured.root(), "Restores/BeginPlaced", request).await;
+    assert!(refused.unwrap_err().message().contains("auth.policy_file"));
+}
+
 #[tokio::test]
 async fn change_before_the_cluster_has_formed_says_so() {
     let mut cluster = crate::cluster::Cluster::prepare(tempfile::tempdir().unwrap(), 3);
