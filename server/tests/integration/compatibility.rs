@@ -432,8 +432,10 @@ async fn only_keyspaces_created_after_finalizing_get_auto_leaders(cluster: &Clus
     read_with(cluster, &["apply", "-f", &path("cluster.yaml")]).await;
     read_with(cluster, &["backup", "restore", &path("backup"), "-k", "events", "--as", "late"]).await;
     assert_eq!(leaders_of(cluster, "fresh").await, "auto");
-    for keyspace in ["events", "jobs", "imported", "late"] {
-        assert_eq!(leaders_of(cluster, keyspace).await, "spread", "{keyspace}");
+    for (keyspace, leaders) in
+        [("events", "together"), ("late", "together"), ("jobs", "spread"), ("imported", "spread")]
+    {
+        assert_eq!(leaders_of(cluster, keyspace).await, leaders, "{keyspace}");
     }
 }
 
