@@ -7,7 +7,7 @@
 //!   DoPut ─────────▶ put ──▶ decode ─▶ frontend writes
 //! ```
 //!
-//! A descriptor or a ticket of Flight SQL goes to [`sql`] instead. Every call that reads or stores rows is admitted as
+//! A descriptor or a ticket of Flight SQL goes to `sql` instead. Every call that reads or stores rows is admitted as
 //! a query.
 //!
 //! **Invariant.** Every call is authorized by its own credentials: a ticket grants nothing.

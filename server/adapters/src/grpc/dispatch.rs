@@ -57,7 +57,7 @@ pub enum Handler {
     Duplex(fn(Arc<ServerContext>, http::Request<Body>) -> BoxFuture<'static, http::Response<Body>>),
 }
 
-/// Authenticates the calls of the client port, and judges them by [`METHODS`].
+/// Authenticates the calls of the client port, and judges them by `METHODS`.
 pub fn access_layer(context: &ServerContext) -> AccessLayer {
     let find_method = |path: &str| {
         let method = METHODS.iter().find(|method| method.path == path || method.released_path == Some(path))?;

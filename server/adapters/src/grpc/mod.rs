@@ -1,4 +1,4 @@
-//! The gRPC adapter: the `kv.v1` services of the client port. [`methods`] lists each method with its handler, which
+//! The gRPC adapter: the `kv.v1` services of the client port. `methods` lists each method with its handler, which
 //! converts the request, calls the frontend or a service, and converts the result.
 //!
 //! **Invariant.** Malformed input gets an error response and never stops the node.

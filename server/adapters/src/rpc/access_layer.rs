@@ -57,7 +57,7 @@ const FLIGHT_METHODS: &[(&str, Judge)] = &[
 /// The only method whose handler sees the credential, which it returns to the caller.
 const FLIGHT_HANDSHAKE: &str = "Flight/Handshake";
 
-/// Wraps a service in [`AccessService`].
+/// Wraps a service in `AccessService`.
 #[derive(Clone)]
 pub struct AccessLayer {
     pub access: Arc<Access>,

@@ -32,7 +32,7 @@ const PREFIX_BYTES: usize = 5;
 const STREAMING_METHODS: [&str; 6] =
     ["/Exchange", "/Follow", "/DoPut", "/DoExchange", "/Handshake", "/ServerReflectionInfo"];
 
-/// Wraps a service in [`MemoryService`].
+/// Wraps a service in `MemoryService`.
 #[derive(Clone)]
 pub struct MemoryLayer;
 

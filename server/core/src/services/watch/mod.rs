@@ -7,7 +7,7 @@
 //! ```
 //!
 //! **Invariant.** Memory is bounded whatever a client does: a subscription sends only within its window, and is ended
-//! when it could not send for [`STALL_MAX`]. The client then resumes from its position.
+//! when it could not send for `STALL_MAX`. The client then resumes from its position.
 
 mod client;
 mod dispatcher;
