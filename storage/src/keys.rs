@@ -5,7 +5,7 @@
 //! | `data` | keyspace u32 · placement key | [`Entry`](crate::Entry) |
 //! | `changes` | shard u64 · last seq u64 | a page of [`Change`](crate::changelog::Change)s |
 //! | `history` | keyspace u32 · tag 0 · escaped placement key · stamp u64 | the undo row of the write with that stamp |
-//! | `meta` | 1 · shard u64 | the applied position: [`AppliedState`](crate::cp_shard::Applied) |
+//! | `meta` | 1 · shard u64 | the applied position: [`AppliedState`](crate::cp_shard::AppliedState) |
 //! | `meta` | 2 · shard u64 | replicated scalars: last version, next seq, logged time, settings, rolling hash |
 //! | `meta` | 3 · shard u64 · expires_ms u64 · placement key | the expiry index (the value is its format alone) |
 //! | `meta` | 4 · shard u64 · client u128 | a client's ack watermark and last-seen time |

@@ -6,7 +6,7 @@
 //! unsafe recovery gives the state a position.
 //!
 //! A sealed snapshot names the children in its state, which overwrites the replica's own. So the install first moves
-//! the claim to a [`placeholder`] id, where a repeat after a crash finds it.
+//! the claim to a `placeholder` id, where a repeat after a crash finds it.
 //!
 //! **Invariant.** Kept rows are claimed by exactly one state, are never served, and no log is applied on top of them.
 //! After a rollback, an older release may serve them at level `local`.
