@@ -62,6 +62,7 @@ record() {
   mkdir -p "$local_dir"
   trap 'end_work' EXIT
   link_programs "$target/$host/release" kvd kvctl kvload
+  read_security
   write_configs
   sed -i 's/^databases = .*/databases = ["one", "carts"]/' "$local_dir"/node*.toml
   start_all
@@ -72,6 +73,7 @@ record() {
   end_work
   "$merge" merge --sparse --output "$target/counts.profdata" "$target"/counts/*.profraw
   "$merge" show --all-functions "$target/counts.profdata" | grep kvorum_consensus >/dev/null || die "no node wrote a profile"
+  rm -r "$local_dir"
   gzip -9 -n <"$target/counts.profdata" >"$PROFILE/counts.gz"
   echo "$(rustc --version) for $host" >"$PROFILE/compiler"
   say "$PROFILE is new: commit it"
@@ -83,18 +85,18 @@ end_work() {
   rm -f bin/kvd bin/kvctl bin/kvload
 }
 
-# Finds an llvm-profdata of the compiler's LLVM version.
+# Finds an llvm-profdata of the compiler's LLVM version, or installs one.
 find_merge() {
-  local tool
-  for tool in "$(rustc --print target-libdir)/../bin/llvm-profdata" "llvm-profdata-$1" llvm-profdata; do
+  local tool prefix="$CARGO_TARGET_DIR/llvm-$1"
+  for tool in "$(rustc --print target-libdir)/../bin/llvm-profdata" "llvm-profdata-$1" llvm-profdata \
+    "$prefix/bin/llvm-profdata"; do
     if have "$tool" && "$tool" merge --version | grep -q "LLVM version $1\."; then echo "$tool" && return; fi
   done
-  return 1
+  install_from_conda_forge "$prefix" "llvm-tools=$1" && echo "$prefix/bin/llvm-profdata"
 }
 
 # The training load: CP and AP, few and many clients, small and large values, transactions, HTTP, Redis and bulk loads.
 work() {
-  kvctl export >"$local_dir/flights.jsonl"
   bin/kvctl --endpoints "$(endpoints)" keyspace create one
   bin/kvctl --endpoints "$(endpoints)" keyspace create many --shard-by hash:16 --leaders spread
   bin/kvctl --endpoints "$(endpoints)" keyspace create together --shard-by hash:8 --leaders together
@@ -136,9 +138,22 @@ work() {
   for workload in hset lpush rate-limit; do
     load one resp "$workload" 50 --adapters "$(addresses "$PORT_REDIS")" --value-bytes 32
   done
-  bin/kvctl --endpoints "$(endpoints)" -k many import "$local_dir/flights.jsonl"
-  bin/kvctl --endpoints "$(endpoints)" -k many backup create "$local_dir/backup"
-  bin/kvctl --endpoints "$(endpoints)" -k many backup restore "$local_dir/backup" --as restored
+  bulk_work 100000
+}
+
+# ROWS of 1 KiB: enough that reads miss the row cache, and that the code for each row has weight in the profile.
+bulk_work() {
+  local admin=(bin/kvctl --endpoints "$(endpoints)")
+  "${admin[@]}" keyspace create bulk --shard-by hash:8
+  "${admin[@]}" keyspace create imported --shard-by hash:8
+  load bulk stream ycsb-b 64 --keys "$1" --value-bytes 1024 --distribution uniform
+  "${admin[@]}" -k bulk export "$local_dir/bulk.jsonl"
+  "${admin[@]}" -k imported import "$local_dir/bulk.jsonl"
+  # The sample's values are JSON, which an export encodes differently.
+  kvctl export "$local_dir/flights.jsonl"
+  "${admin[@]}" -k many import "$local_dir/flights.jsonl"
+  "${admin[@]}" -k bulk backup create "$local_dir/backup"
+  "${admin[@]}" -k bulk backup restore "$local_dir/backup" --as restored
 }
 
 # KEYSPACE DRIVER WORKLOAD CLIENTS, and more flags of kvload.
