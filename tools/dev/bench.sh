@@ -68,6 +68,8 @@ bench() {
       return
     fi
     bin/kvload suite "benches/suites/$suite.toml" --output "$local_dir/bench-$suite" "${document[@]}" "$@"
+    # Padding would be nearly a third of the page.
+    if [[ ${#document[@]} -gt 0 ]]; then sed -Ei '/^\|/{s/ +/ /g;s/-{4,}/---/g}' benches/results.md; fi
     if [[ $# -eq 0 ]]; then
       bin/kvload failover
       bin/kvload failover --silent
