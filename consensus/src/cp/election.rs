@@ -38,6 +38,9 @@ const DEFERRAL_TIMEOUTS: u32 = 2;
 /// The interval between campaigns when the leader is known to be gone.
 const EARLY_CAMPAIGN_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The delay between such campaigns of different replicas, by replica order.
+pub(super) const STAGGER: Duration = Duration::from_millis(50);
+
 /// The terms that such campaigns may use: one more than is needed, for a split vote.
 const EARLY_TERMS_MAX: u64 = 2;
 
@@ -135,7 +138,8 @@ impl ElectionTimer {
         {
             deadline = deadline.max(deferral.until);
         }
-        if let Some(campaigned_at) = self.campaigned_at {
+        // Early campaigns follow a released promise. Overdue timers would all fire in the group's next heartbeat slot.
+        if let Some(campaigned_at) = self.campaigned_at.max(core.lease.released_at()) {
             deadline = deadline.max(campaigned_at + self.timeout);
         }
         Some(deadline)
@@ -179,17 +183,32 @@ pub(crate) async fn campaign_until_elected(group: &Group, (term, previous): (u64
         if core.is_leading() || has_new_leader || group.is_stopped() || current_term >= term + EARLY_TERMS_MAX {
             return;
         }
-        let has_just_voted = match core.store.vote_write() {
-            VoteWrite::NotYet => false,
-            VoteWrite::Syncing => true,
-            VoteWrite::Synced { at, .. } => at.elapsed() < EARLY_CAMPAIGN_INTERVAL / 2,
+        let wait = match core.store.vote_write() {
+            VoteWrite::NotYet => Duration::ZERO,
+            VoteWrite::Syncing => EARLY_CAMPAIGN_INTERVAL,
+            VoteWrite::Synced { at, .. } => wait_after_vote(core).saturating_sub(at.elapsed()),
         };
-        if core.is_electable.load(Ordering::Relaxed) && !has_just_voted {
+        if !wait.is_zero() {
+            sleep(wait.min(EARLY_CAMPAIGN_INTERVAL)).await;
+            continue;
+        }
+        if core.is_electable.load(Ordering::Relaxed) {
             let core = Arc::clone(core);
             group.call_raft(|raft| async move { campaign(&core, &raft).await }).await;
         }
         sleep(EARLY_CAMPAIGN_INTERVAL).await;
     }
+}
+
+/// The time from a vote to the next early campaign. The candidates of a split vote have voted at the same moment, and
+/// would do so again after equal waits. So each leaves every voter with a lower id the time for a pre-vote.
+fn wait_after_vote(core: &GroupState) -> Duration {
+    let mut wait = EARLY_CAMPAIGN_INTERVAL;
+    let Some(membership) = core.with_metrics(|metrics| metrics.membership_config.clone()) else { return wait };
+    for voter in membership.voter_ids().filter(|voter| *voter < core.replica.0) {
+        wait += STAGGER + core.node_of(voter).map_or(Duration::ZERO, |node| core.context.peers.round_trip(node));
+    }
+    wait
 }
 
 /// Waits at most `wait_timeout` until this replica leads or stops, or follows a term and leader other than

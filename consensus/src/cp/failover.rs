@@ -9,14 +9,15 @@
 //!
 //! **Invariant.** A promise that a leader lease may rely on is kept, since neither a refusal nor silence is proof.
 
-use super::{election::campaign_until_elected, group::Group, types::Vote};
+use super::{
+    election::{STAGGER, campaign_until_elected},
+    group::Group,
+    types::Vote,
+};
 use kvorum_api::ReplicaId;
 use openraft::raft::TransferLeaderRequest;
 use std::{sync::atomic::Ordering, time::Duration};
 use tokio::time::sleep;
-
-/// The delay between the campaigns of a lost leader's followers, by replica order.
-const STAGGER: Duration = Duration::from_millis(50);
 
 /// The last appends of an exited leader may still renew the promise, so it is ended this often. The first campaign
 /// waits one interval for the other followers.
@@ -38,7 +39,7 @@ pub(crate) enum Evidence {
 pub(crate) async fn replace_leader(group: &Group, rank: u32, evidence: Evidence) {
     let lost = group.core.known_leader();
     if evidence == Evidence::Suspected {
-        // Without a promise its timer is due at once, and an unfit replica must not campaign ahead of the others.
+        // Without a promise its timer is due early, and an unfit replica must not campaign ahead of the others.
         let is_electable = group.core.is_electable.load(Ordering::Relaxed);
         // Only once, since a later append disproves the suspicion.
         if !is_electable || !release_promise(group, lost).await {

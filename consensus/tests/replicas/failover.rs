@@ -62,6 +62,49 @@ async fn silent_leader_is_replaced_within_a_second() {
     assert!(cluster.get(leader, SHARD, "k", ReadLevel::Linearizable).await.is_err(), "its value is outdated");
 }
 
+/// Makes campaigns that begin within 10 ms of each other split the vote.
+fn delay_votes(cluster: &TestCluster, [one, other]: [u64; 2]) {
+    let delay = Duration::from_millis(10);
+    cluster.network.delay(one, other, delay);
+    cluster.network.delay(other, one, delay);
+    cluster.network.delay_replies(MessageKind::PreVote, delay);
+}
+
+/// In one of the two orders, the follower that waits longer notices the failure earlier by just as much.
+#[tokio::test(start_paused = true)]
+async fn split_vote_is_not_repeated() {
+    let mut terms_used = Vec::new();
+    for first in 0..2 {
+        let (mut cluster, leader, mut followers) = active_group(false).await;
+        followers.sort_unstable();
+        let term = cluster.status(leader, SHARD).term;
+        delay_votes(&cluster, followers);
+        cluster.crash(leader).await;
+        cluster.network.refuse_connections(leader, &[followers[first]]);
+        sleep(Duration::from_millis(50)).await;
+        cluster.network.refuse_connections(leader, &[followers[1 - first]]);
+        let took = time_until_write(&cluster, followers).await;
+        assert!(took < cluster.timing.election_min, "{took:?}");
+        terms_used.push(cluster.status(followers[0], SHARD).term - term);
+    }
+    assert_eq!(terms_used.iter().max(), Some(&2), "{terms_used:?}");
+}
+
+/// The leader fails at each point between two heartbeat slots, in which all followers check their timers.
+#[tokio::test(start_paused = true)]
+async fn election_timers_do_not_split_an_early_vote() {
+    for offset_ms in (0..250).step_by(15) {
+        let (mut cluster, leader, followers) = active_group(false).await;
+        sleep(Duration::from_millis(offset_ms)).await;
+        let term = cluster.status(leader, SHARD).term;
+        delay_votes(&cluster, followers);
+        cluster.crash(leader).await;
+        cluster.network.refuse_connections(leader, &followers);
+        time_until_write(&cluster, followers).await;
+        assert_eq!(cluster.status(followers[0], SHARD).term, term + 1, "after {offset_ms} ms");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn silence_does_not_end_a_promise_that_a_lease_relies_on() {
     let (cluster, leader, followers) = active_group(true).await;

@@ -70,6 +70,8 @@ const UNAPPLIED_ENTRIES_MAX: u64 = 256;
 struct Promise {
     /// The time of the last message from a leader; `None` if there was none or the promise was ended.
     made_at: Option<Instant>,
+    /// When a promise was last ended early.
+    released_at: Option<Instant>,
     /// Appends that made the promise and are not answered yet. They may enable leases.
     open_appends: usize,
     /// The terms of the votes that were allowed and are not decided yet.
@@ -190,6 +192,11 @@ impl Lease {
         self.promise.lock().made_at
     }
 
+    /// When [`Lease::release_promise`] last succeeded.
+    pub(crate) fn released_at(&self) -> Option<Instant> {
+        self.promise.lock().released_at
+    }
+
     /// Ends the promise unless a lease may rely on it. Returns whether it did.
     pub(crate) fn release_promise(&self, core: &GroupState) -> bool {
         let mut promise = self.promise.lock();
@@ -197,6 +204,7 @@ impl Lease {
             promise.open_appends == 0 && (!may_support_lease(&core.store) || planted!("failover-ignores-lease"));
         if may_end {
             promise.made_at = None;
+            promise.released_at = Some(Instant::now());
         }
         may_end
     }
