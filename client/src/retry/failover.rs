@@ -42,19 +42,16 @@ pub(super) struct Failover<'a> {
 }
 
 impl Failover<'_> {
-    /// A call that has left the known leader on purpose must not be sent back to it.
-    fn may_lead(&self, shard_route: &ShardRoute) -> bool {
-        shard_route.leader.as_deref().is_none_or(|leader| leader == self.node)
-    }
-
-    /// Waits for `work`. Fails if `call` needs the leader, and the node is a silent leader that has been replaced.
+    /// Waits for `work`. Fails if `call` needs the leader, the node is silent, and another replica leads.
     pub(super) async fn race<C: Call, F: Future + Unpin>(&self, call: &C, mut work: F) -> Result<F::Output, Failure> {
         if let Ok(output) = timeout_at(self.since + SILENCE_MIN, &mut work).await {
             return Ok(output);
         }
         let needs_leader = route(self.inner, call) == Route::Leader && !needs_forwarding(self.inner, call);
+        // A call that has left the known leader on purpose must not be sent back to it.
+        let avoids_leader = |it: &ShardRoute| it.leader.is_some() && it.leader.as_ref() == call.avoided_node();
         let shard_route = match self.shard_route {
-            Some(it) if needs_leader && it.replicas.len() > 1 && self.may_lead(it) => it,
+            Some(it) if needs_leader && it.replicas.len() > 1 && !avoids_leader(it) => it,
             _ => return Ok(work.await),
         };
         let search = LeaderSearch { pool: &self.inner.pool, keyspace: call.keyspace(), shard_route, node: self.node };

@@ -1,8 +1,9 @@
 //! Failover from a silent leader against the fake cluster. No attempt times out before its call does.
 
-use crate::fake::{Fake, Fault};
+use crate::fake::{Fake, Fault, ScriptedError};
 use kvorum_client::{Client, Cp, Effect, Keyspace, Options, Routing, Transport};
 use std::time::Duration;
+use tonic::Code;
 
 const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -47,6 +48,17 @@ async fn write_that_a_silent_leader_applied_is_resent_to_its_successor_and_appli
         assert_eq!(fake.seen("increment").iter().map(|seen| seen.node).collect::<Vec<_>>(), [0, 2]);
     };
     tokio::join!(check(Transport::Stream), check(Transport::Unary));
+}
+
+/// The cached leader is a candidate when the call arrives, so it gives no hint. It then wins.
+#[tokio::test]
+async fn call_leaves_a_silent_node_that_is_not_the_cached_leader() {
+    let fake = Fake::start(3);
+    let orders = connect(&fake, Transport::Stream, Routing::Auto).await;
+    let details = [("effect", "none"), ("retry", "elsewhere")];
+    fake.fault(0, Fault::Refuse(ScriptedError::new(Code::FailedPrecondition, "NOT_LEADER", &details)));
+    fake.world.lock().frozen.extend([1, 2]);
+    assert_eq!(orders.increment("n", 1).await.unwrap().number, 1);
 }
 
 #[tokio::test]
