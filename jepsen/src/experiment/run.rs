@@ -211,9 +211,13 @@ pub async fn run(request: &Request, directory: RunDirectory) -> Result<RunData> 
     }
     clients.log.progress(&format!("healed, quiet for {} s", experiment.quiet.as_secs()));
     // Wait for the elections and reconnections that healing caused. The time this takes is reported separately.
-    failures.extend(clients.wait_until_stable(healed_ns).await);
+    let instability = clients.wait_until_stable(healed_ns).await;
     let quiet_ns = clients.log.now_ns();
-    clients.log.progress(&format!("calm after {} ms", (quiet_ns - healed_ns) / 1_000_000));
+    let state = if instability.is_some() { "still not calm" } else { "calm" };
+    clients.log.progress(&format!("{state} after {} ms", (quiet_ns - healed_ns) / 1_000_000));
+    if let Some(failure) = instability {
+        failures.push(with_baseline(failure, &Window::of(&clients.log.samples(), begun_ns, faults_from_ns)));
+    }
     sleep(experiment.quiet).await;
     let ended_ns = clients.log.now_ns();
 
@@ -243,6 +247,19 @@ pub async fn run(request: &Request, directory: RunDirectory) -> Result<RunData> 
         panics: cluster.nodes.iter().flat_map(|node| node.panics()).collect(),
         directory: path,
     })
+}
+
+/// Adds to a failure to recover that writes had failed before the first fault too, if they had.
+fn with_baseline(failure: String, warm_up: &Window) -> String {
+    let writes = warm_up.samples.iter().filter(|sample| sample.is_write).count();
+    let failed = warm_up.samples.iter().filter(|sample| sample.is_write && !sample.is_ok()).count();
+    if failed == 0 {
+        return failure;
+    }
+    format!(
+        "{failure}; the baseline had already failed, with {failed} of {writes} writes not acknowledged before any \
+         fault: look for overload, or for a bug that needs no fault"
+    )
 }
 
 fn events(experiment: &Experiment, seed: u64) -> Vec<Event> {
@@ -494,5 +511,19 @@ async fn client_loop(
         workload.step(&mut caller).await;
         // A delayed client does not catch up in a burst.
         next = (next + interval.mul_f64(caller.rng.random_range(0.5..1.5))).max(Instant::now());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_to_recover_names_a_failed_baseline() {
+        let write = |ended_ns, kind| Sample { invoked_ns: 0, ended_ns, kind, is_write: true, shard: None, slots: 1 };
+        let samples = [write(1, RecordKind::Ok), write(2, RecordKind::Info)];
+        let describe = |until_ns| with_baseline("unstable".to_owned(), &Window::of(&samples, 0, until_ns));
+        assert_eq!(describe(2), "unstable");
+        assert!(describe(3).starts_with("unstable; the baseline had already failed, with 1 of 2 writes"));
     }
 }
