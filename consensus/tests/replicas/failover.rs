@@ -1,7 +1,7 @@
 //! Tests of elections after a refused connection or silence.
 
 use crate::support::{SHARD, Setup, TestCluster, wait_until};
-use kvorum_api::ReadLevel;
+use kvorum_api::{NodeId, ReadLevel};
 use kvorum_consensus::{Lane, metadata::ClusterVersion, net::peers::MessageKind};
 use kvorum_storage::cp_shard::FEATURE_VERSION;
 use std::time::Duration;
@@ -103,6 +103,26 @@ async fn election_timers_do_not_split_an_early_vote() {
         time_until_write(&cluster, followers).await;
         assert_eq!(cluster.status(followers[0], SHARD).term, term + 1, "after {offset_ms} ms");
     }
+}
+
+/// As in a crash loop, the leader's node answers handshakes between refusals. Unfit followers have only their timers.
+#[tokio::test(start_paused = true)]
+async fn repeated_refusals_do_not_postpone_the_election_timer() {
+    let (cluster, leader, followers) = active_group(false).await;
+    let pre_votes = cluster.network.arrived(MessageKind::PreVote);
+    for follower in followers {
+        cluster.replica(follower, SHARD).group().unwrap().set_electable(false).await;
+        cluster.network.delay(leader, follower, Duration::from_secs(100));
+    }
+    wait_until("a follower campaigns", || {
+        for follower in followers {
+            if cluster.nodes[&follower].liveness().is_alive(NodeId(leader)) {
+                cluster.network.refuse_connections(leader, &[follower]);
+            }
+        }
+        cluster.network.arrived(MessageKind::PreVote) > pre_votes
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -192,7 +192,7 @@ impl Lease {
         self.promise.lock().made_at
     }
 
-    /// When [`Lease::release_promise`] last succeeded.
+    /// When a promise was last ended early. Only its first release counts, or repeated ones would starve the timer.
     pub(crate) fn released_at(&self) -> Option<Instant> {
         self.promise.lock().released_at
     }
@@ -202,8 +202,7 @@ impl Lease {
         let mut promise = self.promise.lock();
         let may_end =
             promise.open_appends == 0 && (!may_support_lease(&core.store) || planted!("failover-ignores-lease"));
-        if may_end {
-            promise.made_at = None;
+        if may_end && promise.made_at.take().is_some() {
             promise.released_at = Some(Instant::now());
         }
         may_end
