@@ -48,10 +48,8 @@ impl Failover<'_> {
             return Ok(output);
         }
         let needs_leader = route(self.inner, call) == Route::Leader && !needs_forwarding(self.inner, call);
-        // A call that has left the known leader on purpose must not be sent back to it.
-        let avoids_leader = |it: &ShardRoute| it.leader.is_some() && it.leader.as_ref() == call.avoided_node();
         let shard_route = match self.shard_route {
-            Some(it) if needs_leader && it.replicas.len() > 1 && !avoids_leader(it) => it,
+            Some(it) if needs_leader && it.replicas.len() > 1 => it,
             _ => return Ok(work.await),
         };
         let search = LeaderSearch { pool: &self.inner.pool, keyspace: call.keyspace(), shard_route, node: self.node };
