@@ -1,6 +1,6 @@
 //! The keys on which this node's transactions have lately lost a conflict.
 //!
-//! Nodes that write one key would each lose two logged attempts before they reserve it. For a while after a conflict
+//! Nodes that write one key would each lose a logged attempt before they reserve it. For a while after a conflict
 //! they reserve first, and so take turns at one log entry each.
 
 use super::view::Key;

@@ -47,6 +47,31 @@ fn integer(reply: &str) -> u64 {
     reply.strip_prefix(':').and_then(|digits| digits.parse().ok()).unwrap_or_else(|| panic!("{reply} is no count"))
 }
 
+/// Later commands on its key reserve first, and would all overtake an attempt that does not.
+#[tokio::test]
+async fn script_reserves_its_keys_after_every_conflict() {
+    const RUNS: &str = "kv_server_redis_script_runs_total";
+    const APPEND: &str = "for i = 1, 100000 do end return redis.call('append', KEYS[1], 'x')";
+    let cluster = super::start(1).await;
+    let node = &cluster.nodes[0];
+    let mut redis = Redis::connect(node, 0);
+    let mut writer = Redis::connect(node, 0);
+    writer.wait_for("SET hot x", "+OK");
+    expect(&mut redis, APPEND, "1 hot", ":2");
+    let race = || {
+        let before = metric(node, RUNS);
+        redis.send(eval_request(APPEND, "1 hot"));
+        for _ in 0..3 {
+            writer.expect("SET hot x", "+OK");
+        }
+        assert!(redis.read().starts_with(':'));
+        let runs = metric(node, RUNS) - before;
+        std::future::ready(if runs > 1 { Some(runs - 1) } else { None })
+    };
+    let conflicts = wait_until("a conflict", race).await;
+    assert!(metric(node, "kv_server_requests_total{op=\"reserve\",outcome=\"ok\"}") >= conflicts);
+}
+
 #[tokio::test]
 async fn script_is_one_transaction() {
     // A busy machine must not turn into an error reply.

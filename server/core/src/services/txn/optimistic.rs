@@ -1,16 +1,12 @@
 //! Optimistic transactions that the node runs for a client: it repeats them after a conflict, and reserves the keys of
-//! one that keeps losing.
+//! one that has lost.
 
 use super::{TxnCall, TxnOperation};
 use bytes::Bytes;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// One conflict is often the last, because the next attempt may find nothing to write.
-const CONFLICTS_BEFORE_RESERVING: u32 = 2;
 const BACKOFF_STEP: Duration = Duration::from_millis(2);
-/// The longest that the first attempt waits for a reservation, which it can do without.
-const FIRST_RESERVATION_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// How one attempt ended.
 pub enum Attempt<T> {
@@ -37,19 +33,21 @@ pub trait Optimistic {
 
 /// Repeats a transaction until it commits. Returns `None` if every attempt within `timeout` lost a conflict.
 ///
-/// An attempt holds no lock while it reads, so a slow one could lose to fast writers for ever. After the second
-/// conflict each attempt therefore begins by reserving the keys that the last one used, which holds other writers back
-/// until it commits. A transaction whose keys are known to be contended reserves them before its first attempt. A
-/// reservation only saves attempts: the commit checks every read with or without one.
+/// An attempt holds no lock while it reads, so a slow one could lose to fast writers for ever. After a conflict each
+/// attempt therefore begins by reserving the keys that the last one used, which holds other writers back until it
+/// commits. A transaction whose keys are known to be contended reserves them before its first attempt. Among those, an
+/// attempt without a reservation is almost sure to lose: its commit waits for the holders, which change what it read.
+/// A reservation only saves attempts: the commit checks every read with or without one.
 pub async fn run<T: Optimistic>(transaction: &mut T, timeout: Duration) -> Option<T::Output> {
     let deadline = Instant::now() + timeout;
     let mut reservation = None;
     let contended = transaction.contended_keys();
     if !contended.is_empty() {
-        let call = TxnCall { timeout: Some(timeout.min(FIRST_RESERVATION_WAIT_MAX)), ..transaction.call() };
+        // Giving up costs its place in the queue. But the attempt may not need the key that is held, so it keeps time.
+        let call = TxnCall { timeout: Some(timeout / 2), ..transaction.call() };
         reservation = Box::pin(call.reserve(contended)).await.ok();
     }
-    let mut conflicts = 0;
+    let mut conflicts: u32 = 0;
     loop {
         let attempt = transaction.attempt(&mut reservation).await;
         release(&transaction.call(), &mut reservation).await;
@@ -57,17 +55,17 @@ pub async fn run<T: Optimistic>(transaction: &mut T, timeout: Duration) -> Optio
             Attempt::Done(output) => return Some(output),
             Attempt::Conflict(keys) => keys,
         };
-        conflicts += 1;
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
             return None;
         }
-        if conflicts >= CONFLICTS_BEFORE_RESERVING {
-            sleep(BACKOFF_STEP * (conflicts - CONFLICTS_BEFORE_RESERVING)).await;
-            // A caller that may not write all of the keys gets no reservation, and goes on without one.
-            let call = TxnCall { timeout: Some(left), ..transaction.call() };
-            reservation = Box::pin(call.reserve(keys)).await.ok();
+        if conflicts > 0 {
+            sleep(BACKOFF_STEP * conflicts).await;
         }
+        conflicts += 1;
+        // A caller that may not write all of the keys gets no reservation, and goes on without one.
+        let call = TxnCall { timeout: Some(left), ..transaction.call() };
+        reservation = Box::pin(call.reserve(keys)).await.ok();
     }
 }
 
