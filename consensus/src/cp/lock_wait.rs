@@ -146,6 +146,9 @@ impl Place<'_> {
     fn try_claim(&self, shard: &CpShard, reservation: Option<TxnId>, claim: Claim) -> Option<Release> {
         let mut waiters = self.queue.waiters.lock();
         if let Some(blocker) = self.blocker(&waiters, shard, reservation) {
+            if let Some(own) = reservation {
+                self.queue.reservations.yield_to_older(own, &waiters[&self.ticket].footprint);
+            }
             return Some(blocker);
         }
         let waiter = waiters.get_mut(&self.ticket).expect("a place is in the queue until it is dropped");

@@ -79,6 +79,15 @@ impl Reservations {
         None
     }
 
+    /// Ends `own` if its holder needs a key of an older reservation, whose holder may be waiting for `own`. Every cycle
+    /// of waiting holders has such a member, so they cannot deadlock within a shard.
+    pub(super) fn yield_to_older(&self, own: TxnId, needed: &Footprint) {
+        let mut held = self.live();
+        if held.range(..own).any(|(_, older)| older.footprint.conflicts_with(needed)) {
+            held.remove(&own);
+        }
+    }
+
     /// Each reservation with its age in milliseconds.
     pub(crate) fn list(&self) -> Vec<(Pending, u64)> {
         let mut listed = Vec::new();

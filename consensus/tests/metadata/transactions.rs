@@ -114,6 +114,21 @@ async fn reservation_holds_back_writers_without_a_log_entry() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn holders_that_need_each_others_keys_commit_oldest_first() {
+    let (cluster, [keyspace]) = with_keyspaces().await;
+    let transactions = cluster.nodes[&1].transactions();
+    let older = transactions.reserve(vec![(keyspace.id, Action::Get("a".into()))], TIMEOUT).await.unwrap();
+    let younger = transactions.reserve(vec![(keyspace.id, Action::Get("b".into()))], TIMEOUT).await.unwrap();
+    let write_both = |reservation| {
+        let actions = vec![(keyspace.id, write("a")), (keyspace.id, write("b"))];
+        let request = Request { actions, reservation: Some(reservation), ..Request::default() };
+        Box::pin(transactions.transact(request, TIMEOUT))
+    };
+    let (first, second) = tokio::join!(write_both(older), write_both(younger));
+    assert!(first.unwrap().version.unwrap() < second.unwrap().version.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
 async fn reservation_lasts_while_it_is_renewed() {
     let (cluster, [keyspace]) = with_keyspaces().await;
     let replica = cluster.replica(cluster.wait_for_leader(keyspace.shard).await, keyspace.shard);
