@@ -23,7 +23,6 @@ mod options;
 mod salvage;
 mod snapshot;
 mod verify;
-mod write_batch;
 
 pub use options::RocksOptions;
 
@@ -35,11 +34,10 @@ use bytes::Bytes;
 use database::Database;
 use ingest::{RocksIngestWriter, StageDirectory};
 use options::Tuning;
-use rocksdb::{ErrorKind, ReadOptions, ReadTier, properties};
+use rocksdb::{ErrorKind, ReadOptions, ReadTier, WriteBatch, properties};
 use salvage::Databases;
 use snapshot::RocksView;
 use std::{path::Path, sync::Arc};
-use write_batch::WriteBatch;
 
 /// Per-row overhead in a write batch: kind, column family, lengths.
 const ROW_OVERHEAD_BYTES: usize = 12;
@@ -83,7 +81,7 @@ impl RocksEngine {
         database.get(column, key, options).map_err(|error| database.read_error(column, key, &error))
     }
 
-    /// A write empties its batch, so `build` is called again for each attempt. `edits` must have its range deletes.
+    /// RocksDB consumes a batch, so `build` is called again for each attempt. `edits` must have its range deletes.
     fn write_batch(&self, edits: &[Edit], build: impl Fn(&Database) -> WriteBatch) -> Result<(), StorageError> {
         self.databases.health.run(|| self.databases.change(edits, |database| database.write(build(database))))
     }
@@ -169,15 +167,15 @@ impl Engine for RocksEngine {
     fn write_edits(&self, edits: &[Edit]) -> Result<(), StorageError> {
         let bytes = edits.iter().map(|edit| edit.bytes() + ROW_OVERHEAD_BYTES).sum();
         self.write_batch(edits, |database| {
-            let mut rows = database.batch(bytes);
+            let mut rows = WriteBatch::with_capacity_bytes(bytes);
             for edit in edits {
                 match edit {
                     Edit::Put(column, key, value) | Edit::PutNew(column, key, value) => {
-                        rows.put(database.handle(*column), key, value);
+                        rows.put_cf(database.handle(*column), key, value);
                     }
-                    Edit::Delete(column, key) => rows.delete(database.handle(*column), key),
+                    Edit::Delete(column, key) => rows.delete_cf(database.handle(*column), key),
                     Edit::DeleteRange(column, start, end) => {
-                        rows.delete_range(database.handle(*column), start, end);
+                        rows.delete_range_cf(database.handle(*column), start, end);
                     }
                 }
             }
@@ -189,12 +187,12 @@ impl Engine for RocksEngine {
         let bytes =
             rows.iter().map(|(_, key, value)| key.len() + value.map_or(0, Bytes::len) + ROW_OVERHEAD_BYTES).sum();
         self.write_batch(&[], |database| {
-            let mut batch = database.batch(bytes);
+            let mut batch = WriteBatch::with_capacity_bytes(bytes);
             for (column, key, value) in rows {
                 let column = database.handle(*column);
                 match value {
-                    Some(value) => batch.put(column, key, value),
-                    None => batch.delete(column, key),
+                    Some(value) => batch.put_cf(column, key, value),
+                    None => batch.delete_cf(column, key),
                 }
             }
             batch

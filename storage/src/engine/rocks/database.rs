@@ -4,12 +4,13 @@ use super::{
     error::{self, Health, engine_error},
     ffi,
     options::Tuning,
-    write_batch::WriteBatch,
 };
 use crate::{engine::ColumnFamily, error::StorageError};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use rocksdb::{BoundColumnFamily, DB, FlushOptions, IngestExternalFileOptions, ReadOptions, properties};
+use rocksdb::{
+    BoundColumnFamily, DB, FlushOptions, IngestExternalFileOptions, ReadOptions, WriteBatch, WriteOptions, properties,
+};
 use self_cell::self_cell;
 use std::{
     path::{Path, PathBuf},
@@ -68,9 +69,7 @@ impl Damage {
 
 pub(super) struct Database {
     inner: WithHandles,
-    /// The last batch, emptied. The allocator maps a large one anew, which costs a page fault for each page written.
-    spare_batch: Mutex<Option<WriteBatch>>,
-    spare_batch_bytes_max: usize,
+    write: WriteOptions,
     pub(super) damage: Arc<Damage>,
 }
 
@@ -85,8 +84,9 @@ impl Database {
             ColumnFamily::ALL
                 .map(|column| db.cf_handle(column.name()).expect("every column was opened with the database"))
         });
-        let spare_batch_bytes_max = tuning.spare_batch_bytes_max();
-        let database = Arc::new(Database { inner, spare_batch: Mutex::default(), spare_batch_bytes_max, damage });
+        let mut write = WriteOptions::default();
+        write.disable_wal(true);
+        let database = Arc::new(Database { inner, write, damage });
         database.damage.database.get_or_init(|| Arc::downgrade(&database));
         Ok(database)
     }
@@ -109,29 +109,14 @@ impl Database {
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     }
 
-    /// An empty batch with room for `bytes`.
-    pub(super) fn batch(&self, bytes: usize) -> WriteBatch {
-        let spare = self.spare_batch.lock().take();
-        match spare {
-            Some(batch) if batch.reserved_bytes() >= bytes => batch,
-            // Rounded up, so that a slightly larger batch fits too.
-            Some(_) | None => WriteBatch::new(bytes.next_power_of_two()),
-        }
-    }
-
-    pub(super) fn write(&self, mut batch: WriteBatch) -> Result<(), StorageError> {
-        batch.drain_into(self.db())?;
-        if batch.reserved_bytes() <= self.spare_batch_bytes_max {
-            *self.spare_batch.lock() = Some(batch);
-        }
-        Ok(())
+    pub(super) fn write(&self, batch: WriteBatch) -> Result<(), StorageError> {
+        self.db().write_opt(batch, &self.write).map_err(|error| engine_error("write", &error))
     }
 
     pub(super) fn flush(&self) -> Result<(), StorageError> {
-        *self.spare_batch.lock() = None;
         // A stopped database refuses this empty write at once. It would queue a flush and spend a second on failing it,
         // and it resumes only when that queue is empty.
-        WriteBatch::new(0).drain_into(self.db())?;
+        self.write(WriteBatch::default())?;
         let handles = ColumnFamily::ALL.map(|column| self.handle(column));
         self.db().flush_cfs_opt(&handles, &FlushOptions::default()).map_err(|error| engine_error("flush", &error))
     }
@@ -167,31 +152,5 @@ impl Database {
     pub(super) fn is_stalled(&self) -> bool {
         let is_set = |property| self.db().property_int_value(property).ok().flatten().unwrap_or_default() != 0;
         is_set(properties::IS_WRITE_STOPPED) || is_set(properties::ACTUAL_DELAYED_WRITE_RATE)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::engine::rocks::RocksOptions;
-
-    #[test]
-    fn batch_is_reused_empty_within_its_limit_until_a_flush() {
-        let directory = tempfile::tempdir().unwrap();
-        let tuning = Tuning::new(&RocksOptions::default());
-        let database = Database::open(directory.path(), &tuning, &Arc::default()).unwrap();
-        let mut batch = database.batch(1000);
-        batch.put(database.handle(ColumnFamily::Data), b"k", b"v");
-        database.write(batch).unwrap();
-
-        let reused = database.batch(1);
-        assert_eq!(reused.reserved_bytes(), 1024);
-        database.write(reused).unwrap();
-        assert_eq!(database.db().latest_sequence_number(), 1, "the put is written once");
-
-        database.flush().unwrap();
-        assert_eq!(database.batch(1).reserved_bytes(), 1);
-        database.write(database.batch(tuning.spare_batch_bytes_max() + 1)).unwrap();
-        assert_eq!(database.batch(1).reserved_bytes(), 1);
     }
 }

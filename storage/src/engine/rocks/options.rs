@@ -81,11 +81,6 @@ impl Tuning {
         self.options.stage_file_bytes
     }
 
-    /// The largest write batch whose memory is kept for the next one.
-    pub(super) fn spare_batch_bytes_max(&self) -> usize {
-        self.options.memory_bytes / 8
-    }
-
     /// Options of the database as a whole.
     pub(super) fn database(&self) -> Options {
         let mut options = Options::default();

@@ -19,7 +19,6 @@ use super::{
     layout,
     options::Tuning,
     verify,
-    write_batch::WriteBatch,
 };
 use crate::{
     engine::{
@@ -31,7 +30,7 @@ use crate::{
 use arc_swap::ArcSwap;
 use kvorum_api::text;
 use parking_lot::Mutex;
-use rocksdb::{DBRawIterator, ReadOptions, properties};
+use rocksdb::{DBRawIterator, ReadOptions, WriteBatch, properties};
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
@@ -191,14 +190,14 @@ impl Salvage {
     fn step(&mut self, database: &Database) -> Result<Option<usize>, StorageError> {
         let Some((column, range)) = self.pending.0.first().cloned() else { return Ok(None) };
         let mut rows = seek(database, column, &range);
-        let mut batch = WriteBatch::new(0);
+        let mut batch = WriteBatch::default();
         let mut unread = range.clone();
         let mut bytes = 0;
         while bytes < STEP_BYTES
             && let Some((key, value)) = rows.item()
         {
             if let Some(copy) = &self.copy {
-                batch.put(copy.handle(column), key, value);
+                batch.put_cf(copy.handle(column), key, value);
             }
             bytes += key.len() + value.len();
             unread.start = [key, &[0]].concat();
