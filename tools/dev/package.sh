@@ -109,9 +109,9 @@ package_check() {
     rm -rf "$work/run" && mkdir "$work/run"
     cp -a "$work/debian" "$work/run/root"
     tar -xzf "$built"/*.tar.gz -C "$work/run" --strip-components=2 --wildcards '*/bin/kvd'
-    foreign_libraries "$work/run/kvd" | xargs -r cp -L --parents -t "$work/run/root"
-    # Those libraries may lie in root's home, and the programs run as another user.
-    chmod a+x "$work/run/root/root"
+    # Not to their own paths: those may lie in a home directory, which the service cannot see.
+    foreign_libraries "$work/run/kvd" | xargs -r cp -L -t "$work/run/root/usr/local/lib"
+    ldconfig -r "$work/run/root"
     if [[ "$part" == chart ]]; then
       git archive --prefix=released/ "${RELEASES[-1]}" deploy/helm | tar -x -C "$work/run" ||
         die "this clone lacks commit ${RELEASES[-1]}: run git fetch --unshallow"
