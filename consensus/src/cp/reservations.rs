@@ -31,7 +31,9 @@ struct Reservation {
     footprint: Footprint,
     taken: Instant,
     renewed: Instant,
-    /// Dropped with the reservation, which wakes those who wait for it.
+    /// The holders of older reservations may pass it.
+    has_yielded: bool,
+    /// Wakes those who wait for the reservation, when it yields or is dropped.
     signal: watch::Sender<()>,
 }
 
@@ -39,7 +41,8 @@ impl Reservations {
     pub(super) fn insert(&self, id: TxnId, footprint: Footprint) {
         let now = Instant::now();
         let mut held = self.held.lock();
-        held.insert(id, Reservation { footprint, taken: now, renewed: now, signal: watch::Sender::new(()) });
+        let signal = watch::Sender::new(());
+        held.insert(id, Reservation { footprint, taken: now, renewed: now, has_yielded: false, signal });
         self.may_have_any.store(true, Ordering::SeqCst);
     }
 
@@ -66,25 +69,33 @@ impl Reservations {
         self.may_have_any.load(Ordering::SeqCst)
     }
 
-    /// The oldest reservation that conflicts with `footprint`, other than `own`.
+    /// The oldest reservation that conflicts with `footprint`, other than `own` and those that have yielded to it.
     pub(super) fn blocker(&self, footprint: &Footprint, own: Option<TxnId>) -> Option<Release> {
         if !self.may_have_any() {
             return None;
         }
         for (id, reservation) in self.live().iter() {
-            if Some(*id) != own && reservation.footprint.conflicts_with(footprint) {
+            let may_pass = own.is_some_and(|own| own == *id || (own < *id && reservation.has_yielded));
+            if !may_pass && reservation.footprint.conflicts_with(footprint) {
                 return Some(Release::of(&reservation.signal));
             }
         }
         None
     }
 
-    /// Ends `own` if its holder needs a key of an older reservation, whose holder may be waiting for `own`. Every cycle
-    /// of waiting holders has such a member, so they cannot deadlock within a shard.
+    /// Lets older holders pass `own` if its holder needs a key of one, who may be waiting for `own`. The youngest in a
+    /// cycle of waiting holders yields so, and they cannot deadlock within a shard.
+    ///
+    /// It still holds back all others. One that took its keys here could deadlock with its reservation in another shard.
     pub(super) fn yield_to_older(&self, own: TxnId, needed: &Footprint) {
         let mut held = self.live();
-        if held.range(..own).any(|(_, older)| older.footprint.conflicts_with(needed)) {
-            held.remove(&own);
+        let needs_older = held.range(..own).any(|(_, older)| older.footprint.conflicts_with(needed));
+        if needs_older
+            && let Some(reservation) = held.get_mut(&own)
+            && !reservation.has_yielded
+        {
+            reservation.has_yielded = true;
+            reservation.signal.send_replace(());
         }
     }
 

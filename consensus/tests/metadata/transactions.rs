@@ -128,6 +128,30 @@ async fn holders_that_need_each_others_keys_commit_oldest_first() {
     assert!(first.unwrap().version.unwrap() < second.unwrap().version.unwrap());
 }
 
+/// A request that took the yielded key would wait for the holder in the second shard, and block it in the first.
+#[tokio::test(start_paused = true)]
+async fn reservation_yields_only_to_older_holders() {
+    let (cluster, [first, second]) = with_keyspaces().await;
+    let transactions = cluster.nodes[&1].transactions();
+    let older = transactions.reserve(vec![(first.id, Action::Get("a".into()))], TIMEOUT).await.unwrap();
+    let both_shards = || vec![(first.id, Action::Get("b".into())), (second.id, Action::Get("c".into()))];
+    let younger = transactions.reserve(both_shards(), TIMEOUT).await.unwrap();
+    let commit = async {
+        sleep(Duration::from_millis(50)).await;
+        let actions = vec![(first.id, write("a")), (first.id, write("b")), (second.id, write("c"))];
+        transactions.transact(Request { actions, reservation: Some(younger), ..Request::default() }, TIMEOUT).await
+    };
+    let commit_older = async {
+        sleep(Duration::from_millis(100)).await;
+        let actions = vec![(first.id, write("a"))];
+        transactions.transact(Request { actions, reservation: Some(older), ..Request::default() }, TIMEOUT).await
+    };
+    let queued = transactions.reserve(both_shards(), TIMEOUT);
+    let (queued, younger, older) = tokio::join!(Box::pin(queued), Box::pin(commit), Box::pin(commit_older));
+    assert!(older.unwrap().version.unwrap() < younger.unwrap().version.unwrap());
+    queued.unwrap();
+}
+
 #[tokio::test(start_paused = true)]
 async fn reservation_lasts_while_it_is_renewed() {
     let (cluster, [keyspace]) = with_keyspaces().await;
