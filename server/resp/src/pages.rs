@@ -10,7 +10,7 @@ use super::{
 use bytes::Bytes;
 use kvorum_api::{ReadLevel, Version, collection::PageId};
 use kvorum_server_core::services::{pages::PageRequest, txn::TxnCall};
-use std::{slice, time::Duration};
+use std::{collections::BTreeSet, slice, time::Duration};
 use tokio::{
     sync::OwnedSemaphorePermit,
     task::yield_now,
@@ -23,8 +23,6 @@ const DECODED_ELEMENT_BYTES: u64 = 48;
 /// An attempt with more is large, and a node runs only `LARGE_READS_MAX` of them at once.
 const SMALL_BYTES_MAX: u64 = 8 << 20;
 pub const LARGE_READS_MAX: usize = 2;
-/// A reservation that is not renewed lasts two seconds.
-const RENEW_INTERVAL: Duration = Duration::from_millis(250);
 /// How long an attempt that uses collections may take.
 const TIME_MAX: Duration = Duration::from_secs(60);
 /// After this long, it lets other tasks run.
@@ -40,42 +38,44 @@ const BUSY: Error = Error::coded(Code::TryAgain, "other reads of large collectio
 pub struct PageReads {
     /// Every page so far.
     pub fetched: PageMap,
-    /// The collection whose change has ended the attempt.
-    pub changed: Option<Key>,
+    /// The collections whose pages it has asked for.
+    pub collections: BTreeSet<Key>,
+    /// Whether a change of one of them has ended the attempt.
+    pub has_conflict: bool,
     bytes: u64,
     large_read: Option<OwnedSemaphorePermit>,
     started: Instant,
     yielded: Instant,
-    renewed: Instant,
 }
 
 impl PageReads {
     pub fn new() -> Self {
         let now = Instant::now();
-        let fetched = PageMap::new();
-        PageReads { fetched, changed: None, bytes: 0, large_read: None, started: now, yielded: now, renewed: now }
+        PageReads {
+            fetched: PageMap::new(),
+            collections: BTreeSet::new(),
+            has_conflict: false,
+            bytes: 0,
+            large_read: None,
+            started: now,
+            yielded: now,
+        }
     }
 
     /// Fetches pages of the collections in `stored`, and returns them.
-    pub async fn fetch(
-        &mut self,
-        store: &mut Store,
-        stored: &Entries,
-        wanted: MissingPages,
-        reservation: Option<&Bytes>,
-    ) -> Result<PageMap> {
+    pub async fn fetch(&mut self, store: &mut Store, stored: &Entries, wanted: MissingPages) -> Result<PageMap> {
         let mut added = PageMap::new();
         for (key, ids) in wanted {
             let entry = stored.get(&key).and_then(Option::as_ref).expect("a page is named by a fetched row");
             let descriptor = entry.descriptor().expect("a page is named by a collection");
             let paging = descriptor.paging.expect("a page is named by a large collection");
+            self.collections.insert(key.clone());
             let ids = Vec::from_iter(ids);
             let mut rest = &ids[..];
             while !rest.is_empty() {
-                self.renew(store, reservation).await;
                 let mut bytes = 0;
                 for page in read(store, &key, paging.generation, rest).await? {
-                    let Some(page) = page else { return Err(self.explain_loss(store, key, entry.version).await) };
+                    let Some(page) = page else { return Err(self.explain_loss(store, &key, entry.version).await) };
                     bytes += page.len() as u64;
                     added.insert((paging.generation, rest[0]), page);
                     rest = &rest[1..];
@@ -89,28 +89,15 @@ impl PageReads {
     }
 
     /// Called between the steps of an attempt: lets other tasks run now and then, and ends it at its time limit.
-    pub async fn pace(&mut self, store: &Store, reservation: Option<&Bytes>) -> Result<()> {
+    pub async fn pace(&mut self) -> Result<()> {
         if self.yielded.elapsed() > SLICE_TIME_MAX {
             if self.started.elapsed() > TIME_MAX {
                 return Err(TOO_SLOW);
             }
             yield_now().await;
-            self.renew(store, reservation).await;
             self.yielded = Instant::now();
         }
         Ok(())
-    }
-
-    /// Keeps the reservation of a slow attempt alive.
-    async fn renew(&mut self, store: &Store, reservation: Option<&Bytes>) {
-        if let Some(token) = reservation
-            && self.renewed.elapsed() >= RENEW_INTERVAL
-        {
-            // Without its reservation, the attempt may only lose one more conflict.
-            let call = TxnCall::new(&store.server.frontend, &store.caller);
-            drop(Box::pin(call.renew(token.clone())).await);
-            self.renewed = Instant::now();
-        }
     }
 
     async fn charge(&mut self, store: &Store, bytes: u64) -> Result<()> {
@@ -126,14 +113,13 @@ impl PageReads {
     }
 
     /// Why the leader lacks a page of the row with this version.
-    async fn explain_loss(&mut self, store: &mut Store, key: Key, version: Version) -> Error {
-        let (db, name) = &key;
+    async fn explain_loss(&mut self, store: &mut Store, (db, name): &Key, version: Version) -> Error {
         let current = match store.read_each(*db, slice::from_ref(name), Some(ReadLevel::Linearizable)).await {
             Ok(mut entries) => entries.remove(0),
             Err(error) => return error.without_effect(),
         };
         if current.is_none_or(|entry| entry.version != version) {
-            self.changed = Some(key);
+            self.has_conflict = true;
             return CHANGED;
         }
         tracing::error!(keyspace = %store.server.databases[*db], ?version, "a collection lacks one of its pages");

@@ -4,6 +4,7 @@
 //! are evaluated on a snapshot.
 
 use super::{
+    Server,
     commands::{Command, Shortcut},
     evaluation::{Evaluation, Replies, edits_in_place, has_expiry, needs_time, run_pure, version_of},
     forward,
@@ -24,6 +25,7 @@ use kvorum_api::{
 };
 use kvorum_consensus::txn::{Note, yield_if_large};
 use kvorum_server_core::{
+    access::Caller,
     frontend::KeyRange,
     services::txn::{
         Step, TxnCall, TxnOperation, check_count,
@@ -32,9 +34,14 @@ use kvorum_server_core::{
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
     sync::Arc,
+    time::Duration,
 };
-use tokio::time::timeout_at;
+use tokio::time::{sleep, timeout_at};
+
+/// A reservation that is not renewed lasts two seconds.
+const RENEW_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What `WATCH` found.
 #[derive(Clone, Copy, Debug)]
@@ -103,14 +110,36 @@ impl Optimistic for Transaction<'_> {
 
     async fn attempt(&mut self, reservation: &mut Option<Bytes>) -> Attempt<Self::Output> {
         let mut pages = PageReads::new();
-        match self.read_and_commit(&mut pages, reservation).await {
+        let result = match reservation.clone() {
+            None => self.read_and_commit(&mut pages, reservation).await,
+            Some(token) => {
+                let renewals = keep_renewing(self.store.server.clone(), self.store.new_caller(), token);
+                tokio::select! {
+                    biased;
+                    result = self.read_and_commit(&mut pages, reservation) => result,
+                    never = Box::pin(renewals) => match never {},
+                }
+            }
+        };
+        match result {
             Ok(Attempt::Done(execution)) => Attempt::Done(Ok(execution)),
             Ok(Attempt::Conflict(keys)) => Attempt::Conflict(keys),
-            Err(error) => match pages.changed {
-                Some((db, key)) => Attempt::Conflict(vec![self.store.operation(db, Step::Get(key))]),
-                None => Attempt::Done(Err(error)),
-            },
+            // With only the collection that has changed, attempts could lose to the writers of two in turn.
+            Err(_) if pages.has_conflict => {
+                let reads = pages.collections.into_iter().map(|(db, key)| self.store.operation(db, Step::Get(key)));
+                Attempt::Conflict(reads.collect())
+            }
+            Err(error) => Attempt::Done(Err(error)),
         }
+    }
+}
+
+/// Keeps the reservation of a slow attempt alive, until it is dropped.
+async fn keep_renewing(server: Arc<Server>, caller: Arc<Caller>, token: Bytes) -> Infallible {
+    loop {
+        sleep(RENEW_INTERVAL).await;
+        // Without its reservation, the attempt may only lose one more conflict.
+        drop(TxnCall::new(&server.frontend, &caller).renew(token.clone()).await);
     }
 }
 
@@ -232,7 +261,7 @@ impl Transaction<'_> {
         let mut is_local = false;
         loop {
             yield_if_large(self.commands.len().max(stored.len())).await;
-            let evaluation = self.evaluate(&stored, pages, reservation.as_ref()).await?;
+            let evaluation = self.evaluate(&stored, pages).await?;
             yield_if_large(self.commands.len().max(evaluation.reads.len())).await;
             let mut level = self.check_keyspaces(&evaluation, may_write).await?;
             if reservation.is_some() {
@@ -354,12 +383,7 @@ impl Transaction<'_> {
     }
 
     /// One pass over the commands. One that lacks a page is repeated on its own, so that a pass takes linear time.
-    async fn evaluate(
-        &mut self,
-        stored: &Entries,
-        pages: &mut PageReads,
-        reservation: Option<&Bytes>,
-    ) -> Result<Evaluation> {
+    async fn evaluate(&mut self, stored: &Entries, pages: &mut PageReads) -> Result<Evaluation> {
         let commands = self.commands;
         self.store.check_time(|| {
             let has_expiry = has_expiry(stored);
@@ -393,12 +417,12 @@ impl Transaction<'_> {
                     // The whole pass is repeated.
                     break reply;
                 }
-                pages.pace(self.store, reservation).await?;
-                view.add_pages(Box::pin(pages.fetch(self.store, stored, wanted, reservation)).await?);
+                pages.pace().await?;
+                view.add_pages(Box::pin(pages.fetch(self.store, stored, wanted)).await?);
             };
             replies.add(&mut view, command, reply)?;
             if view.collection_kind.is_some() {
-                pages.pace(self.store, reservation).await?;
+                pages.pace().await?;
             }
         }
         let mut evaluation = Evaluation::new(view, replies);

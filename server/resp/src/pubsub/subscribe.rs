@@ -88,7 +88,7 @@ impl Subscriptions {
     /// Ties the subscriptions to the connection's new credential, or ends them if that does not allow them all.
     pub fn change_caller(&mut self, store: &Store) {
         let Some(registration) = self.registration.as_deref_mut() else { return };
-        let caller = lasting_caller(store);
+        let caller = store.new_caller();
         let mut subscriptions = Vec::new();
         for kind in KINDS {
             subscriptions.extend(registration.names[kind as usize].iter().map(|(name, db)| (kind, *db, name)));
@@ -112,13 +112,6 @@ impl Subscriptions {
     fn release_if_unused(&mut self) {
         self.registration.take_if(|registration| registration.names.iter().all(BTreeMap::is_empty));
     }
-}
-
-/// A caller with the connection's credential. The connection's own is replaced by `AUTH`.
-fn lasting_caller(store: &Store) -> Arc<Caller> {
-    let mut caller = store.server.caller(&store.link);
-    caller.credential = store.caller.credential.clone();
-    Arc::new(caller)
 }
 
 /// Authorizes subscriptions, each with its database, and makes `caller` rely on the grants that allow them.
@@ -214,7 +207,7 @@ async fn register(client: &mut Client, kind: Kind, names: &BTreeSet<Bytes>) -> R
     }
     let caller = match &client.subscriptions.registration {
         Some(registration) => registration.subscriber.caller.read().clone(),
-        None => lasting_caller(&client.store),
+        None => client.store.new_caller(),
     };
     let subscriptions: Vec<_> = names.iter().map(|name| (kind, db, name)).collect();
     admit(&client.store, &caller, &subscriptions)?;

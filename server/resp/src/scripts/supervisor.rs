@@ -156,7 +156,7 @@ async fn fetch(
     match wanted {
         Wanted::Rows(rows) => reads.fetch(store, rows, reservation).await,
         Wanted::Pages(wanted) => {
-            let pages = pages.fetch(store, &reads.fetched.entries, wanted, reservation.as_ref()).await?;
+            let pages = pages.fetch(store, &reads.fetched.entries, wanted).await?;
             Ok(Fetched { pages, ..Fetched::default() })
         }
     }

@@ -68,7 +68,7 @@ async fn collections_grow_into_pages_and_leave_none_behind() {
     wrong_types_fail_alone(&mut clients[2]);
     changes_invalidate_tracked_collections(&cluster);
     hot_keys_count_every_write(&cluster);
-    large_read_of_a_busy_list_is_one_state(&cluster);
+    large_reads_of_busy_lists_are_one_state(&cluster);
 }
 
 fn grow_through_every_node(clients: &mut [Redis]) {
@@ -163,26 +163,30 @@ fn hot_keys_count_every_write(cluster: &Cluster) {
     assert!(cluster.nodes.iter().any(|node| metric(node, "kv_server_redis_commands_combined_total") > 0));
 }
 
-fn large_read_of_a_busy_list_is_one_state(cluster: &Cluster) {
+fn large_reads_of_busy_lists_are_one_state(cluster: &Cluster) {
     const COUNT: usize = 20_000;
-    let mut writer = Redis::connect(&cluster.nodes[0], 0);
     let mut reader = Redis::connect(&cluster.nodes[1], 0);
-    fill(&mut writer, "RPUSH", "ring", 0..COUNT);
-    let is_over = AtomicBool::new(false);
-    let replies = thread::scope(|scope| {
-        scope.spawn(|| {
-            let deadline = Instant::now() + Duration::from_secs(120);
-            while !is_over.load(Ordering::Relaxed) && Instant::now() < deadline {
-                writer.expect("LMOVE ring ring LEFT RIGHT", "$");
-            }
-        });
-        let replies = [(); 3].map(|()| reader.call("LRANGE ring 0 -1"));
+    let is_over = &AtomicBool::new(false);
+    let (of_one, of_both) = thread::scope(|scope| {
+        for key in ["ring", "second"] {
+            let mut writer = Redis::connect(&cluster.nodes[0], 0);
+            fill(&mut writer, "RPUSH", key, 0..COUNT);
+            scope.spawn(move || {
+                let deadline = Instant::now() + Duration::from_secs(120);
+                while !is_over.load(Ordering::Relaxed) && Instant::now() < deadline {
+                    writer.expect(&format!("LMOVE {key} {key} LEFT RIGHT"), "$");
+                }
+            });
+        }
+        let of_one = [(); 3].map(|()| reader.call("LRANGE ring 0 -1"));
+        let of_both = reader.exec(&["LRANGE ring 0 -1", "LRANGE second 0 -1"]);
         is_over.store(true, Ordering::Relaxed);
-        replies
+        (of_one, of_both)
     });
-    for reply in &replies {
-        let mut ring = strings(reply);
-        let start = ring.iter().position(|it| *it == element(0)).unwrap_or_else(|| panic!("{reply:.300}"));
+    let both = strings(&of_both);
+    assert!(both.len() == 2 * COUNT, "{of_both:.300}");
+    for mut ring in of_one.iter().map(|reply| strings(reply)).chain(both.chunks(COUNT).map(<[&str]>::to_vec)) {
+        let start = ring.iter().position(|it| *it == element(0)).unwrap_or_else(|| panic!("{:.300}", ring.join(" ")));
         ring.rotate_left(start);
         assert!(ring == elements(0..COUNT));
     }

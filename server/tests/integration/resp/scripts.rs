@@ -12,7 +12,7 @@ use std::{
     collections::BTreeSet,
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 const COUNT: &str = "local count = redis.call('incr', KEYS[1]) \
@@ -70,6 +70,41 @@ async fn script_reserves_its_keys_after_every_conflict() {
     };
     let conflicts = wait_until("a conflict", race).await;
     assert!(metric(node, "kv_server_requests_total{op=\"reserve\",outcome=\"ok\"}") >= conflicts);
+}
+
+/// A reservation ends after two seconds unless it is renewed, and a script that only computes sends no request.
+#[tokio::test]
+async fn slow_script_commits_beside_a_steady_writer() {
+    const APPEND: &str = "for i = 1, tonumber(ARGV[1]) do end return redis.call('append', KEYS[1], 'x')";
+    let databases = DATABASES.replace("[redis]", "[redis]\nscript_time_max = \"60s\"");
+    let cluster = Cluster::start_with(1, |_| format!("[limits]\nrequest_timeout_default = \"50s\"\n{databases}")).await;
+    let mut redis = Redis::connect(&cluster.nodes[0], 0);
+    let mut writer = Redis::connect(&cluster.nodes[0], 0);
+    writer.wait_for("SET hot x", "+OK");
+    let mut steps: u64 = 1_000_000;
+    loop {
+        let started = Instant::now();
+        expect(&mut redis, APPEND, &format!("1 other {steps}"), ":");
+        let took = started.elapsed();
+        if took > Duration::from_millis(500) {
+            steps = steps * 3_000 / took.as_millis() as u64;
+            break;
+        }
+        steps *= 2;
+    }
+    let is_over = AtomicBool::new(false);
+    let reply = thread::scope(|scope| {
+        scope.spawn(|| {
+            let deadline = Instant::now() + Duration::from_secs(120);
+            while !is_over.load(Ordering::Relaxed) && Instant::now() < deadline {
+                writer.expect("SET hot x", "+OK");
+            }
+        });
+        let reply = eval(&mut redis, APPEND, &format!("1 hot {steps}"));
+        is_over.store(true, Ordering::Relaxed);
+        reply
+    });
+    assert_eq!(reply, ":2");
 }
 
 #[tokio::test]
