@@ -86,7 +86,7 @@ impl Reservations {
     /// Lets older holders pass `own` if its holder needs a key of one, who may be waiting for `own`. The youngest in a
     /// cycle of waiting holders yields so, and they cannot deadlock within a shard.
     ///
-    /// It still holds back all others. One that took its keys here could deadlock with its reservation in another shard.
+    /// It still holds back all others: one that took its keys could deadlock with the holder in another shard.
     pub(super) fn yield_to_older(&self, own: TxnId, needed: &Footprint) {
         let mut held = self.live();
         let needs_older = held.range(..own).any(|(_, older)| older.footprint.conflicts_with(needed));
