@@ -17,10 +17,7 @@ use kvorum_api::{
     frame::Entry,
     limits::{TXN_BYTES_MAX, TXN_OPERATIONS_MAX},
 };
-use kvorum_server_core::{
-    frontend::convert::from_proto,
-    services::txn::{Step, TxnRequest},
-};
+use kvorum_server_core::{frontend::convert::from_proto, services::txn::Step};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
@@ -55,7 +52,7 @@ pub async fn fetch_apart(
             let keys: BTreeSet<Key> = names.iter().map(|name| (db, name.clone())).collect();
             if level == Some(ReadLevel::Linearizable) && has_heads(store) {
                 // A transaction that only reads in one shard is not logged.
-                entries.extend(Box::pin(read_snapshot(store, &keys, &BTreeSet::new())).await?);
+                entries.extend(Box::pin(read_snapshot(store, &keys, &BTreeSet::new(), None)).await?);
             } else {
                 let heads = Box::pin(heads_with_gets(store, db, names, level)).await?;
                 entries.extend(keys.into_iter().zip(heads));
@@ -66,15 +63,22 @@ pub async fn fetch_apart(
 }
 
 /// Reads what `commands` need of these keys of CP keyspaces, at one point in time.
-pub async fn fetch_together(store: &mut Store, commands: &[Command], keys: BTreeSet<Key>) -> Result<Entries> {
+pub async fn fetch_together(
+    store: &mut Store,
+    commands: &[Command],
+    keys: BTreeSet<Key>,
+    reservation: Option<&Bytes>,
+) -> Result<Entries> {
     if !needs_values(commands) && has_heads(store) {
-        return read_snapshot(store, &keys, &BTreeSet::new()).await;
+        return read_snapshot(store, &keys, &BTreeSet::new(), reservation).await;
     }
-    let found = store.read_together(keys.iter().cloned().collect()).await;
+    let found = store.read_together(keys.iter().cloned().collect(), reservation).await;
     match found {
         Ok(entries) => Ok(keys.into_iter().zip(entries).collect()),
         // The values are too large for one transaction. Any other refusal comes again.
-        Err(error) if error.code == Code::Err && has_heads(store) => Box::pin(read_and_validate(store, keys)).await,
+        Err(error) if error.code == Code::Err && has_heads(store) => {
+            Box::pin(read_and_validate(store, keys, reservation)).await
+        }
         Err(error) => Err(error),
     }
 }
@@ -111,7 +115,7 @@ fn has_heads(store: &Store) -> bool {
 /// It reads each key on its own, and then the heads of all at one point in time. If every version agrees, the values
 /// are those of that point. Otherwise it reads the changed keys again and repeats the validation. Later validations
 /// also return the values of keys that have changed before, so that a few busy keys cannot fail them all.
-async fn read_and_validate(store: &mut Store, keys: BTreeSet<Key>) -> Result<Entries> {
+async fn read_and_validate(store: &mut Store, keys: BTreeSet<Key>, reservation: Option<&Bytes>) -> Result<Entries> {
     let level = Some(ReadLevel::Linearizable);
     let mut entries = fetch_each(store, keys.clone(), level).await?;
     let deadline = Instant::now() + store.timeout();
@@ -120,7 +124,7 @@ async fn read_and_validate(store: &mut Store, keys: BTreeSet<Key>) -> Result<Ent
         if entries.values().map(bytes_of).sum::<usize>() > REPLY_BYTES_MAX {
             return Err(REPLY_TOO_LARGE);
         }
-        let snapshot = read_snapshot(store, &keys, &busy).await;
+        let snapshot = read_snapshot(store, &keys, &busy, reservation).await;
         if !busy.is_empty() && snapshot.as_ref().is_err_and(|error| error.code == Code::Err) {
             // The busy keys have outgrown a transaction.
             busy.clear();
@@ -154,13 +158,18 @@ fn bytes_of(found: &Option<Entry>) -> usize {
 }
 
 /// Reads `keys` at one point in time: those in `with_values` whole, and the heads of the others.
-async fn read_snapshot(store: &mut Store, keys: &BTreeSet<Key>, with_values: &BTreeSet<Key>) -> Result<Entries> {
+async fn read_snapshot(
+    store: &mut Store,
+    keys: &BTreeSet<Key>,
+    with_values: &BTreeSet<Key>,
+    reservation: Option<&Bytes>,
+) -> Result<Entries> {
     let mut operations = Vec::with_capacity(keys.len());
     for key in keys {
         let step = if with_values.contains(key) { Step::Get(key.1.clone()) } else { Step::Head(key.1.clone()) };
         operations.push(store.operation(key.0, step));
     }
-    let reply = store.session.transact(&store.caller, TxnRequest { operations, ..TxnRequest::default() }).await?;
+    let reply = store.read_in_transaction(operations, reservation).await?;
     let found = reply.results.into_iter().map(|result| result.entry.map(from_proto::entry));
     Ok(keys.iter().cloned().zip(found).collect())
 }

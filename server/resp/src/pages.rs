@@ -8,9 +8,16 @@ use super::{
     view::{Entries, Key, MissingPages, PageMap},
 };
 use bytes::Bytes;
-use kvorum_api::{ReadLevel, Version, collection::PageId};
+use kvorum_api::{ReadLevel, Version, collection::PageId, frame::Entry};
 use kvorum_server_core::services::{pages::PageRequest, txn::TxnCall};
-use std::{collections::BTreeSet, slice, time::Duration};
+use std::{
+    slice,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 use tokio::{
     sync::OwnedSemaphorePermit,
     task::yield_now,
@@ -38,10 +45,10 @@ const BUSY: Error = Error::coded(Code::TryAgain, "other reads of large collectio
 pub struct PageReads {
     /// Every page so far.
     pub fetched: PageMap,
-    /// The collections whose pages it has asked for.
-    pub collections: BTreeSet<Key>,
-    /// Whether a change of one of them has ended the attempt.
-    pub has_conflict: bool,
+    /// If a change of a large collection has ended the attempt, all large collections among its rows.
+    pub contended: Vec<Key>,
+    /// Set by each step of the attempt, if that is watched.
+    has_progressed: Option<Arc<AtomicBool>>,
     bytes: u64,
     large_read: Option<OwnedSemaphorePermit>,
     started: Instant,
@@ -53,12 +60,23 @@ impl PageReads {
         let now = Instant::now();
         PageReads {
             fetched: PageMap::new(),
-            collections: BTreeSet::new(),
-            has_conflict: false,
+            contended: Vec::new(),
+            has_progressed: None,
             bytes: 0,
             large_read: None,
             started: now,
             yielded: now,
+        }
+    }
+
+    /// A flag that is set whenever the attempt reads pages or computes.
+    pub fn watch_progress(&mut self) -> Arc<AtomicBool> {
+        self.has_progressed.get_or_insert_default().clone()
+    }
+
+    pub fn note_progress(&self) {
+        if let Some(flag) = &self.has_progressed {
+            flag.store(true, Ordering::Relaxed);
         }
     }
 
@@ -69,13 +87,15 @@ impl PageReads {
             let entry = stored.get(&key).and_then(Option::as_ref).expect("a page is named by a fetched row");
             let descriptor = entry.descriptor().expect("a page is named by a collection");
             let paging = descriptor.paging.expect("a page is named by a large collection");
-            self.collections.insert(key.clone());
             let ids = Vec::from_iter(ids);
             let mut rest = &ids[..];
             while !rest.is_empty() {
+                self.note_progress();
                 let mut bytes = 0;
                 for page in read(store, &key, paging.generation, rest).await? {
-                    let Some(page) = page else { return Err(self.explain_loss(store, &key, entry.version).await) };
+                    let Some(page) = page else {
+                        return Err(self.explain_loss(store, stored, &key, entry.version).await);
+                    };
                     bytes += page.len() as u64;
                     added.insert((paging.generation, rest[0]), page);
                     rest = &rest[1..];
@@ -94,6 +114,7 @@ impl PageReads {
             if self.started.elapsed() > TIME_MAX {
                 return Err(TOO_SLOW);
             }
+            self.note_progress();
             yield_now().await;
             self.yielded = Instant::now();
         }
@@ -113,13 +134,17 @@ impl PageReads {
     }
 
     /// Why the leader lacks a page of the row with this version.
-    async fn explain_loss(&mut self, store: &mut Store, (db, name): &Key, version: Version) -> Error {
+    async fn explain_loss(&mut self, store: &mut Store, stored: &Entries, (db, name): &Key, version: Version) -> Error {
         let current = match store.read_each(*db, slice::from_ref(name), Some(ReadLevel::Linearizable)).await {
             Ok(mut entries) => entries.remove(0),
             Err(error) => return error.without_effect(),
         };
         if current.is_none_or(|entry| entry.version != version) {
-            self.has_conflict = true;
+            for (key, entry) in stored {
+                if entry.as_ref().and_then(Entry::descriptor).is_some_and(|it| it.paging.is_some()) {
+                    self.contended.push(key.clone());
+                }
+            }
             return CHANGED;
         }
         tracing::error!(keyspace = %store.server.databases[*db], ?version, "a collection lacks one of its pages");

@@ -162,7 +162,7 @@ async fn get(store: &mut Store, db: usize, keys: &[Bytes]) -> Result<Vec<Reply>>
         store.read_each(db, keys, Some(ReadLevel::Linearizable)).await?
     } else if keys.len() > SEQUENTIAL_GETS_MAX || only_shard(&keyspace, keys.iter()).is_some() {
         let keys = keys.iter().map(|key| (db, key.clone())).collect();
-        Box::pin(store.read_together(keys)).await?
+        Box::pin(store.read_together(keys, None)).await?
     } else {
         let mut entries = Vec::with_capacity(keys.len());
         for key in keys.chunks(1) {

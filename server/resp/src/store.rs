@@ -21,7 +21,7 @@ use kvorum_server_core::{
     frontend::{convert::from_proto, router::Keyspace, zone::is_zonal},
     services::{
         session::Session,
-        txn::{CollectionWrite, Step, TxnOperation, TxnRequest},
+        txn::{CollectionWrite, Step, TxnCall, TxnOperation, TxnRequest},
     },
     tls::ClientConnection,
 };
@@ -241,7 +241,7 @@ impl Store {
         let groups: Vec<&[usize]> = shards.values().flat_map(|indexes| indexes.chunks(TXN_OPERATIONS_MAX)).collect();
         for indexes in groups {
             let names: Vec<Bytes> = indexes.iter().map(|index| keys[*index].clone()).collect();
-            let found = match self.read_together(names.iter().map(|name| (db, name.clone())).collect()).await {
+            let found = match self.read_together(names.iter().map(|name| (db, name.clone())).collect(), None).await {
                 // The values are too large for one transaction.
                 Err(error) if error.code == Code::Err => {
                     self.read_with_gets(db, &names, Some(ReadLevel::Linearizable)).await?
@@ -286,10 +286,34 @@ impl Store {
     }
 
     /// Reads keys of CP keyspaces at one point in time.
-    pub async fn read_together(&mut self, keys: Vec<Key>) -> Result<Vec<Option<Entry>>> {
+    pub async fn read_together(&mut self, keys: Vec<Key>, reservation: Option<&Bytes>) -> Result<Vec<Option<Entry>>> {
         let operations = keys.into_iter().map(|(db, key)| self.operation(db, Step::Get(key))).collect();
-        let reply = self.session.transact(&self.caller, TxnRequest { operations, ..TxnRequest::default() }).await?;
+        let reply = self.read_in_transaction(operations, reservation).await?;
         Ok(reply.results.into_iter().map(|result| result.entry.map(from_proto::entry)).collect())
+    }
+
+    /// Runs reads as one transaction, ahead of the writers that wait for `reservation`. That ends the reservation,
+    /// unless all of them are scans.
+    pub async fn read_in_transaction(
+        &mut self,
+        operations: Vec<TxnOperation>,
+        reservation: Option<&Bytes>,
+    ) -> Result<proto::TransactReply> {
+        if let Some(token) = reservation {
+            let request = TxnRequest {
+                operations: operations.clone(),
+                reservation: Some(token.clone()),
+                ..TxnRequest::default()
+            };
+            match Box::pin(self.session.transact(&self.caller, request)).await {
+                // A holder waits only briefly for other keys.
+                Err(error) if error.is(&Reason::TxnConflict) => {
+                    drop(Box::pin(TxnCall::new(&self.server.frontend, &self.caller).release(token.clone())).await);
+                }
+                reply => return Ok(reply?),
+            }
+        }
+        Ok(self.session.transact(&self.caller, TxnRequest { operations, ..TxnRequest::default() }).await?)
     }
 
     /// Applies the writes as a batch if they fit into one, and else as a transaction.

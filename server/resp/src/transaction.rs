@@ -35,7 +35,10 @@ use kvorum_server_core::{
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 use tokio::time::{sleep, timeout_at};
@@ -113,7 +116,8 @@ impl Optimistic for Transaction<'_> {
         let result = match reservation.clone() {
             None => self.read_and_commit(&mut pages, reservation).await,
             Some(token) => {
-                let renewals = keep_renewing(self.store.server.clone(), self.store.new_caller(), token);
+                let caller = self.store.new_caller();
+                let renewals = keep_renewing(self.store.server.clone(), caller, token, pages.watch_progress());
                 tokio::select! {
                     biased;
                     result = self.read_and_commit(&mut pages, reservation) => result,
@@ -125,8 +129,8 @@ impl Optimistic for Transaction<'_> {
             Ok(Attempt::Done(execution)) => Attempt::Done(Ok(execution)),
             Ok(Attempt::Conflict(keys)) => Attempt::Conflict(keys),
             // With only the collection that has changed, attempts could lose to the writers of two in turn.
-            Err(_) if pages.has_conflict => {
-                let reads = pages.collections.into_iter().map(|(db, key)| self.store.operation(db, Step::Get(key)));
+            Err(_) if !pages.contended.is_empty() => {
+                let reads = pages.contended.into_iter().map(|(db, key)| self.store.operation(db, Step::Get(key)));
                 Attempt::Conflict(reads.collect())
             }
             Err(error) => Attempt::Done(Err(error)),
@@ -134,12 +138,20 @@ impl Optimistic for Transaction<'_> {
     }
 }
 
-/// Keeps the reservation of a slow attempt alive, until it is dropped.
-async fn keep_renewing(server: Arc<Server>, caller: Arc<Caller>, token: Bytes) -> Infallible {
+/// Keeps the reservation of a slow attempt alive while that makes progress. One that waits instead, for a large read
+/// or a script's thread, may be waiting for the writers that it holds back.
+async fn keep_renewing(
+    server: Arc<Server>,
+    caller: Arc<Caller>,
+    token: Bytes,
+    has_progressed: Arc<AtomicBool>,
+) -> Infallible {
     loop {
         sleep(RENEW_INTERVAL).await;
-        // Without its reservation, the attempt may only lose one more conflict.
-        drop(TxnCall::new(&server.frontend, &caller).renew(token.clone()).await);
+        if has_progressed.swap(false, Ordering::Relaxed) {
+            // Without its reservation, the attempt may only lose one more conflict.
+            drop(TxnCall::new(&server.frontend, &caller).renew(token.clone()).await);
+        }
     }
 }
 
@@ -275,10 +287,10 @@ impl Transaction<'_> {
                 if is_local {
                     level = Some(ReadLevel::Local);
                 }
-                // A snapshot would wait for the reservation, under which a large read gets its pages first.
+                // A snapshot would end the reservation, under which a large read gets its pages first.
                 is_snapshot = keys.len() == 1 || (!may_write && reservation.is_none());
                 stored = if keys.len() > 1 && is_snapshot && level.is_some() {
-                    fetch_together(self.store, self.commands, keys).await?
+                    fetch_together(self.store, self.commands, keys, reservation.as_ref()).await?
                 } else {
                     fetch_apart(self.store, self.commands, keys, level).await?
                 };
@@ -302,9 +314,9 @@ impl Transaction<'_> {
     }
 
     async fn fetch_snapshot(&mut self, keys: BTreeSet<Key>, reservation: &mut Option<Bytes>) -> Result<Entries> {
-        // The snapshot would wait for the reservation.
+        let entries = fetch_together(self.store, self.commands, keys, reservation.as_ref()).await;
         optimistic::release(&self.call(), reservation).await;
-        fetch_together(self.store, self.commands, keys).await
+        entries
     }
 
     /// Whether a commit is likely to check the reads. A blocking pop takes its read round all the same: a leader

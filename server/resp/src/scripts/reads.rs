@@ -14,7 +14,7 @@ use kvorum_api::{Mode, ReadLevel};
 use kvorum_server_core::{
     access::{Caller, Need},
     frontend::{KeyRange, MultiGetRequest, RequestHeader, convert::from_proto},
-    services::txn::{Step, TxnRequest, check_count},
+    services::txn::{Step, check_count},
 };
 use parking_lot::Mutex;
 use std::{collections::BTreeSet, slice, sync::Arc};
@@ -157,7 +157,7 @@ impl Reads {
         let entries = fetch_each(store, keys, Some(level)).await.map_err(Error::without_effect)?;
         let mut more = Fetched { entries, ..Fetched::default() };
         if !prefixes.is_empty() {
-            more.extend(read_together(store, prefixes, reservation).await?);
+            more.extend(read_together(store, prefixes, reservation.as_ref()).await?);
         }
         for ((_, key), entry) in &more.entries {
             self.bytes += key.len() + entry.as_ref().map_or(0, |entry| entry.value.len());
@@ -175,8 +175,8 @@ impl Reads {
     }
 
     /// Reads everything again, at one point in time. Returns whether it was unchanged.
-    pub async fn confirm(&mut self, store: &mut Store) -> Result<bool> {
-        let snapshot = read_together(store, self.wanted.iter().cloned().collect(), None).await?;
+    pub async fn confirm(&mut self, store: &mut Store, reservation: Option<&Bytes>) -> Result<bool> {
+        let snapshot = read_together(store, self.wanted.iter().cloned().collect(), reservation).await?;
         let old = &self.fetched;
         let is_unchanged = self.wanted.iter().all(|fetch| match fetch {
             Fetch::Key(key) => version_of(&old.entries, key) == version_of(&snapshot.entries, key),
@@ -201,7 +201,7 @@ impl Reads {
 }
 
 /// Reads at one point in time. Only a read of prefixes alone leaves its reservation in place.
-async fn read_together(store: &mut Store, wanted: Vec<Fetch>, reservation: Option<Bytes>) -> Result<Fetched> {
+async fn read_together(store: &mut Store, wanted: Vec<Fetch>, reservation: Option<&Bytes>) -> Result<Fetched> {
     let mut operations = Vec::with_capacity(wanted.len());
     for fetch in &wanted {
         operations.push(match fetch.clone() {
@@ -209,9 +209,7 @@ async fn read_together(store: &mut Store, wanted: Vec<Fetch>, reservation: Optio
             Fetch::Prefix((db, key)) => store.operation(db, Step::Scan { range: KeyRange::of_prefix(key), limit: 0 }),
         });
     }
-    let request = TxnRequest { operations, reservation, ..TxnRequest::default() };
-    let reply = store.session.transact(&store.caller, request).await;
-    let reply = reply.map_err(|error| Error::from(error).without_effect())?;
+    let reply = store.read_in_transaction(operations, reservation).await.map_err(Error::without_effect)?;
     let mut fetched = Fetched::default();
     for (fetch, result) in wanted.into_iter().zip(reply.results) {
         match fetch {

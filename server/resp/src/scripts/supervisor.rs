@@ -126,9 +126,8 @@ pub async fn read_and_evaluate(
                 }
             };
             if !is_valid {
-                // The snapshot would wait for the reservation.
+                is_valid = reads.confirm(transaction.store, reservation.as_ref()).await?;
                 optimistic::release(&transaction.call(), reservation).await;
-                is_valid = reads.confirm(transaction.store).await?;
             }
             if is_valid {
                 transaction.store.server.scripts.replication.publish(&changes).await;
@@ -228,6 +227,7 @@ async fn run(
             }
             None if has_started.load(Ordering::Relaxed) => {
                 running += TICK;
+                pages.note_progress();
                 if is_combined(transaction) && running >= SLOW.min(scripts.time_max) {
                     return Err(Error::fixed("slow scripts run one by one"));
                 }

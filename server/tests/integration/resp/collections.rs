@@ -68,7 +68,8 @@ async fn collections_grow_into_pages_and_leave_none_behind() {
     wrong_types_fail_alone(&mut clients[2]);
     changes_invalidate_tracked_collections(&cluster);
     hot_keys_count_every_write(&cluster);
-    large_reads_of_busy_lists_are_one_state(&cluster);
+    large_reads_of_busy_lists_are_one_state(&cluster, 0);
+    large_reads_of_busy_lists_are_one_state(&cluster, 1);
 }
 
 fn grow_through_every_node(clients: &mut [Redis]) {
@@ -163,13 +164,14 @@ fn hot_keys_count_every_write(cluster: &Cluster) {
     assert!(cluster.nodes.iter().any(|node| metric(node, "kv_server_redis_commands_combined_total") > 0));
 }
 
-fn large_reads_of_busy_lists_are_one_state(cluster: &Cluster) {
+fn large_reads_of_busy_lists_are_one_state(cluster: &Cluster, db: usize) {
     const COUNT: usize = 20_000;
-    let mut reader = Redis::connect(&cluster.nodes[1], 0);
+    const KEYS: [&str; 3] = ["ring", "second", "third"];
+    let mut reader = Redis::connect(&cluster.nodes[1], db);
     let is_over = &AtomicBool::new(false);
-    let (of_one, of_both) = thread::scope(|scope| {
-        for key in ["ring", "second"] {
-            let mut writer = Redis::connect(&cluster.nodes[0], 0);
+    let (of_one, of_all) = thread::scope(|scope| {
+        for key in KEYS {
+            let mut writer = Redis::connect(&cluster.nodes[0], db);
             fill(&mut writer, "RPUSH", key, 0..COUNT);
             scope.spawn(move || {
                 let deadline = Instant::now() + Duration::from_secs(120);
@@ -179,13 +181,13 @@ fn large_reads_of_busy_lists_are_one_state(cluster: &Cluster) {
             });
         }
         let of_one = [(); 3].map(|()| reader.call("LRANGE ring 0 -1"));
-        let of_both = reader.exec(&["LRANGE ring 0 -1", "LRANGE second 0 -1"]);
+        let of_all = reader.exec(&KEYS.map(|key| format!("LRANGE {key} 0 -1")));
         is_over.store(true, Ordering::Relaxed);
-        (of_one, of_both)
+        (of_one, of_all)
     });
-    let both = strings(&of_both);
-    assert!(both.len() == 2 * COUNT, "{of_both:.300}");
-    for mut ring in of_one.iter().map(|reply| strings(reply)).chain(both.chunks(COUNT).map(<[&str]>::to_vec)) {
+    let all = strings(&of_all);
+    assert!(all.len() == KEYS.len() * COUNT, "{of_all:.300}");
+    for mut ring in of_one.iter().map(|reply| strings(reply)).chain(all.chunks(COUNT).map(<[&str]>::to_vec)) {
         let start = ring.iter().position(|it| *it == element(0)).unwrap_or_else(|| panic!("{:.300}", ring.join(" ")));
         ring.rotate_left(start);
         assert!(ring == elements(0..COUNT));

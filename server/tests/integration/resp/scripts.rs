@@ -12,8 +12,9 @@ use std::{
     collections::BTreeSet,
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
+use tokio::time::Instant;
 
 const COUNT: &str = "local count = redis.call('incr', KEYS[1]) \
                      if count == 1 then redis.call('expire', KEYS[1], 3600) end \
@@ -84,7 +85,7 @@ async fn slow_script_commits_beside_a_steady_writer() {
     let mut steps: u64 = 1_000_000;
     loop {
         let started = Instant::now();
-        expect(&mut redis, APPEND, &format!("1 other {steps}"), ":");
+        integer(&eval(&mut redis, APPEND, &format!("1 other {steps}")));
         let took = started.elapsed();
         if took > Duration::from_millis(500) {
             steps = steps * 3_000 / took.as_millis() as u64;
