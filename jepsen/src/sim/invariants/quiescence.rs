@@ -121,9 +121,13 @@ impl World {
     /// Finds shards with the wrong number of replicas, and replicas on inactive nodes.
     fn placement_violations(&self, map: &ClusterMap) -> Vec<String> {
         let mut found = Vec::new();
+        let is_balanced = self.scenario.membership.as_ref().is_some_and(|membership| membership.balancer.is_enabled);
         for row in map.shards.values() {
             let desired = map.keyspaces.get(&row.keyspace).map_or(0, |keyspace| keyspace.replicas as usize);
-            if row.replicas.len() != desired {
+            // A drain may remove a dropped keyspace's replica without a replacement, which only the balancer adds.
+            let may_have_fewer = !is_balanced && map.drop_of(row.shard).is_some();
+            let replicas_min = if may_have_fewer { 1 } else { desired };
+            if !(replicas_min..=desired).contains(&row.replicas.len()) {
                 found.push(format!(
                     "shard {} has {} replicas and should have {desired}",
                     row.shard,
@@ -132,7 +136,6 @@ impl World {
             }
         }
         let active = map.nodes.values().filter(|row| row.state == NodeState::Active).count();
-        let is_balanced = self.scenario.membership.as_ref().is_some_and(|membership| membership.balancer.is_enabled);
         if is_balanced && map.metadata.len() != metadata_replicas(active) {
             let has = map.metadata.len();
             let desired = metadata_replicas(active);
