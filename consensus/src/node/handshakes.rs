@@ -45,6 +45,11 @@ impl HandshakeTracker {
         self.state.lock().insert(node, (false, failure));
     }
 
+    /// Forgets the nodes that have left the cluster: no later handshake would clear their errors.
+    fn retain(&self, is_peer: impl Fn(&NodeId) -> bool) {
+        self.state.lock().retain(|node, _| is_peer(node));
+    }
+
     fn last_errors(&self) -> StepResult {
         let failures: Vec<String> = self.state.lock().values().filter_map(|(_, failure)| failure.clone()).collect();
         join_failures(failures)
@@ -76,7 +81,9 @@ pub(super) async fn run_handshakes(node: Arc<Node>) -> StepResult {
     let mine = handshake(&node);
     let is_bootstrapping = mine.groups.values().any(|held| held.is_pristine);
     let leaders = node.replicas.active_leader_nodes();
-    for (peer, seen) in node.context.peers.peer_states() {
+    let peers = node.context.peers.peer_states();
+    node.handshakes.retain(|peer| peers.contains_key(peer));
+    for (peer, seen) in peers {
         let is_due = is_bootstrapping
             || seen.hello.is_none()
             || (leaders.contains(&peer) && seen.last_contact.is_some_and(|at| now.duration_since(at) > PROBE_AFTER))

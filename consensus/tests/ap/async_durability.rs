@@ -3,6 +3,7 @@
 use super::fixture::ApCluster;
 use crate::support::wait_until;
 use kvorum_api::{NodeId, ReadError, ReadLevel, WriteAck, WriteError};
+use kvorum_consensus::net::peers::MessageKind;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -109,4 +110,22 @@ async fn replicas_converge_after_all_lose_power() {
     assert_eq!(cluster.get(2, "old", ReadLevel::Quorum).await.unwrap().as_deref(), Some("v"));
     assert_eq!(cluster.get(3, "young", ReadLevel::Quorum).await.unwrap(), None);
     cluster.put(3, "young", "again", WriteAck::All).await.unwrap();
+}
+
+/// Node 1 has restarted and knows no boot of node 2. The announcement reaches it during a repair, which then ends with a
+/// handover that node 2 does not count. The shard is empty, so that handover is not refused either.
+#[tokio::test(start_paused = true)]
+async fn restart_that_is_announced_during_a_repair_gets_its_own() {
+    let mut cluster = async_durable_cluster().await;
+    cluster.network.delay_replies(MessageKind::Digest, Duration::from_secs(15));
+    cluster.crash(2).await;
+    cluster.start(2).await;
+    sleep(Duration::from_secs(2)).await;
+    cluster.stop(1).await;
+    cluster.start(1).await;
+    sleep(Duration::from_secs(12)).await;
+    assert!(cluster.replica(2).needs_repair());
+    cluster.network.heal();
+    wait_until("node 2 is repaired", || !cluster.replica(2).needs_repair()).await;
+    cluster.put(2, "k", "v", WriteAck::All).await.unwrap();
 }

@@ -10,7 +10,7 @@ use kvorum_consensus::{
         KeyspaceSpec, METADATA_SHARD, MetadataCommand, NodeState, OperatorSpec, OperatorState, Origin, RecoveryId,
         scheduler::BalanceConfig,
     },
-    net::peers::MessageKind,
+    net::{peers::MessageKind, transport::Lane},
     node::SizeLimits,
 };
 use std::{collections::BTreeSet, time::Duration};
@@ -175,6 +175,28 @@ async fn removal_does_not_wait_for_a_dead_peer_for_ever() {
         assert_eq!(left.len(), 1);
         assert!(cluster.has(left[0], shard, "k", ReadLevel::Quorum).await);
     }
+}
+
+/// Handshakes with the node fail until it is gone, and a repair round with it ends only after that.
+#[tokio::test(start_paused = true)]
+async fn forgotten_node_leaves_no_failed_worker() {
+    let (mut cluster, shard, holders) = start(4, 3, true).await;
+    let sender = holders[0];
+    let dead = holders[2];
+    for lane in [Lane::Data, Lane::Bulk] {
+        cluster.network.delay_lane(sender, dead, lane, Duration::from_secs(60));
+    }
+    assert!(cluster.put_through(sender, shard, "hinted", WriteAck::Quorum).await);
+    sleep(Duration::from_secs(10)).await;
+    cluster.crash(dead).await;
+    sleep(Duration::from_secs(3)).await;
+    let forget = MetadataCommand::SetNodeState { node: NodeId(dead), state: NodeState::Forgetting };
+    run_command(&cluster.nodes[&sender], forget).await.unwrap();
+    wait_until("it is forgotten", || !cluster.nodes[&sender].map().nodes.contains_key(&NodeId(dead))).await;
+    sleep(Duration::from_secs(60)).await;
+    let workers = cluster.nodes.values().flat_map(|node| node.status().workers);
+    let failed: Vec<_> = workers.filter(|worker| worker.state == "failed").collect();
+    assert!(failed.is_empty(), "{failed:?}");
 }
 
 fn is_repaired(cluster: &TestCluster, shard: ShardId) -> bool {

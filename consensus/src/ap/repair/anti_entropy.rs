@@ -3,8 +3,8 @@
 //! A round with one peer:
 //! - replays the current entries of the keys that have hints;
 //! - if no hints are pending, hands over the dots coordinated here, to add to the peer's version vector;
-//! - runs a full repair (range digests over the whole shard) if hints overflowed or the peer has long been missing a
-//!   third node's writes;
+//! - runs a full repair (range digests over the whole shard) if hints overflowed, the peer has restarted uncleanly, or
+//!   it has long been missing a third node's writes;
 //! - once the peer covers the local version vector, does nothing more until the next write.
 //!
 //! **Invariant.** Dots are handed over only after their writes have arrived: this node's dots when no hints up to that
@@ -82,6 +82,8 @@ struct PeerRepair {
     sent_bytes: u64,
     /// The boot in which the peer last announced an unclean restart.
     unclean_boot: u64,
+    /// The boot that the last completed full repair was addressed to.
+    repaired_boot: u64,
     lag: PeerLag,
 }
 
@@ -97,9 +99,15 @@ enum SyncState {
 }
 
 impl PeerRepair {
+    /// The flag in `hints` is not enough after an unclean restart: a repair for an earlier boot may end late and clear
+    /// it.
+    fn needs_full_repair(&self, hints: &PeerHints) -> bool {
+        hints.needs_full_repair || self.repaired_boot != self.unclean_boot
+    }
+
     /// Whether a round is needed and may start now.
     fn is_due(&self, hints: &PeerHints, applied: u64, now: Instant) -> bool {
-        let is_out_of_sync = hints.needs_full_repair || hints.keys > 0 || self.in_sync_at != Some(applied);
+        let is_out_of_sync = self.needs_full_repair(hints) || hints.keys > 0 || self.in_sync_at != Some(applied);
         is_out_of_sync && !self.is_running && self.failed.as_ref().is_none_or(|(_, _, next)| *next <= now)
     }
 
@@ -144,12 +152,19 @@ impl PeerRepair {
 /// Brings the peers of one replica up to date.
 pub(crate) struct Repairer {
     core: Arc<ReplicaCore>,
+    /// Only [`Repairer::update_peers`] adds and removes entries.
     peers: Mutex<BTreeMap<ReplicaId, PeerRepair>>,
 }
 
 impl Repairer {
     pub(crate) fn new(core: Arc<ReplicaCore>) -> Self {
-        Repairer { core, peers: Mutex::default() }
+        let peers = core.others().into_iter().map(|(replica, _)| (replica, PeerRepair::default())).collect();
+        Repairer { core, peers: Mutex::new(peers) }
+    }
+
+    /// `None` if the peer was removed, which can happen during a round with it.
+    fn with_peer<T>(&self, replica: ReplicaId, work: impl FnOnce(&mut PeerRepair) -> T) -> Option<T> {
+        self.peers.lock().get_mut(&replica).map(work)
     }
 
     /// Sets the peers. Each new one gets a full repair, which starts once everything logged so far is applied. Returns
@@ -191,14 +206,14 @@ impl Repairer {
         let others = others.into_iter().map(|(replica, node)| {
             let hints = state.hints.get(&replica).copied().unwrap_or_default();
             let repair = repairs.get(&replica).cloned().unwrap_or_default();
-            let has_no_hints = hints.keys == 0 && !hints.needs_full_repair;
+            let has_no_hints = hints.keys == 0 && !repair.needs_full_repair(&hints);
             PeerRepairStatus {
                 replica,
                 node,
                 is_in_sync: has_no_hints && repair.in_sync_at == Some(state.merged),
                 hinted_keys: hints.keys,
                 // After an unclean restart every peer must run a full repair, even if it has not been notified yet.
-                needs_full_repair: hints.needs_full_repair || !self.core.is_quorum_eligible(),
+                needs_full_repair: repair.needs_full_repair(&hints) || !self.core.is_quorum_eligible(),
                 compared_bytes: repair.compared_bytes,
                 sent_bytes: repair.sent_bytes,
                 failure: repair.failed.map(|(_, why, _)| why),
@@ -224,10 +239,10 @@ impl Repairer {
             // Record the boot only now, so that any round addressed to it sees the repair request. Records logged but
             // not yet applied may have gone to the previous boot, so the repair waits for them.
             let last = self.core.log.last();
-            let mut repairs = self.peers.lock();
-            let repair = repairs.entry(from).or_default();
-            repair.unclean_boot = boot;
-            repair.start_after_index = repair.start_after_index.max(last);
+            self.with_peer(from, |repair| {
+                repair.unclean_boot = boot;
+                repair.start_after_index = repair.start_after_index.max(last);
+            });
         }
         Ok(())
     }
@@ -253,7 +268,7 @@ impl Repairer {
             let is_live = !self.core.node.liveness.is_lost(peer.1);
             let hints = state.hints.get(&peer.0).copied().unwrap_or_default();
             let mut repairs = self.peers.lock();
-            let repair = repairs.entry(peer.0).or_default();
+            let Some(repair) = repairs.get_mut(&peer.0) else { continue };
             if repair.in_sync_at < Some(state.merged) {
                 repair.lag.sample(&state.vector, now);
             }
@@ -262,7 +277,7 @@ impl Repairer {
                 let me = self.clone();
                 self.core.node.tasks.spawn(async move {
                     let outcome = me.repair_peer(peer).await;
-                    me.peers.lock().entry(peer.0).or_default().finish_round(outcome, Instant::now());
+                    me.with_peer(peer.0, |repair| repair.finish_round(outcome, Instant::now()));
                 });
             }
         }
@@ -271,7 +286,8 @@ impl Repairer {
     async fn repair_peer(&self, peer: Peer) -> Result<(), ApError> {
         let replica = peer.0;
         // Read before the hints, so that a handover never names a boot whose full repair is still to be requested.
-        let boot = self.unclean_boot_of(replica);
+        let Some(repair) = self.with_peer(replica, |repair| repair.clone()) else { return Ok(()) };
+        let boot = repair.unclean_boot;
         // Read before the replay, so that the replayed hints cover everything in this state.
         let mut local = self.core.shard.state();
         let hints = local.hints.get(&replica).copied().unwrap_or_default();
@@ -287,9 +303,8 @@ impl Repairer {
         if hints.keys > 0 {
             self.replay_hints(peer).await?;
         }
-        if hints.needs_full_repair {
-            let since = self.peers.lock().get(&replica).map_or(0, |repair| repair.start_after_index);
-            return if local.merged < since { Ok(()) } else { self.full_repair(peer, boot).await };
+        if repair.needs_full_repair(&hints) {
+            return if local.merged < repair.start_after_index { Ok(()) } else { self.full_repair(peer, boot).await };
         }
         let mut theirs = self.core.fetch_vector(peer, &local.vector).await?;
         // Hand over only dots from the local log. Dots received through a full repair have no hints here.
@@ -302,18 +317,18 @@ impl Repairer {
         if let Some(trimmed) = self.core.shard.overflow_bound(replica) {
             Arc::make_mut(&mut local.vector).join(&trimmed);
         }
-        let sync_state = self.peers.lock().entry(replica).or_default().classify(&local, &theirs, Instant::now());
-        if sync_state == SyncState::Stuck {
+        let sync_state = self.with_peer(replica, |repair| repair.classify(&local, &theirs, Instant::now()));
+        if sync_state == Some(SyncState::Stuck) {
             let shard = self.core.shard_id();
             let node = peer.1;
-            let is_expedited = std::mem::take(&mut self.peers.lock().entry(replica).or_default().is_expedited);
+            let is_expedited = self.with_peer(replica, |repair| std::mem::take(&mut repair.is_expedited)) == Some(true);
             let cause = if is_expedited { "gossiped digests stay different" } else { "the peer has long been behind" };
             tracing::info!(%shard, %node, local = %local.vector, there = %theirs, "starting a full repair: {cause}");
             self.full_repair(peer, boot).await?;
-            let mut repairs = self.peers.lock();
-            let repair = repairs.entry(replica).or_default();
-            repair.lagging_since = None;
-            repair.full_repairs += 1;
+            self.with_peer(replica, |repair| {
+                repair.lagging_since = None;
+                repair.full_repairs += 1;
+            });
         }
         Ok(())
     }
@@ -335,7 +350,7 @@ impl Repairer {
     async fn send_counted(&self, kind: MessageKind, peer: Peer, payload: Bytes) -> Result<Bytes, ApError> {
         let request_bytes = payload.len();
         let response = self.core.send(kind, Lane::Bulk, peer, payload, RPC_TIMEOUT).await?;
-        self.peers.lock().entry(peer.0).or_default().sent_bytes += (request_bytes + response.len()) as u64;
+        self.with_peer(peer.0, |repair| repair.sent_bytes += (request_bytes + response.len()) as u64);
         Ok(response)
     }
 
@@ -399,7 +414,7 @@ impl Repairer {
         let mut next = Some(self.core.shard.spec().range.start.clone());
         let mut compared = 0;
         while let Some(start) = next.take() {
-            self.peers.lock().entry(replica).or_default().compared_bytes = Some(compared);
+            self.with_peer(replica, |repair| repair.compared_bytes = Some(compared));
             let (ranges, bytes, after) = self.next_range_digests(start).await?;
             next = after;
             let differing = self.send_counted(MessageKind::Digest, peer, encode_range_digests(&ranges)).await?;
@@ -414,6 +429,7 @@ impl Repairer {
         let marks = DurableMarks { gc_fence: gc_watermark, gc_watermark, crdt_watermark, ..DurableMarks::default() };
         let handover = ApRecord { covered: VersionVector::clone(&covered), marks, boot, ..ApRecord::default() };
         self.send_record(peer, handover).await?;
+        self.with_peer(replica, |repair| repair.repaired_boot = boot);
         Ok(self.core.blocking(move |shard| shard.finish_full_repair(full_repair)).await?)
     }
 
