@@ -8,6 +8,7 @@
 //! one that confirmed that it leads. It is retried only if it provably had no effect or is idempotent.
 
 mod balancer;
+mod batch;
 mod downtime;
 pub(crate) mod drop_timers;
 mod leader_discovery;
@@ -18,7 +19,7 @@ mod usage;
 use super::{
     BootstrapConfig, ConsumerChange, ConvertCommand, METADATA_KEYSPACE, METADATA_SHARD, MetadataCommand, MetadataReply,
     OperatorResult, OperatorRow, SplitCommand,
-    model::{ClusterMap, ClusterVersion, Counters, NodeRow, ReplicaRow, ReplicaState, Row, RowEdit, RowKey},
+    model::{ClusterMap, ClusterVersion, Counters, NodeRow, ReplicaRow, ReplicaState, Row, RowKey},
     plan::{Plan, plan, plan_bootstrap},
     wire::{CommandResult, MetadataRequest, MetadataResponse},
 };
@@ -43,7 +44,7 @@ use kvorum_api::{
     AdminError, Effect, NodeId, PlacementRange, ReadError, ReadLevel, ReplicaId, ShardId, Version, limits,
 };
 use kvorum_storage::{
-    Condition, CpShard, Operation, Outcome, StorageError, WriteCommand,
+    CpShard, Outcome, StorageError, WriteCommand,
     command::{ChangeImages, Settings},
 };
 use leader_discovery::FreshnessCheck;
@@ -503,8 +504,7 @@ impl MetadataService {
             .local_replica
             .load_full()
             .ok_or_else(|| CommandResult::NotDone(MetadataError::NoLocalReplica.to_string()))?;
-        let condition = before.map_or(Condition::Absent, Condition::Version);
-        let operations = plan.edits.into_iter().map(|edit| operation(edit, &condition)).collect();
+        let operations = batch::operations(plan.edits, before).map_err(CommandResult::Refused)?;
         let timeout = deadline.saturating_duration_since(Instant::now());
         let context = RequestContext { timeout, ..RequestContext::default() };
         match local_replica.replicator.write(WriteCommand { request: None, principal: None, operations }, context).await
@@ -559,21 +559,6 @@ fn is_idempotent(command: &MetadataCommand) -> bool {
         | MetadataCommand::CreateIndex { .. }
         | MetadataCommand::DropIndex { .. }
         | MetadataCommand::DropKeyspace { .. } => false,
-    }
-}
-
-fn operation(edit: RowEdit, before: &Condition) -> Operation {
-    match edit {
-        RowEdit::Put(row) => Operation::Put {
-            key: row.key().encode(),
-            value: row.encode(),
-            ttl_ms: None,
-            condition: if matches!(row, Row::Counters(_)) { before.clone() } else { Condition::Always },
-            return_previous: false,
-        },
-        RowEdit::Remove(key) => {
-            Operation::Delete { key: key.encode(), condition: Condition::Always, return_previous: false }
-        }
     }
 }
 
