@@ -185,7 +185,7 @@ impl Scenario {
             think_ms_max: high_load.map_or(*rng.pick(&[20, 60, 300, 1_500]), |_| high_load::THINK_MS_MAX),
             phase_ms: *rng.pick(&[2_000, 4_000, 8_000]),
             readers: *rng.pick(&[0, 0, 2, 3]),
-            journal: journal_options(&mut rng, has(Feature::LargeValues)),
+            journal: journal_options(&mut rng, &features),
             rates_per_mille: if rng.hits(300) {
                 (0..nodes).map(|_| 900 + rng.within(0..200) as u32).collect()
             } else {
@@ -368,9 +368,17 @@ impl fmt::Display for Scenario {
     }
 }
 
-fn journal_options(rng: &mut SimRng, has_large_values: bool) -> JournalOptions {
-    let segment_bytes = *rng.pick(&[16 << 10, 64 << 10, 4 << 20]);
-    let segment_bytes = if has_large_values { 4 << 20 } else { segment_bytes };
+/// A segment must hold the scenario's largest command, as `kvd` requires of its configuration. An unsafe recovery is
+/// one command that rewrites the row of every shard.
+fn journal_options(rng: &mut SimRng, features: &BTreeSet<Feature>) -> JournalOptions {
+    let segment_bytes_min = if features.contains(&Feature::LargeValues) {
+        4 << 20
+    } else if features.contains(&Feature::Recovery) {
+        64 << 10
+    } else {
+        0
+    };
+    let segment_bytes = segment_bytes_min.max(*rng.pick(&[16 << 10, 64 << 10, 4 << 20]));
     JournalOptions {
         segment_bytes,
         bytes_max: 4 * segment_bytes,
