@@ -301,6 +301,7 @@ impl Kvd {
 }
 
 impl Drop for Kvd {
+    #[expect(clippy::print_stderr, reason = "on the stream of a panic, its message comes before the logs")]
     fn drop(&mut self) {
         if let Some(mut child) = self.child.take() {
             // It may have ended by itself.
@@ -308,7 +309,7 @@ impl Drop for Kvd {
             let _ = child.wait();
         }
         if std::thread::panicking() {
-            println!("--- node {}, end of log:\n{}", self.id, self.log_tail());
+            eprintln!("--- node {}, end of log:\n{}", self.id, self.log_tail());
         }
     }
 }
