@@ -112,7 +112,7 @@ async fn replicas_converge_after_all_lose_power() {
     cluster.put(3, "young", "again", WriteAck::All).await.unwrap();
 }
 
-/// Node 1 has restarted and knows no boot of node 2. The announcement reaches it during a repair, which then ends with a
+/// Node 1 has restarted and knows no boot of node 2. The announcement reaches it during a repair, which ends with a
 /// handover that node 2 does not count. The shard is empty, so that handover is not refused either.
 #[tokio::test(start_paused = true)]
 async fn restart_that_is_announced_during_a_repair_gets_its_own() {
