@@ -145,7 +145,7 @@ async fn leaving_replica_stops_reading_alone_when_it_stops_coordinating() {
     assert!(cluster.has(1, shard, "k", ReadLevel::One).await);
 }
 
-/// The new member cannot repair anyone, and nobody needs it to.
+/// The new member cannot reach node 3 for a repair, and does not need to.
 #[tokio::test(start_paused = true)]
 async fn repaired_replica_stays_eligible_when_a_member_is_added() {
     let (mut cluster, shard) = TestCluster::with_ap_shard_of(KeyspaceSpec { interval_ms: Some(10), ..carts(3) }).await;
