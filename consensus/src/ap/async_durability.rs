@@ -50,7 +50,7 @@ pub(crate) struct RestartRecovery {
     notified: Mutex<BTreeMap<ReplicaId, Instant>>,
     /// Peers that have completed a full repair of this replica during this boot.
     repaired_by: Mutex<BTreeSet<ReplicaId>>,
-    /// Whether the previous boot may have lost writes that some peer has not restored yet.
+    /// Whether the previous boot may have lost writes.
     was_unclean: AtomicBool,
     /// The replicas whose nodes are permanently lost, while one of them is being removed.
     abandoned: Mutex<BTreeSet<ReplicaId>>,
@@ -188,15 +188,13 @@ impl RestartRecovery {
     }
 
     /// After an unclean restart, the replica is eligible once every current peer has repaired it. Joining replicas hold
-    /// no writes of their own; removed and abandoned ones are not waited for. Once all of them have repaired it, the
-    /// restart is over, and members that are added later are not waited for either.
+    /// no writes of their own; removed and abandoned ones are not waited for.
     fn update_eligibility_ignoring(&self, abandoned: &BTreeSet<ReplicaId>) {
-        // Locked first, so that no slower call sets `needs_repair` after the restart is over.
-        let repaired_by = self.repaired_by.lock();
         if !self.was_unclean() {
             return;
         }
         let config = self.core.config();
+        let repaired_by = self.repaired_by.lock();
         let others = config.replicas.iter().filter(|row| row.is_member() && row.replica != self.core.id);
         let mut missing = others.filter(|row| !repaired_by.contains(&row.replica) && !abandoned.contains(&row.replica));
         let needs_repair = missing.next().is_some();
@@ -204,9 +202,6 @@ impl RestartRecovery {
             let shard = self.core.shard_id();
             let replica = self.core.id;
             tracing::info!(%shard, %replica, needs_repair, "quorum eligibility changed after an unclean restart");
-        }
-        if config.replicas.iter().all(|row| row.replica == self.core.id || repaired_by.contains(&row.replica)) {
-            self.was_unclean.store(false, Ordering::Release);
         }
     }
 }

@@ -10,7 +10,7 @@ use kvorum_consensus::{
     metadata::{
         ClusterMap, ConvertCommand, KeyspaceSpec, METADATA_SHARD, MetadataCommand, OperatorSpec, OperatorState, Origin,
     },
-    net::{peers::MessageKind, transport::Lane},
+    net::peers::MessageKind,
 };
 use kvorum_storage::{Condition, Operation, WriteCommand, fence::FenceLevel};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -143,26 +143,6 @@ async fn leaving_replica_stops_reading_alone_when_it_stops_coordinating() {
     assert!(cluster.has(2, shard, "k", ReadLevel::Session).await, "it has not been removed yet");
     assert!(!cluster.has(2, shard, "k", ReadLevel::One).await);
     assert!(cluster.has(1, shard, "k", ReadLevel::One).await);
-}
-
-/// The new member cannot reach node 3 for a repair, and does not need to.
-#[tokio::test(start_paused = true)]
-async fn repaired_replica_stays_eligible_when_a_member_is_added() {
-    let (mut cluster, shard) = TestCluster::with_ap_shard_of(KeyspaceSpec { interval_ms: Some(10), ..carts(3) }).await;
-    cluster.put_with_retry(1, shard, "k", WriteAck::All).await;
-    sleep(Duration::from_secs(1)).await;
-    cluster.crash(3).await;
-    cluster.start(3).await;
-    wait_until("it is open", || cluster.ap_replica(3, shard).is_some()).await;
-    let replica = cluster.ap_replica(3, shard).expect("it is open");
-    assert!(replica.needs_repair());
-    wait_until("it is repaired", || !replica.needs_repair()).await;
-    cluster.network.lose_requests(MessageKind::UncleanRestart, u32::MAX);
-    cluster.network.delay_lane(4, 3, Lane::Bulk, Duration::from_secs(60));
-    let operator = cluster.start_operator(shard, MOVE, Origin::User).await;
-    cluster.wait_for_operator(operator, OperatorState::Done).await;
-    sleep(Duration::from_secs(2)).await;
-    assert!(!replica.needs_repair());
 }
 
 #[tokio::test(start_paused = true)]
