@@ -6,7 +6,7 @@ use kvorum_storage::{Condition, Operation};
 
 /// A batch is one journal record. The smallest segment that a node accepts holds this much, and a record that fits no
 /// segment would poison the leader.
-const BATCH_BYTES_MAX: usize = 2 * VALUE_BYTES_CEILING;
+const CHANGE_BYTES_MAX: usize = 2 * VALUE_BYTES_CEILING;
 
 /// An upper bound on what the log adds to an operation's key and value.
 const OPERATION_OVERHEAD_BYTES: usize = 32;
@@ -16,9 +16,9 @@ pub(super) fn operations(edits: Vec<RowEdit>, before: Option<Version>) -> Result
     let condition = before.map_or(Condition::Absent, Condition::Version);
     let operations: Vec<Operation> = edits.into_iter().map(|edit| operation(edit, &condition)).collect();
     let bytes: usize = operations.iter().map(logged_bytes).sum();
-    if bytes > BATCH_BYTES_MAX {
+    if bytes > CHANGE_BYTES_MAX {
         let problem = format!(
-            "it rewrites {bytes} bytes of the cluster map, and the limit is {BATCH_BYTES_MAX}: change fewer shards at \
+            "it rewrites {bytes} bytes of the cluster map, and the limit is {CHANGE_BYTES_MAX}: change fewer shards at \
              a time"
         );
         return Err(AdminError::Invalid { field: "change", problem });
