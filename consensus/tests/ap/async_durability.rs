@@ -18,20 +18,11 @@ async fn async_durable_cluster() -> ApCluster {
     cluster
 }
 
-fn stall(cluster: &ApCluster, ids: &[u64], is_stalled: bool) {
-    for id in ids {
-        cluster.machines[id].journal.stall(is_stalled);
-        if !is_stalled && let Some(journal) = cluster.journals.get(id) {
-            journal.run();
-        }
-    }
-}
-
 /// The receipt reports that no replica is durable. Writes block once an unsynced record is older than the interval.
 #[tokio::test(start_paused = true)]
 async fn write_is_acked_before_fsync_within_the_interval() {
     let cluster = async_durable_cluster().await;
-    stall(&cluster, &[1, 2, 3], true);
+    cluster.stall(&[1, 2, 3], true);
     let began = Instant::now();
     let receipt = cluster.put(1, "k", "v", WriteAck::Quorum).await.unwrap().receipt;
     assert!(began.elapsed() < Duration::from_millis(100), "{:?}", began.elapsed());
@@ -40,7 +31,7 @@ async fn write_is_acked_before_fsync_within_the_interval() {
     sleep(Duration::from_millis(u64::from(INTERVAL_MS) + 100)).await;
     let held = cluster.put(1, "k", "later", WriteAck::Quorum).await.unwrap_err();
     assert!(matches!(held, WriteError::DeadlineExceeded { .. } | WriteError::NotAcknowledged { .. }), "{held}");
-    stall(&cluster, &[1, 2, 3], false);
+    cluster.stall(&[1, 2, 3], false);
     cluster.wait_converged().await;
     cluster.put(1, "k", "on", WriteAck::Quorum).await.unwrap();
 }
@@ -53,7 +44,7 @@ async fn replica_is_excluded_from_quorums_after_unclean_restart_until_repaired()
     sleep(Duration::from_secs(2)).await;
     cluster.network.cut(&[3]);
     wait_until("3 is lost", || cluster.nodes[&1].liveness().is_lost(NodeId(3))).await;
-    stall(&cluster, &[2], true);
+    cluster.stall(&[2], true);
     cluster.put(1, "k", "v", WriteAck::Quorum).await.unwrap();
     cluster.crash(2).await;
     cluster.machines[&2].journal.stall(false);
@@ -97,7 +88,7 @@ async fn replicas_converge_after_all_lose_power() {
     let mut cluster = async_durable_cluster().await;
     cluster.put(1, "old", "v", WriteAck::All).await.unwrap();
     sleep(Duration::from_secs(2)).await;
-    stall(&cluster, &[1, 2, 3], true);
+    cluster.stall(&[1, 2, 3], true);
     cluster.put(1, "young", "v", WriteAck::Quorum).await.unwrap();
     for id in 1..=3 {
         cluster.crash(id).await;

@@ -76,6 +76,16 @@ impl ApCluster {
         self.nodes[&id].replicas().ap_replica(SHARD).expect("every node holds the shard")
     }
 
+    /// Holds back the syncs of these nodes' journals, or lets them go on.
+    pub fn stall(&self, ids: &[u64], is_stalled: bool) {
+        for id in ids {
+            self.machines[id].journal.stall(is_stalled);
+            if !is_stalled && let Some(journal) = self.journals.get(id) {
+                journal.run();
+            }
+        }
+    }
+
     pub async fn write(&self, id: u64, command: WriteCommand, ack: WriteAck) -> Result<WriteResult, WriteError> {
         self.replica(id).write(command, with_ack(ack)).await
     }

@@ -3,9 +3,9 @@
 use super::fixture::{ApCluster, delete, session_after, with_ack};
 use crate::support::{context, increment, put};
 use kvorum_api::{Effect, Mode, ReadError, ReadLevel, WriteAck, WriteError};
-use kvorum_consensus::{Replicator as _, net::peers::MessageKind, replicator::Role};
+use kvorum_consensus::{Replicator as _, RequestContext, net::peers::MessageKind, replicator::Role};
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout};
 
 #[tokio::test(start_paused = true)]
 async fn any_replica_coordinates_and_receipt_reports_guarantees() {
@@ -165,24 +165,70 @@ async fn session_does_not_depend_on_unreplicated_writes_it_never_read() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn write_waits_longer_after_slow_disks_have_failed_one() {
-    assert_repeat_outlasts_slow_disks(WriteAck::Quorum).await;
-    assert_repeat_outlasts_slow_disks(WriteAck::All).await;
+async fn write_outlasts_stalled_disks_within_its_deadline() {
+    for ack in [WriteAck::Quorum, WriteAck::All] {
+        for (stall_s, timeout_ms) in [(3, 5_000), (20, 30_000)] {
+            let cluster = ApCluster::start_lww().await;
+            let stall = async {
+                cluster.stall(&[2, 3], true);
+                sleep(Duration::from_secs(stall_s)).await;
+                cluster.stall(&[2, 3], false);
+            };
+            let replica = cluster.replica(1);
+            let write = replica.write(put("k", "v", None), RequestContext { ack, ..context(timeout_ms) });
+            let ((), written) = tokio::join!(stall, write);
+            written.unwrap();
+        }
+    }
 }
 
-async fn assert_repeat_outlasts_slow_disks(ack: WriteAck) {
-    let cluster = ApCluster::start_lww().await;
-    for is_repeat in [false, true] {
-        let slow_syncs = async {
-            for is_stalled in [true, false] {
-                for id in [2, 3] {
-                    cluster.machines[&id].journal.stall(is_stalled);
-                    cluster.journals[&id].run();
-                }
-                sleep(Duration::from_secs(3)).await;
-            }
-        };
-        let ((), written) = tokio::join!(slow_syncs, cluster.put(1, "k", "v", ack));
-        assert_eq!(written.is_ok(), is_repeat, "{written:?}");
+/// Every reply takes longer than the first timeout, and longer than what is left for the resend.
+#[tokio::test(start_paused = true)]
+async fn write_waits_longer_after_slow_replicas_have_failed_one() {
+    for ack in [WriteAck::Quorum, WriteAck::All] {
+        let cluster = ApCluster::start_lww().await;
+        cluster.network.delay_replies(MessageKind::Replicate, Duration::from_millis(3_500));
+        let error = cluster.put(1, "k", "v", ack).await.unwrap_err();
+        assert!(matches!(error, WriteError::NotAcknowledged { .. }), "{error}");
+        cluster.put(1, "k", "v", ack).await.unwrap();
     }
+}
+
+/// Node 2 refuses the first attempt at once, and node 3 stays stalled.
+#[tokio::test(start_paused = true)]
+async fn resend_also_goes_to_a_replica_that_was_unreachable() {
+    let cluster = ApCluster::start_lww().await;
+    cluster.stall(&[3], true);
+    cluster.network.lose_requests(MessageKind::Replicate, 1);
+    let began = Instant::now();
+    cluster.put(1, "k", "v", WriteAck::Quorum).await.unwrap();
+    assert!(began.elapsed() >= Duration::from_secs(2), "the first attempt has succeeded");
+}
+
+/// The two requests share a round.
+#[tokio::test(start_paused = true)]
+async fn each_write_of_a_round_is_answered_before_its_own_deadline() {
+    let cluster = ApCluster::start_lww().await;
+    cluster.stall(&[2, 3], true);
+    let replica = cluster.replica(1);
+    let write = |key, ms| replica.write(put(key, "v", None), RequestContext { ack: WriteAck::Quorum, ..context(ms) });
+    let short = async {
+        let error = write("short", 5_000).await.unwrap_err();
+        assert!(matches!(error, WriteError::NotAcknowledged { durable: 1, .. }), "{error}");
+        cluster.stall(&[2, 3], false);
+    };
+    let ((), long) = tokio::join!(short, write("long", 30_000));
+    long.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_is_not_sent_again_once_its_caller_has_gone() {
+    let cluster = ApCluster::start_lww().await;
+    cluster.stall(&[2, 3], true);
+    let replica = cluster.replica(1);
+    let write = replica.write(put("k", "v", None), RequestContext { ack: WriteAck::Quorum, ..context(30_000) });
+    timeout(Duration::from_secs(1), write).await.unwrap_err();
+    let before = cluster.network.departed(MessageKind::Replicate);
+    sleep(Duration::from_secs(20)).await;
+    assert_eq!(cluster.network.departed(MessageKind::Replicate) - before, 2, "only one hint for each peer");
 }

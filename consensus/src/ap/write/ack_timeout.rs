@@ -1,7 +1,7 @@
 //! How long a write waits for each peer's acknowledgement.
 //!
 //! A short wait frees a round early if a peer is gone. But with slow disks on a majority it would fail every write, so
-//! it doubles for a peer whose timeout has failed one, until that peer answers quickly again.
+//! it doubles for a peer that has kept a write waiting, until that peer answers quickly again.
 
 use super::coordinator::REPLICATE_TIMEOUT;
 use kvorum_api::ReplicaId;
@@ -28,7 +28,9 @@ impl AckTimeouts {
         }
     }
 
-    pub(super) fn record_failed_write(&self, peer: ReplicaId, waited: Duration) {
-        self.0.lock().insert(peer, (2 * waited).clamp(REPLICATE_TIMEOUT, TIMEOUT_MAX));
+    pub(super) fn record_timeout(&self, peer: ReplicaId, waited: Duration) {
+        let mut timeouts = self.0.lock();
+        let timeout = timeouts.entry(peer).or_insert(REPLICATE_TIMEOUT);
+        *timeout = (2 * waited).clamp(*timeout, TIMEOUT_MAX);
     }
 }

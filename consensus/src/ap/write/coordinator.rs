@@ -1,7 +1,8 @@
 //! Write coordinator: assigns versions, replicates to all replicas and responds once enough have acknowledged.
 //!
 //! Queued requests are batched into a round, which gets versions and dots and goes to the local log and to every other
-//! replica in parallel. A replica that does not acknowledge gets a hint (hinted handoff).
+//! replica in parallel. A replica that does not acknowledge gets a hint (hinted handoff). If a timeout would fail a
+//! request that has time left, the same round is sent and counted again.
 //!
 //! **Order.** An LWW write above `one` first waits for a `version_round`. It then gets one stamp, and is never written
 //! again: a newer entry that it meets on a replica is of a concurrent write. With `WriteOrder::Clock` there is no such
@@ -29,7 +30,7 @@ use crate::{
         error::ApError,
         log::{AppendedRecord, ApplyResult},
         membership::joint_quorum::JointQuorum,
-        replica_core::{Peer, ReplicaCore},
+        replica_core::{Peer, ReplicaCore, others},
     },
     batching::BatchDelay,
     metadata::ReplicaState,
@@ -70,8 +71,8 @@ enum RoundEvent {
     Remote(ReplicaId, Result<ReplicateResponse, ApError>),
 }
 
-/// How often a round is counted at most while the membership changes.
-const COUNT_ATTEMPTS_MAX: usize = 3;
+/// How often a round is counted again at most because the membership has changed.
+const EPOCH_CHANGES_MAX: usize = 2;
 
 /// A batch of writes in flight.
 struct Round {
@@ -201,7 +202,7 @@ impl WriteCoordinator {
         let needs_version_round = request.needs_version_round;
         let shard = self.core.shard_id();
         let refuse = |error: WriteError| vec![Err(error); command_count];
-        let QueueHandle { ticket, response_rx, is_first } = match self.queue.push(request) {
+        let QueueHandle { ticket, response_rx, is_first } = match self.queue.push(request, Instant::now() + deadline) {
             Ok(joined) => joined,
             Err(refused) => return refuse(refused.into()),
         };
@@ -259,9 +260,7 @@ impl WriteCoordinator {
             return Err(self.moving_error());
         }
         if !self.core.is_quorum_eligible() {
-            let why =
-                "its replica on this node is being repaired after an unclean restart: ask another node".to_owned();
-            return Err(WriteError::Stopped { shard, why, effect: Effect::None });
+            return Err(unrepaired_error(&self.core));
         }
         let others = self.core.others();
         let live =
@@ -406,7 +405,7 @@ impl WriteCoordinator {
         let actor = first.actor;
         let mut stamp = self.core.next_stamp();
         let mut record = ApRecord { first: Some(first), ..ApRecord::default() };
-        let waiters = queued.into_iter().map(|QueuedWrite { request, responder: answer, .. }| {
+        let waiters = queued.into_iter().map(|QueuedWrite { request, deadline, responder: answer, .. }| {
             let no_space = disk_space::rejection(&self.core, request.ack);
             let has_asked_majority = request.needs_version_round && request.ack != WriteAck::LocalQuorum;
             let planned = request.commands.into_iter().map(|mut command| {
@@ -425,7 +424,7 @@ impl WriteCoordinator {
                 record.set_principal(write_index, principal);
                 Ok(PlannedWrite { version, dot: number, number: None })
             });
-            Waiter { ack: request.ack, writes: planned.collect(), responder: answer }
+            Waiter { ack: request.ack, writes: planned.collect(), deadline, responder: answer }
         });
         let waiters = waiters.collect();
         (record, waiters)
@@ -494,16 +493,31 @@ impl WriteCoordinator {
     ) {
         let mut own = Some((appended, permit));
         let mut resolved = BTreeSet::new();
-        for attempt in 1.. {
-            let (acks, newest) = self.count_acks(&mut round, own.take(), &mut resolved).await;
-            let may_change = attempt < COUNT_ATTEMPTS_MAX && newest > acks.epoch();
-            if round.waiters.is_empty() || !may_change || !self.core.wait_for_epoch(newest, REPLICATE_TIMEOUT).await {
+        let mut epoch_changes = 0;
+        let mut time_max = None;
+        loop {
+            let (acks, newest) = self.count_acks(&mut round, own.take(), time_max, &mut resolved).await;
+            if round.waiters.is_empty() {
+                break;
+            }
+            let is_given_up = if newest > acks.epoch() {
+                epoch_changes += 1;
+                time_max = None;
+                epoch_changes > EPOCH_CHANGES_MAX || !self.core.wait_for_epoch(newest, REPLICATE_TIMEOUT).await
+            } else {
+                for waiter in round.waiters.extract_if(.., |waiter| waiter.time_for_resend().is_zero()) {
+                    waiter.respond(&self.core, &acks);
+                }
+                time_max = round.waiters.iter().map(Waiter::time_for_resend).min();
+                time_max.is_none() || self.core.stop_reason().is_some() || self.core.node.health.causes().draining
+            };
+            if is_given_up {
                 for waiter in round.waiters.drain(..) {
                     waiter.respond(&self.core, &acks);
                 }
                 break;
             }
-            // Resend with the newer epoch, so that replicas with an older map wait for it.
+            // Resend with the current epoch, so that replicas with an older map wait for it.
             if let Ok(ap_record) = ApRecord::decode(round.bytes.clone()) {
                 round.bytes = ApRecord { epoch: self.core.config().settings.epoch, ..ap_record }.encode();
             }
@@ -516,17 +530,17 @@ impl WriteCoordinator {
         }
     }
 
-    /// Sends the round and counts acknowledgements once. Waiters that cannot be answered because a replica has a newer
-    /// map stay in the round. Replicas that acknowledged or got a hint are added to `resolved`. Returns the counts and
-    /// the newest epoch seen.
+    /// Sends the round and counts acknowledgements once, for at most `time_max`. Waiters that would fail stay in the
+    /// round if a replica has a newer map, or has timed out while they have time left. Replicas that acknowledged or
+    /// got a hint are added to `resolved`. Returns the counts and the newest epoch seen.
     async fn count_acks(
         self: &Arc<Self>,
         round: &mut Round,
         own: Option<(AppendedRecord, OwnedSemaphorePermit)>,
+        time_max: Option<Duration>,
         resolved: &mut BTreeSet<ReplicaId>,
     ) -> (AckTracker, u64) {
         let config = self.core.config();
-        let others = self.core.others();
         let mut acks = AckTracker::new(JointQuorum::of(&config, self.core.id), self.core.id);
         let index = round.index;
         let epoch = acks.epoch();
@@ -535,6 +549,7 @@ impl WriteCoordinator {
         let mut missed = Vec::new();
         let mut unseen = BTreeSet::new();
         let mut has_failed_waiter = false;
+        let mut has_timeout = false;
         let mut events: FuturesUnordered<BoxFuture<'_, RoundEvent>> = FuturesUnordered::new();
         let (appended, mut permit) = own.unzip();
         match appended {
@@ -543,7 +558,9 @@ impl WriteCoordinator {
             }
             Some(_) | None => acks.ack_local(self.core.is_joint_in(epoch)),
         }
-        events.extend(others.into_iter().map(|peer| self.replicate_to(peer, round.bytes.clone()).boxed()));
+        for peer in others(&config, self.core.node.me()) {
+            events.push(self.replicate_to(peer, round.bytes.clone(), time_max).boxed());
+        }
         while let Some(event) = events.next().await {
             match event {
                 RoundEvent::Local(Ok(_)) => {
@@ -577,13 +594,14 @@ impl WriteCoordinator {
                     if let ApError::Call(CallError::Timeout(waited)) = error
                         && (has_failed_waiter || !round.waiters.is_empty())
                     {
-                        self.ack_timeouts.record_failed_write(replica, waited);
+                        self.ack_timeouts.record_timeout(replica, waited);
+                        has_timeout = true;
                     }
                 }
             }
             let decided = round.waiters.extract_if(.., |waiter| match acks.status(waiter.ack) {
                 AckStatus::Reached => true,
-                AckStatus::Failed => newest <= epoch,
+                AckStatus::Failed => newest <= epoch && (!has_timeout || waiter.time_for_resend().is_zero()),
                 AckStatus::Pending => false,
             });
             for waiter in decided {
@@ -618,10 +636,15 @@ impl WriteCoordinator {
     }
 
     /// Sends a record to another replica.
-    async fn replicate_to(&self, peer: Peer, record: Bytes) -> RoundEvent {
+    async fn replicate_to(&self, peer: Peer, record: Bytes, time_max: Option<Duration>) -> RoundEvent {
         let sent = Instant::now();
         let time_limit = self.ack_timeouts.of(peer.0);
-        let response = self.core.send(MessageKind::Replicate, Lane::Data, peer, record, time_limit).await;
+        let call = self.core.send(MessageKind::Replicate, Lane::Data, peer, record, time_limit);
+        let response = match time_max {
+            // The transport extends its time limit on a busy link.
+            Some(time_max) => timeout(time_max, call).await.unwrap_or(Err(CallError::Timeout(time_max))),
+            None => call.await,
+        };
         if response.is_ok() && time_limit > REPLICATE_TIMEOUT {
             self.ack_timeouts.record_ack(peer.0, sent.elapsed());
         }
@@ -650,6 +673,11 @@ fn stopped_error(core: &ReplicaCore, effect: Effect) -> WriteError {
             WriteError::Stopped { shard: core.shard_id(), why, effect }
         }
     }
+}
+
+pub(super) fn unrepaired_error(core: &ReplicaCore) -> WriteError {
+    let why = "its replica on this node is being repaired after an unclean restart: ask another node".to_owned();
+    WriteError::Stopped { shard: core.shard_id(), why, effect: Effect::None }
 }
 
 pub(super) fn append_error(core: &ReplicaCore, error: StorageError) -> WriteError {

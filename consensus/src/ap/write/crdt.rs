@@ -78,7 +78,7 @@ impl<'a> CrdtPlanner<'a> {
         let mut waiters = Vec::new();
         let mut queued = queued.into_iter();
         while self.bytes < self.core.node.size_limits.proposal_bytes_max
-            && let Some(QueuedWrite { request, responder: answer, .. }) = queued.next()
+            && let Some(QueuedWrite { request, deadline, responder: answer, .. }) = queued.next()
         {
             let mut writes = Vec::with_capacity(request.commands.len());
             let no_space = super::disk_space::rejection(self.core, request.ack);
@@ -87,7 +87,7 @@ impl<'a> CrdtPlanner<'a> {
                     self.plan_one(command, request.is_copy, request.observed.as_deref(), no_space.as_ref()).await,
                 );
             }
-            waiters.push(Waiter { ack: request.ack, writes, responder: answer });
+            waiters.push(Waiter { ack: request.ack, writes, deadline, responder: answer });
         }
         queue.put_back(queued);
         (self.into_record(), waiters)

@@ -15,7 +15,7 @@ use kvorum_api::{Refused, WriteAck, WriteError};
 use kvorum_storage::{Operation, WriteCommand};
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, VecDeque};
-use tokio::sync::oneshot;
+use tokio::{sync::oneshot, time::Instant};
 
 use crate::replicator::WriteResult;
 
@@ -44,6 +44,8 @@ pub(crate) struct QueuedWrite {
     ticket: u64,
     weight: usize,
     pub(crate) request: WriteRequest,
+    /// When its caller stops waiting.
+    pub(crate) deadline: Instant,
     pub(crate) responder: oneshot::Sender<WriteResults>,
 }
 
@@ -91,7 +93,7 @@ impl WriteQueue {
     ///
     /// # Errors
     /// The queue is full or closed.
-    pub(crate) fn push(&self, request: WriteRequest) -> Result<QueueHandle, Refused> {
+    pub(crate) fn push(&self, request: WriteRequest, deadline: Instant) -> Result<QueueHandle, Refused> {
         let weight = request.commands.iter().flat_map(|command| &command.operations).map(weight_of).sum();
         let (responder, response_rx) = oneshot::channel();
         let mut waiting = self.waiting.lock();
@@ -104,7 +106,7 @@ impl WriteQueue {
         waiting.last_ticket += 1;
         waiting.bytes += weight;
         let ticket = waiting.last_ticket;
-        let write = QueuedWrite { ticket, weight, request, responder };
+        let write = QueuedWrite { ticket, weight, request, deadline, responder };
         let was_drained = if write.request.needs_version_round {
             waiting.unsent.push(write);
             std::mem::replace(&mut waiting.has_sender, true)
@@ -263,24 +265,25 @@ mod tests {
     #[test]
     fn abandoned_request_is_dropped_and_frees_space() {
         let queue = WriteQueue::new(1_000);
-        let gone = queue.push(request(&[400])).unwrap();
+        let gone = queue.push(request(&[400]), Instant::now()).unwrap();
         assert!(gone.is_first);
-        let stays = queue.push(request(&[400])).unwrap();
+        let stays = queue.push(request(&[400]), Instant::now()).unwrap();
         assert!(!stays.is_first);
-        assert!(matches!(queue.push(request(&[400])), Err(Refused::Overloaded { .. })));
+        assert!(matches!(queue.push(request(&[400]), Instant::now()), Err(Refused::Overloaded { .. })));
         drop(gone);
         let taken = queue.take(100, usize::MAX);
         assert_eq!(taken.iter().map(|queued| queued.ticket).collect::<Vec<_>>(), [stays.ticket]);
         assert!(!queue.withdraw(stays.ticket), "its round has begun");
         assert!(queue.take(100, usize::MAX).is_empty());
-        assert!(queue.push(request(&[900])).unwrap().is_first, "the queue has space and no consumer");
+        assert!(queue.push(request(&[900]), Instant::now()).unwrap().is_first, "the queue has space and no consumer");
     }
 
     #[test]
     fn round_takes_whole_requests_up_to_limits_and_oversized_one_alone() {
         let queue = WriteQueue::new(usize::MAX);
-        let _waiting: Vec<QueueHandle> =
-            [&[1, 1][..], &[1], &[9_000], &[1]].map(|values| queue.push(request(values)).unwrap()).into();
+        let _waiting: Vec<QueueHandle> = [&[1, 1][..], &[1], &[9_000], &[1]]
+            .map(|values| queue.push(request(values), Instant::now()).unwrap())
+            .into();
         let sizes = |queue: &WriteQueue| {
             queue.take(3, 1_000).iter().map(|queued| queued.request.commands.len()).collect::<Vec<_>>()
         };

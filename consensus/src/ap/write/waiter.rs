@@ -17,7 +17,11 @@ use kvorum_storage::{
     OperationResult, Outcome,
     command::{OperationStatus, Previous},
 };
-use tokio::sync::oneshot;
+use std::time::Duration;
+use tokio::{sync::oneshot, time::Instant};
+
+/// Resends end this long before the deadline, so that the caller learns how many replicas have its write.
+const RESPONSE_MARGIN: Duration = Duration::from_millis(250);
 
 /// The version and dot that a round assigned to a command.
 #[derive(Clone, Copy, Debug)]
@@ -34,10 +38,20 @@ pub(crate) struct Waiter {
     pub(crate) ack: WriteAck,
     /// Per command: the planned write, or why it was refused.
     pub(crate) writes: Vec<Result<PlannedWrite, WriteError>>,
+    /// When its caller stops waiting.
+    pub(crate) deadline: Instant,
     pub(crate) responder: oneshot::Sender<WriteResults>,
 }
 
 impl Waiter {
+    /// How long a resend may take; zero if the caller would not see its result.
+    pub(super) fn time_for_resend(&self) -> Duration {
+        if self.responder.is_closed() {
+            return Duration::ZERO;
+        }
+        self.deadline.saturating_duration_since(Instant::now() + RESPONSE_MARGIN)
+    }
+
     /// Fails every planned write with `why`; refused commands keep their own error.
     pub(crate) fn fail(self, why: impl Fn(Version) -> WriteError) {
         let writes = self.writes.into_iter();
@@ -49,7 +63,7 @@ impl Waiter {
     pub(crate) fn respond(self, core: &ReplicaCore, acks: &AckTracker) {
         let ack = self.ack;
         let shard = core.shard_id();
-        if acks.status(ack) == AckStatus::Failed {
+        if acks.status(ack) != AckStatus::Reached {
             let (durable, replicas) = acks.acked_and_total(ack);
             let why = acks.last_error().to_owned();
             return self.fail(|version| WriteError::NotAcknowledged {
