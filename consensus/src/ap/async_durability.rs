@@ -1,12 +1,16 @@
 //! Interval durability: writes are acknowledged before fsync, and a replica is repaired after an unclean shutdown.
 //!
 //! Each boot persists a start marker, and a clean-shutdown marker when it stops. A boot that finds no shutdown marker
-//! may have lost acknowledged writes. It requests a full repair from every other replica, and until these finish it
-//! neither coordinates nor counts towards a quorum.
+//! may have lost acknowledged writes. It requests a full repair from every other member, and until these finish it
+//! neither coordinates nor counts towards a quorum. A joining replica is asked only once it is a member: until then it
+//! may lack the writes of the one that it replaces.
+//!
+//! The node may have restarted with an old map, so it also waits for members that it learns of later. The recovery ends
+//! when all members of a map that the metadata leader has confirmed in this boot have repaired it.
 //!
 //! Peers assume that it still has what it acknowledged, and would hand it the dots of writes it lost. So a version
-//! vector handover names the boot it was repaired against, and an unrepaired replica refuses handovers for any other
-//! boot.
+//! vector handover names the boot it was repaired against. Until the recovery ends, one for any other boot is refused,
+//! unless the replica is eligible and the sender has repaired it.
 //!
 //! **Invariant.** A write that a quorum holds in memory is visible to every later quorum, unless enough of its nodes to
 //! break the quorum overlap lose power within the interval.
@@ -19,7 +23,11 @@ use super::{
     replica_core::{INFLIGHT_ROUNDS_MAX, Peer, ReplicaCore},
     write::queue::WriteQueue,
 };
-use crate::net::{message::MessageKind, transport::Lane};
+use crate::{
+    config::ShardConfig,
+    metadata::MetadataService,
+    net::{message::MessageKind, transport::Lane},
+};
 use kvorum_api::ReplicaId;
 use kvorum_storage::{StorageError, ap_shard::DurableMarks};
 use parking_lot::Mutex;
@@ -50,8 +58,10 @@ pub(crate) struct RestartRecovery {
     notified: Mutex<BTreeMap<ReplicaId, Instant>>,
     /// Peers that have completed a full repair of this replica during this boot.
     repaired_by: Mutex<BTreeSet<ReplicaId>>,
-    /// Whether the previous boot may have lost writes.
+    /// Whether the previous boot may have lost writes, and the recovery has not ended.
     was_unclean: AtomicBool,
+    /// Held while the map is confirmed.
+    map_check: tokio::sync::Mutex<()>,
     /// The replicas whose nodes are permanently lost, while one of them is being removed.
     abandoned: Mutex<BTreeSet<ReplicaId>>,
 }
@@ -64,6 +74,7 @@ impl RestartRecovery {
             notified: Default::default(),
             repaired_by: Default::default(),
             was_unclean: Default::default(),
+            map_check: Default::default(),
             abandoned: Default::default(),
         }
     }
@@ -91,21 +102,19 @@ impl RestartRecovery {
             return Ok(());
         }
         let before = self.core.shard.marks();
-        let has_others = !self.core.others().is_empty();
-        let was_unclean = before.last_start != before.last_clean_shutdown && has_others;
-        self.was_unclean.store(was_unclean, Ordering::Release);
-        self.core.needs_repair.store(was_unclean, Ordering::Release);
+        self.was_unclean.store(before.last_start != before.last_clean_shutdown, Ordering::Release);
+        self.update_eligibility();
         self.core.log_marks(DurableMarks { last_start: self.boot(), ..DurableMarks::default() }).await
     }
 
-    /// Stops accepting writes and persists the clean-shutdown marker, unless the replica still needs repair.
+    /// Stops accepting writes and persists the clean-shutdown marker, unless the recovery has not ended.
     pub(super) async fn mark_clean_shutdown(&self, queue: &WriteQueue) {
         if !self.core.is_async_durable() || self.core.stop_reason().is_some() {
             return;
         }
         self.is_shut_down.store(true, Ordering::Release);
         queue.close();
-        if !self.core.is_quorum_eligible() {
+        if self.was_unclean() {
             return;
         }
         let persist_marker = async {
@@ -122,7 +131,7 @@ impl RestartRecovery {
         }
     }
 
-    /// Requests a full repair from each live peer, repeatedly until it has completed one.
+    /// Requests a full repair from each live member, repeatedly until it has completed one.
     pub(super) fn request_repairs(self: &Arc<Self>) {
         let abandoned = self.abandoned();
         let mut others = self.core.others().into_iter();
@@ -133,16 +142,45 @@ impl RestartRecovery {
         if self.core.is_quorum_eligible() || self.is_shut_down() {
             return;
         }
-        let repaired_by = self.repaired_by.lock().clone();
+        let missing = self.missing_members(&self.core.config(), &self.repaired_by.lock());
         let now = Instant::now();
-        let missing = self.core.others().into_iter().filter(|(replica, _)| !repaired_by.contains(replica));
-        for peer in missing.filter(|(_, node)| !self.core.node.liveness.is_lost(*node)) {
+        for peer in missing.into_iter().filter(|(_, node)| !self.core.node.liveness.is_lost(*node)) {
             let mut notified = self.notified.lock();
             if notified.get(&peer.0).is_none_or(|at| now.duration_since(*at) >= RENOTIFY_INTERVAL) {
                 notified.insert(peer.0, now);
                 let me = self.clone();
                 self.core.node.tasks.spawn(async move { me.notify_unclean_restart(peer).await });
             }
+        }
+    }
+
+    /// The other members that have not repaired this replica.
+    fn missing_members(&self, config: &ShardConfig, repaired_by: &BTreeSet<ReplicaId>) -> Vec<Peer> {
+        let members = config.replicas.iter().filter(|row| row.is_member() && row.replica != self.core.id);
+        members.filter(|row| !repaired_by.contains(&row.replica)).map(|row| row.address()).collect()
+    }
+
+    /// Once every known member has repaired this replica, starts a check that the shard has no others.
+    pub(super) fn start_map_check(self: &Arc<Self>, metadata: &Arc<MetadataService>) {
+        if self.was_unclean() && self.missing_members(&self.core.config(), &self.repaired_by.lock()).is_empty() {
+            let me = self.clone();
+            let metadata = metadata.clone();
+            self.core.node.tasks.spawn(async move { me.end_if_map_is_current(&metadata).await });
+        }
+    }
+
+    /// Ends the recovery, so that a member that is added later does not take this replica out of its quorums.
+    async fn end_if_map_is_current(&self, metadata: &MetadataService) {
+        let Ok(_one_at_a_time) = self.map_check.try_lock() else { return };
+        if Box::pin(metadata.catch_up(RPC_TIMEOUT)).await.is_err() {
+            return;
+        }
+        let current_epoch = metadata.map().shards.get(&self.core.shard_id()).map(|row| row.epoch);
+        let repaired_by = self.repaired_by.lock();
+        let config = self.core.config();
+        if current_epoch == Some(config.settings.epoch) && self.missing_members(&config, &repaired_by).is_empty() {
+            self.was_unclean.store(false, Ordering::Release);
+            self.set_needs_repair(false);
         }
     }
 
@@ -159,7 +197,8 @@ impl RestartRecovery {
 
     /// Checks that `from` may hand over its dots, given the boot of this replica that it repaired.
     pub(super) fn check_vector_handover(&self, from: ReplicaId, boot: u64) -> Result<(), ApError> {
-        let is_trusted = self.core.is_quorum_eligible() && !(self.was_unclean() && self.abandoned().contains(&from));
+        let is_trusted =
+            !self.was_unclean() || (self.core.is_quorum_eligible() && self.repaired_by.lock().contains(&from));
         if is_trusted || boot == self.boot() {
             return Ok(());
         }
@@ -177,27 +216,34 @@ impl RestartRecovery {
 
     /// Sets the replicas that are not waited for.
     pub(super) fn set_abandoned(&self, replicas: BTreeSet<ReplicaId>) {
-        // Update eligibility first: a replica that is waited for again must not hand over dots before a full repair.
-        self.update_eligibility_ignoring(&(&self.abandoned() & &replicas));
         *self.abandoned.lock() = replicas;
         self.update_eligibility();
     }
 
-    fn update_eligibility(&self) {
-        self.update_eligibility_ignoring(&self.abandoned());
+    /// Stores a new configuration. No request sees it before the replica waits for the members that it adds.
+    pub(super) fn store_config(&self, config: ShardConfig) {
+        let repaired_by = self.repaired_by.lock();
+        if self.was_unclean() && self.awaits_repair(&config, &repaired_by) {
+            self.set_needs_repair(true);
+        }
+        self.core.config.store(Arc::new(config));
     }
 
-    /// After an unclean restart, the replica is eligible once every current peer has repaired it. Joining replicas hold
-    /// no writes of their own; removed and abandoned ones are not waited for.
-    fn update_eligibility_ignoring(&self, abandoned: &BTreeSet<ReplicaId>) {
-        if !self.was_unclean() {
-            return;
-        }
-        let config = self.core.config();
+    fn update_eligibility(&self) {
+        // Locked first, so that no slower call uses an older configuration, or runs after the recovery has ended.
         let repaired_by = self.repaired_by.lock();
-        let others = config.replicas.iter().filter(|row| row.is_member() && row.replica != self.core.id);
-        let mut missing = others.filter(|row| !repaired_by.contains(&row.replica) && !abandoned.contains(&row.replica));
-        let needs_repair = missing.next().is_some();
+        if self.was_unclean() {
+            self.set_needs_repair(self.awaits_repair(&self.core.config(), &repaired_by));
+        }
+    }
+
+    /// Whether a member that is not abandoned has yet to repair this replica.
+    fn awaits_repair(&self, config: &ShardConfig, repaired_by: &BTreeSet<ReplicaId>) -> bool {
+        let abandoned = self.abandoned();
+        self.missing_members(config, repaired_by).iter().any(|(replica, _)| !abandoned.contains(replica))
+    }
+
+    fn set_needs_repair(&self, needs_repair: bool) {
         if self.core.needs_repair.swap(needs_repair, Ordering::AcqRel) != needs_repair {
             let shard = self.core.shard_id();
             let replica = self.core.id;

@@ -142,7 +142,7 @@ impl ApReplica {
         let epoch = config.settings.epoch;
         let are_changes_altered = core.config.load().ap.changes != config.ap.changes;
         core.enforce(config.settings.fence);
-        core.config.store(Arc::new(config));
+        self.restart.store_config(config);
         self.fence_writer.follow_map();
         if are_changes_altered {
             let changelog = self.changelog.clone();
@@ -272,9 +272,10 @@ impl ApReplica {
     }
 
     /// Requests the repairs that this replica needs, and starts those that its peers need.
-    pub(crate) fn run_repair_round(&self) {
+    pub(crate) fn run_repair_round(&self, metadata: &Arc<MetadataService>) {
         self.fence_writer.follow_map();
         self.restart.request_repairs();
+        self.restart.start_map_check(metadata);
         self.repairer.start_rounds();
     }
 

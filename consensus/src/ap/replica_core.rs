@@ -333,8 +333,9 @@ impl ReplicaCore {
 
     /// The header by which this replica counts towards a quorum, for an operation that it has just completed.
     pub(super) fn local_header(&self) -> ReplyHeader {
-        let counts = self.is_quorum_eligible() && !self.has_outdated_map();
+        // Read first, since a newer epoch may have ended the eligibility.
         let epoch = self.config.load().settings.epoch;
+        let counts = self.is_quorum_eligible() && self.shard.marks().joint_epoch <= epoch;
         let is_joint = self.is_joint_in(epoch);
         ReplyHeader { epoch: if counts { epoch } else { ReplyHeader::INELIGIBLE_EPOCH }, is_joint }
     }

@@ -215,7 +215,7 @@ async fn run_ap_repair(node: Arc<Node>) -> StepResult {
     }
     let replicas = node.replicas.ap_replicas();
     replicas.iter().for_each(|replica| {
-        replica.run_repair_round();
+        replica.run_repair_round(&node.metadata);
         replica.advance_gc_watermark();
     });
     let failures: Vec<String> = replicas.iter().flat_map(|replica| replica.repair_errors()).collect();

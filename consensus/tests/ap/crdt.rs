@@ -249,6 +249,7 @@ async fn removal_reads_as_many_replicas_as_acknowledge_it() {
     let refused = cluster.write(3, remove("s", "a"), WriteAck::Quorum).await.unwrap_err();
     assert_eq!((refused.effect(), cluster.rows_of("s")), (kvorum_api::Effect::None, 0), "{refused}");
 
+    cluster.network.lose_requests(MessageKind::Read, 0);
     cluster.network.lose_requests(MessageKind::Replicate, u32::MAX);
     cluster.write(1, put("s", "a", None), WriteAck::One).await.unwrap();
     cluster.write(2, put("s", "b", None), WriteAck::One).await.unwrap();

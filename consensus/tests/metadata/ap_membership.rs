@@ -1,6 +1,9 @@
 //! Tests of AP replica moves: acknowledged writes survive, and the old replica's data is removed.
 
-use super::commands::{hash, run_command};
+use super::{
+    ap_recovery::set_replicas,
+    commands::{hash, run_command},
+};
 use crate::support::{TestCluster, context, put, wait_until};
 use bytes::Bytes;
 use kvorum_api::{Mode, NodeId, OperatorId, ReadLevel, ShardId, Stamp, WriteAck};
@@ -10,7 +13,7 @@ use kvorum_consensus::{
     metadata::{
         ClusterMap, ConvertCommand, KeyspaceSpec, METADATA_SHARD, MetadataCommand, OperatorSpec, OperatorState, Origin,
     },
-    net::peers::MessageKind,
+    net::{peers::MessageKind, transport::Lane},
 };
 use kvorum_storage::{Condition, Operation, WriteCommand, fence::FenceLevel};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -33,6 +36,17 @@ impl TestCluster {
         let (mut cluster, shard) = TestCluster::with_shard(3, spec).await;
         assert_eq!(cluster.add_node(7).await, 4);
         wait_until("the shard is held", || cluster.ap_holders(shard).len() == replicas as usize).await;
+        (cluster, shard)
+    }
+
+    /// A shard with interval durability that may get two more replicas. Node 4 has no replica of the metadata.
+    async fn with_single_replica_on_node_4() -> (TestCluster, ShardId) {
+        let (cluster, shard) = TestCluster::with_ap_shard_of(async_durable_carts(1)).await;
+        let first = NodeId(*cluster.ap_holders(shard).first().expect("it is held"));
+        cluster.start_operator(shard, OperatorSpec::Move { from: first, to: NodeId(4) }, Origin::User).await;
+        cluster.wait_destroyed(first.0, shard).await;
+        cluster.put_with_retry(4, shard, "k", WriteAck::All).await;
+        set_replicas(&cluster, 3).await;
         (cluster, shard)
     }
 
@@ -143,6 +157,142 @@ async fn leaving_replica_stops_reading_alone_when_it_stops_coordinating() {
     assert!(cluster.has(2, shard, "k", ReadLevel::Session).await, "it has not been removed yet");
     assert!(!cluster.has(2, shard, "k", ReadLevel::One).await);
     assert!(cluster.has(1, shard, "k", ReadLevel::One).await);
+}
+
+fn async_durable_carts(replicas: u32) -> KeyspaceSpec {
+    KeyspaceSpec { interval_ms: Some(10), ..carts(replicas) }
+}
+
+fn lose_metadata_requests(cluster: &TestCluster, count: u32) {
+    cluster.network.lose_requests(MessageKind::MetadataSync, count);
+    cluster.network.lose_requests(MessageKind::MetadataCommand, count);
+}
+
+async fn start_replica(cluster: &mut TestCluster, id: u64, shard: ShardId) -> Arc<ApReplica> {
+    cluster.start(id).await;
+    wait_until("it is open", || cluster.ap_replica(id, shard).is_some()).await;
+    cluster.ap_replica(id, shard).expect("it is open")
+}
+
+/// The new member cannot reach node 3 for a repair, and does not need to.
+#[tokio::test(start_paused = true)]
+async fn repaired_replica_stays_eligible_when_a_member_is_added() {
+    let (mut cluster, shard) = TestCluster::with_ap_shard_of(async_durable_carts(3)).await;
+    cluster.put_with_retry(1, shard, "k", WriteAck::All).await;
+    sleep(Duration::from_secs(1)).await;
+    cluster.crash(3).await;
+    let replica = start_replica(&mut cluster, 3, shard).await;
+    assert!(replica.needs_repair());
+    wait_until("it is repaired", || !replica.needs_repair()).await;
+    sleep(Duration::from_secs(5)).await;
+    cluster.network.lose_requests(MessageKind::UncleanRestart, u32::MAX);
+    cluster.network.delay_lane(4, 3, Lane::Bulk, Duration::from_secs(60));
+    let operator = cluster.start_operator(shard, MOVE, Origin::User).await;
+    cluster.wait_for_operator(operator, OperatorState::Done).await;
+    sleep(Duration::from_secs(2)).await;
+    assert!(!replica.needs_repair());
+}
+
+/// The member that the old map lacks may be the only one that has a write that node 4 has lost.
+#[tokio::test(start_paused = true)]
+async fn replica_that_restarts_with_an_old_map_waits_for_the_members_of_the_new_one() {
+    for replicas in [1, 2] {
+        for stops_cleanly in [false, true] {
+            assert_waits_for_unknown_member(replicas, stops_cleanly).await;
+        }
+    }
+}
+
+async fn assert_waits_for_unknown_member(replicas: usize, stops_cleanly: bool) {
+    let (mut cluster, shard) = TestCluster::with_single_replica_on_node_4().await;
+    let mut old_map = None;
+    for added in 1..=replicas as u64 {
+        sleep(Duration::from_secs(2)).await;
+        let before = ClusterMap::clone(&cluster.nodes[&4].map());
+        let operator = cluster.start_operator(shard, OperatorSpec::Add(NodeId(added)), Origin::User).await;
+        cluster.wait_for_operator(operator, OperatorState::Done).await;
+        old_map = Some(before);
+    }
+    cluster.crash(4).await;
+    cluster.saved_maps.insert(4, old_map.expect("a replica was added"));
+    lose_metadata_requests(&cluster, u32::MAX);
+    let mut replica = start_replica(&mut cluster, 4, shard).await;
+    wait_until("the old members have repaired it", || !replica.needs_repair()).await;
+    if stops_cleanly {
+        cluster.stop(4).await;
+        replica = start_replica(&mut cluster, 4, shard).await;
+    }
+    sleep(Duration::from_secs(10)).await;
+    assert!(!replica.needs_repair());
+    assert_eq!(replica.config().replicas.len(), replicas);
+    cluster.network.lose_requests(MessageKind::UncleanRestart, u32::MAX);
+    lose_metadata_requests(&cluster, 0);
+    wait_until("it has the new map", || replica.config().replicas.len() > replicas).await;
+    assert!(replica.needs_repair(), "at once");
+    sleep(Duration::from_secs(10)).await;
+    assert!(replica.needs_repair());
+    cluster.network.lose_requests(MessageKind::UncleanRestart, 0);
+    wait_until("the new member has repaired it", || !replica.needs_repair()).await;
+}
+
+/// Node 2 has become a member and written to node 4, which loses both the write and the newer map.
+#[tokio::test(start_paused = true)]
+async fn replica_with_an_old_map_neither_claims_nor_overlooks_a_write_that_it_lost() {
+    let (mut cluster, shard) = TestCluster::with_single_replica_on_node_4().await;
+    let operator = cluster.start_operator(shard, OperatorSpec::Add(NodeId(1)), Origin::User).await;
+    cluster.wait_for_operator(operator, OperatorState::Done).await;
+    cluster.network.lose_requests(MessageKind::EnterJoint, u32::MAX);
+    let operator = cluster.start_operator(shard, OperatorSpec::Add(NodeId(2)), Origin::User).await;
+    sleep(Duration::from_secs(2)).await;
+    let old_map = ClusterMap::clone(&cluster.nodes[&4].map());
+    cluster.network.lose_requests(MessageKind::EnterJoint, 0);
+    cluster.wait_for_operator(operator, OperatorState::Done).await;
+    sleep(Duration::from_secs(2)).await;
+    cluster.network.delay_lane(2, 1, Lane::Data, Duration::from_secs(600));
+    cluster.network.delay_lane(2, 1, Lane::Bulk, Duration::from_secs(600));
+    cluster.machines[&4].journal.stall(true);
+    assert!(cluster.put_through(2, shard, "lost", WriteAck::Quorum).await);
+    cluster.crash(4).await;
+    cluster.machines[&4].journal.stall(false);
+    cluster.saved_maps.insert(4, old_map);
+    lose_metadata_requests(&cluster, u32::MAX);
+    let replica = start_replica(&mut cluster, 4, shard).await;
+    wait_until("node 1 has repaired it", || !replica.needs_repair()).await;
+    sleep(Duration::from_secs(4)).await;
+    assert!(!cluster.has(4, shard, "lost", ReadLevel::One).await);
+    let written = cluster.ap_replica(2, shard).unwrap().shard().vector();
+    assert!(!replica.shard().vector().covers(&written));
+
+    // The newer map arrives during the version round, which node 2 answers late.
+    cluster.network.delay(4, 2, Duration::from_millis(1_500));
+    cluster.network.lose_requests(MessageKind::UncleanRestart, u32::MAX);
+    let map_arrives = async {
+        sleep(Duration::from_millis(1_000)).await;
+        lose_metadata_requests(&cluster, 0);
+    };
+    let (is_written, ()) = tokio::join!(cluster.put_through(4, shard, "lost", WriteAck::Quorum), map_arrives);
+    assert!(replica.needs_repair() && !is_written);
+}
+
+/// Node 2 leaves before it has repaired node 3, so node 4 must do that after it has taken over node 2's writes.
+#[tokio::test(start_paused = true)]
+async fn repair_by_a_joining_replica_does_not_count() {
+    let (mut cluster, shard) = TestCluster::with_ap_shard_of(async_durable_carts(3)).await;
+    cluster.put_with_retry(1, shard, "k", WriteAck::All).await;
+    cluster.network.lose_requests(MessageKind::EnterJoint, u32::MAX);
+    let operator = cluster.start_operator(shard, MOVE, Origin::User).await;
+    sleep(Duration::from_secs(5)).await;
+    cluster.crash(3).await;
+    cluster.network.delay_lane(2, 3, Lane::Bulk, Duration::from_secs(600));
+    let replica = start_replica(&mut cluster, 3, shard).await;
+    sleep(Duration::from_secs(15)).await;
+    cluster.network.lose_requests(MessageKind::UncleanRestart, u32::MAX);
+    cluster.network.lose_requests(MessageKind::EnterJoint, 0);
+    cluster.wait_for_operator(operator, OperatorState::Done).await;
+    sleep(Duration::from_secs(5)).await;
+    assert!(replica.needs_repair());
+    cluster.network.lose_requests(MessageKind::UncleanRestart, 0);
+    wait_until("node 4 has repaired it", || !replica.needs_repair()).await;
 }
 
 #[tokio::test(start_paused = true)]

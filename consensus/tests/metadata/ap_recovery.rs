@@ -48,7 +48,7 @@ async fn recover(cluster: &TestCluster, lost: &[u64], begins_empty: bool) -> Res
     via.recover(&lost.iter().copied().map(NodeId).collect(), begins_empty, Duration::from_secs(20)).await
 }
 
-async fn set_replicas(cluster: &TestCluster, replicas: u32) {
+pub(super) async fn set_replicas(cluster: &TestCluster, replicas: u32) {
     let spec = KeyspaceSpec { replicas: Some(replicas), ..KeyspaceSpec::default() };
     run_command(&cluster.nodes[&1], MetadataCommand::AlterKeyspace { name: "orders".to_owned(), spec }).await.unwrap();
 }

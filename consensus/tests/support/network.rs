@@ -38,19 +38,19 @@ impl Receiver for Node {
     }
 }
 
-/// Selects the next `count` messages of a kind.
+/// Selects the next `count` messages of each kind.
 #[derive(Default)]
-struct MessageFilter(Mutex<Option<(MessageKind, u32)>>);
+struct MessageFilter(Mutex<BTreeMap<u8, u32>>);
 
 impl MessageFilter {
     fn set(&self, kind: MessageKind, count: u32) {
-        *self.0.lock() = Some((kind, count));
+        self.0.lock().insert(kind as u8, count);
     }
 
     /// Whether this message is selected. If so, it is counted.
     fn consume(&self, kind: u8) -> bool {
-        match &mut *self.0.lock() {
-            Some((selected, count)) if *selected as u8 == kind && *count > 0 => {
+        match self.0.lock().get_mut(&kind) {
+            Some(count) if *count > 0 => {
                 *count -= 1;
                 true
             }

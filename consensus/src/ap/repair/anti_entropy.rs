@@ -241,6 +241,8 @@ impl Repairer {
             let last = self.core.log.last();
             self.with_peer(from, |repair| {
                 repair.unclean_boot = boot;
+                // Earlier rounds may have failed only because they did not name this boot.
+                repair.failed = None;
                 repair.start_after_index = repair.start_after_index.max(last);
             });
         }

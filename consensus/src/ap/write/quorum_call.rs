@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** Responses are counted as acknowledgements are: within one epoch, and in both sets of a joint quorum.
 
-use super::coordinator::REPLICATE_TIMEOUT;
+use super::coordinator::{REPLICATE_TIMEOUT, unrepaired_error};
 use crate::{
     ap::{
         codec::{ReadRequest, ReadResponse, ReplyHeader},
@@ -22,7 +22,7 @@ const CONCURRENT_READS_MAX: usize = 64;
 /// Returns the responses of peers that form a quorum with this replica. Starts again if one has a newer map.
 ///
 /// # Errors
-/// Too few replicas responded.
+/// Too few replicas responded, or this one awaits repair.
 pub(super) async fn call<T>(
     core: &ReplicaCore,
     ack: WriteAck,
@@ -32,6 +32,10 @@ pub(super) async fn call<T>(
 ) -> Result<Vec<T>, WriteError> {
     loop {
         let members = JointQuorum::of(&core.config(), core.id);
+        // A newer map may have added a member that this replica waits for.
+        if !core.is_quorum_eligible() {
+            return Err(unrepaired_error(core));
+        }
         let quorum = members.for_ack(ack);
         let request = request_in_epoch(quorum.epoch);
         let mut calls = FuturesUnordered::new();
