@@ -103,7 +103,9 @@ impl Schedule {
 
     /// Starts a batch whose events have these keys.
     pub fn begin(&mut self, keys: Vec<Bytes>) {
-        self.budget = (self.budget + keys.len()).min(BUDGET_BATCHES_MAX * self.events_max);
+        // The events left of a batch that was given up are fetched again, and have already added to the budget.
+        let new_events = keys.len().saturating_sub(self.pending.len());
+        self.budget = (self.budget + new_events).min(BUDGET_BATCHES_MAX * self.events_max);
         self.pending = keys.into_iter().enumerate().collect();
         self.conflicts.clear();
         self.round = None;
@@ -324,6 +326,14 @@ mod tests {
                 prop_assert!(newest.insert(keys[index], index) < Some(index));
             }
         }
+    }
+
+    #[test]
+    fn batch_that_is_fetched_again_adds_no_budget() {
+        let mut schedule = schedule_of(0..120);
+        let first_attempt = schedule.next_attempt();
+        schedule.begin(schedule.pending.values().cloned().collect());
+        assert_eq!(schedule.next_attempt(), first_attempt);
     }
 
     #[test]
