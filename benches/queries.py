@@ -121,18 +121,21 @@ def running(command: Sequence[str | Path], **options: Any) -> Iterator[subproces
 def start_cluster(
     binaries: Path, relay: Callable[[int], int] = lambda port: port, keyspaces: str = "", logs: Path | None = None
 ) -> Iterator[Cluster]:
-    """`relay` gives the port at which the other nodes reach a peer port, and `keyspaces` is TOML.
+    """`relay` gives the port at which the other nodes reach a port, and `keyspaces` is TOML.
 
     The nodes write their logs into the directory `logs`. Without one, they print only errors.
     """
     ports = free_ports(5 * NODES)
     clients, peers, admins, redis, http = (ports[kind::5] for kind in range(5))
-    relays = [relay(port) for port in peers]
+    # A node forwards a request to the client port of another.
+    addresses = [
+        f'client = "127.0.0.1:{relay(client)}"\npeer = "127.0.0.1:{relay(peer)}"\n'
+        for client, peer in zip(clients, peers, strict=True)
+    ]
     with tempfile.TemporaryDirectory(prefix="kvquery-") as root, contextlib.ExitStack() as stack:
         subprocess.run([binaries / "kvd", "--new-cluster-key", f"{root}/key"], check=True)
         shared = f'{keyspaces}[cluster]\nid = "{"ab" * 16}"\nkey_file = "{root}/key"\n' + "".join(
-            f'[[cluster.nodes]]\nid = {n + 1}\nclient = "127.0.0.1:{clients[n]}"\npeer = "127.0.0.1:{relays[n]}"\n'
-            for n in range(NODES)
+            f"[[cluster.nodes]]\nid = {n + 1}\n{addresses[n]}" for n in range(NODES)
         )
         if logs is None:
             shared += '[log]\nfilter = "error"\n'

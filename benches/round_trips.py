@@ -135,19 +135,19 @@ class Case:
 
 
 def measure(relay: Relay, cases: list[Case], rounds: int, requests: int) -> None:
-    echoes = {}
-    for delay in (0, *DELAYS_MS):
-        relay.round_trip_seconds = delay / 1e3
-        echoes[delay] = relay.measure()
-        print(f"An echo through the relay at {delay} ms takes {echoes[delay] * 1e3:.2f} ms.")
-    print("\n| request | sent to | system |" + "".join(f" at {delay} ms: round trips | ms |" for delay in DELAYS_MS))
-    print("|---|---|---|" + "--:|--:|" * len(DELAYS_MS), flush=True)
+    echo_seconds: dict[int, list[float]] = defaultdict(list)
     seconds: dict[tuple[Case, int], list[float]] = defaultdict(list)
     for _ in range(rounds):
-        for delay in echoes:
+        for delay in (0, *DELAYS_MS):
             relay.round_trip_seconds = delay / 1e3
+            echo_seconds[delay].append(relay.measure())
             for case in cases:
                 seconds[case, delay].append(case.median_seconds(requests))
+    echoes = {delay: statistics.median(times) for delay, times in echo_seconds.items()}
+    for delay, echo in echoes.items():
+        print(f"An echo through the relay at {delay} ms takes {echo * 1e3:.2f} ms.")
+    print("\n| request | sent to | system |" + "".join(f" at {delay} ms: round trips | ms |" for delay in DELAYS_MS))
+    print("|---|---|---|" + "--:|--:|" * len(DELAYS_MS))
     for case in cases:
         line = f"| {case.request} | {case.node} | {case.name} |"
         for delay in DELAYS_MS:
