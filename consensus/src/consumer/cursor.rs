@@ -90,6 +90,21 @@ impl Cursor {
         self.acknowledged_lease == Some(id)
     }
 
+    /// Acknowledges the part of a batch before `position`, and keeps its lease. Returns false as [`Cursor::hold`] does.
+    pub(super) fn acknowledge_part(&mut self, id: u64, position: &ConsumerPosition) -> bool {
+        let is_newest = self.lease.as_ref().is_some_and(|lease| lease.id == id);
+        if is_newest {
+            self.advance(position);
+        }
+        is_newest
+    }
+
+    /// Makes sure that a lease that has ended is not extended. Returns false if the lease still runs.
+    pub(super) fn revoke_ended_lease(&mut self, now: Instant) -> bool {
+        self.lease.take_if(|lease| lease.until <= now);
+        self.lease.is_none()
+    }
+
     /// Makes a lease end after `duration`. Returns false if its batch was acknowledged or replaced.
     pub(super) fn hold(&mut self, id: u64, duration: Duration, now: Instant) -> bool {
         let Some(lease) = self.lease.as_mut().filter(|lease| lease.id == id) else { return false };
@@ -124,6 +139,32 @@ mod tests {
         assert_eq!(cursor.position(), &at(20));
         assert!(cursor.is_ahead_of(&at(10)));
         assert!(!cursor.is_ahead_of(&at(20)));
+    }
+
+    #[test]
+    fn part_of_the_newest_batch_moves_the_position_and_keeps_the_lease() {
+        let now = Instant::now();
+        let mut cursor = Cursor::new(1, 1, at(10));
+        cursor.grant(1, at(30), now);
+        cursor.grant(2, at(20), now + SECOND);
+        assert!(!cursor.acknowledge_part(1, &at(25)));
+        assert_eq!(cursor.position(), &at(10));
+        assert!(cursor.acknowledge_part(2, &at(15)));
+        assert_eq!(cursor.position(), &at(15));
+        assert_eq!(cursor.leased_until(now), Some(now + SECOND));
+        assert!(cursor.acknowledge(2));
+        assert_eq!(cursor.position(), &at(20));
+    }
+
+    #[test]
+    fn revoked_lease_cannot_be_extended() {
+        let now = Instant::now();
+        let mut cursor = Cursor::new(1, 1, at(10));
+        cursor.grant(1, at(20), now + SECOND);
+        assert!(!cursor.revoke_ended_lease(now));
+        assert!(cursor.hold(1, SECOND, now));
+        assert!(cursor.revoke_ended_lease(now + SECOND));
+        assert!(!cursor.hold(1, SECOND, now + SECOND));
     }
 
     #[test]

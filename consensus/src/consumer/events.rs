@@ -1,12 +1,13 @@
-//! Turns the changes and rows of a batch into a consumer's events.
+//! Turns the changes and rows of a batch into a consumer's events, and an event back into a position.
 
 use super::wire::LeasedBatch;
 use crate::metadata::KeyspaceRow;
+use bytes::Bytes;
 use kvorum_api::{
-    ShardId,
+    ShardId, Sharding,
     consumer::{Batch, BatchToken, CollectionSummary, ConsumerId, Event, EventKind, Image, Position},
 };
-use kvorum_storage::{Entry, changelog::ChangeKind};
+use kvorum_storage::{Entry, changelog::ChangeKind, consumer::ConsumerPosition};
 use std::sync::Arc;
 
 /// The batch as its consumer gets it.
@@ -45,6 +46,16 @@ pub(super) fn to_batch(consumer: ConsumerId, keyspace: &KeyspaceRow, shard: Shar
     // The scan's position stays with the leader: it may be a key outside the prefix.
     let end = Position { next_seq: leased.next_seq, scan_after: None };
     Batch::new(BatchToken::new(consumer, leased.run, shard, leased.lease, end), events)
+}
+
+/// The position at which `event` of the token's batch comes first.
+pub(super) fn position_of(event: &Event, token: &BatchToken, sharding: Sharding) -> ConsumerPosition {
+    match event.seq {
+        // The empty key advances no scan, and restarts none.
+        Some(seq) => ConsumerPosition { next_seq: seq, scan: Some(Bytes::new()) },
+        // The rows follow all changes of the batch.
+        None => ConsumerPosition { next_seq: token.end.next_seq, scan: Some(sharding.placement_key(&event.key)) },
+    }
 }
 
 fn to_image(entry: Entry) -> Option<Image> {

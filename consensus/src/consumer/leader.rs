@@ -316,20 +316,16 @@ impl Leader {
         Err(ShardError::Unavailable(format!("its changes cannot be read: {error}")))
     }
 
-    /// Acknowledges the batch of a lease, or with `hold` gives the lease another end. Returns whether it is the newest.
+    /// Applies a worker's call about its lease to the cursor. Returns whether `change` has accepted it.
     pub(super) fn settle(
         self: &Arc<Self>,
         replica: &Arc<CpReplica>,
         id: ConsumerId,
-        lease: u64,
-        hold: Option<Duration>,
+        change: impl FnOnce(&mut Cursor) -> bool,
     ) -> Result<bool, ShardError> {
         check_serves(replica)?;
         let Some(run) = replica.shard().consumers().get(&id.0).map(|row| row.run) else { return Ok(false) };
-        let is_accepted = self.with_cursor(replica, id, run, |cursor| match hold {
-            Some(duration) => cursor.hold(lease, duration, Instant::now()),
-            None => cursor.acknowledge(lease),
-        });
+        let is_accepted = self.with_cursor(replica, id, run, change);
         self.log_position_soon(replica, id, run);
         Ok(is_accepted == Some(true))
     }

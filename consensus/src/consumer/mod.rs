@@ -31,7 +31,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use kvorum_api::{
     KeyspaceId, ReadError, ShardId,
-    consumer::{Batch, BatchToken, ConsumerError, ConsumerId, FetchOptions, ShardStatus},
+    consumer::{Batch, BatchToken, ConsumerError, ConsumerId, Event, FetchOptions, ShardStatus},
 };
 use kvorum_storage::StorageError;
 use leader::{Leader, children_of, delivering, is_in_charge, row_of};
@@ -219,6 +219,17 @@ impl Consumers {
     /// The consumer does not exist, or the shard did not answer.
     pub async fn ack(&self, token: &BatchToken, time_limit: Duration) -> Result<bool, ConsumerError> {
         self.settle(token, Call::Ack { lease: token.lease }, time_limit).await
+    }
+
+    /// Acknowledges the events that precede `event` in a batch from [`Consumers::fetch_local`], and keeps the lease.
+    /// Does nothing if the token is stale.
+    pub fn ack_before(&self, token: &BatchToken, event: &Event) {
+        let leader = &self.router.leader;
+        let Some(replica) = leader.replicas.get(token.shard.into()) else { return };
+        let map = self.map();
+        let Ok((_, keyspace)) = find_with_keyspace(&map, token.consumer) else { return };
+        let position = events::position_of(event, token, keyspace.sharding);
+        _ = leader.settle(&replica, token.consumer, |cursor| cursor.acknowledge_part(token.lease, &position));
     }
 
     /// Ends a batch's lease, so that its events are handed out again. Returns false if the token is stale.

@@ -106,9 +106,8 @@ fn plan(leader: &Arc<Leader>, map: &ClusterMap, replica: &Arc<CpReplica>) -> Vec
         } else if let Some(start) = start_command(replica, id, row.run) {
             steps.push(Step::Log(start));
         } else if shard.is_drained(row) {
-            // Rows of the scan may still be with a worker.
-            let lease = leader.with_cursor(replica, id, row.run, |cursor| cursor.leased_until(Instant::now()));
-            if lease.flatten().is_none() {
+            // Rows of the scan may still be with a worker, which must not deliver them after the children's events.
+            if leader.with_cursor(replica, id, row.run, |it| it.revoke_ended_lease(Instant::now())) != Some(false) {
                 steps.push(Step::HandOver(command(ConsumerAction::Release)));
             }
         } else if !row.waits_for_parent {

@@ -110,14 +110,14 @@ impl Router {
                 let lease = Duration::from_millis(lease_ms.min(CONSUMER_LEASE_MS_MAX));
                 leader.take(&replica, id, events_max, lease, deadline).await.map(Answer::Batch)
             }
-            Call::Ack { lease } => leader.settle(&replica, id, lease, None).map(Answer::done_if),
+            Call::Ack { lease } => leader.settle(&replica, id, |cursor| cursor.acknowledge(lease)).map(Answer::done_if),
             Call::Hold { lease, hold_ms } => {
                 // The worker goes on with its batch, so a deposed leader must not answer.
                 if hold_ms > 0 {
                     confirm_leadership(&replica, deadline).await?;
                 }
                 let hold = Duration::from_millis(hold_ms.min(CONSUMER_LEASE_MS_MAX));
-                leader.settle(&replica, id, lease, Some(hold)).map(Answer::done_if)
+                leader.settle(&replica, id, |cursor| cursor.hold(lease, hold, Instant::now())).map(Answer::done_if)
             }
             Call::Wake => confirm_leadership(&replica, deadline).await.map(|_| Answer::Done),
             Call::Status => self.status(&replica, id, deadline).await,

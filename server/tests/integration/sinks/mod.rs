@@ -75,6 +75,12 @@ impl Shop {
         .await
     }
 
+    /// Returns once a worker that was retrying has given up its batch.
+    async fn pause(&self, name: &str) {
+        self.client.admin().pause_consumer(name).await.unwrap();
+        self.until_state(name, ConsumerState::Paused, "").await;
+    }
+
     async fn dead_letters(&self, name: &str) -> u64 {
         wait_until(&format!("the dead letters of {name} to be counted"), || async {
             let status = self.client.admin().describe_consumer(name).await.ok()?;
@@ -147,6 +153,46 @@ async fn webhook_that_breaks_off_large_requests_gets_at_most_twice_the_events() 
     let events = receiver.events("mail");
     assert_eq!(keys(&events).len(), 40);
     assert!(events.len() <= 80, "{} events", events.len());
+}
+
+#[tokio::test]
+async fn interrupted_batch_goes_on_after_the_changes_and_rows_that_were_delivered() {
+    let mut receiver = Receiver::new();
+    let mut shop = Shop::start(1, 1, &webhook(&receiver).replace("500ms", "30s")).await;
+    for number in 0..20 {
+        shop.put(&format!("order/{number}"), "old").await;
+    }
+    shop.create("mail", "hook", |spec| spec.start = Start::Initial).await;
+    shop.until_state("mail", ConsumerState::Retrying, "cannot be reached").await;
+    shop.pause("mail").await;
+    for number in 20..30 {
+        shop.put(&format!("order/{number}"), "new").await;
+    }
+
+    // One batch has the 10 changes, and then 30 rows.
+    receiver.behave(Behaviour::Quota(0));
+    receiver.start();
+    for round in 1..=5 {
+        receiver.behave(Behaviour::Quota(7));
+        shop.client.admin().resume_consumer("mail").await.unwrap();
+        wait_until("the quota to be used", || async { (receiver.events("mail").len() == 7 * round).then_some(()) })
+            .await;
+        shop.until_state("mail", ConsumerState::Retrying, "503").await;
+        shop.pause("mail").await;
+        assert_eq!(keys(&receiver.events("mail")).len(), 7 * round, "events were repeated");
+    }
+
+    let node = shop.cluster.node(1);
+    node.kill();
+    node.start();
+    node.ready().await;
+    receiver.behave(Behaviour::AcceptAll);
+    shop.client.admin().resume_consumer("mail").await.unwrap();
+    shop.until_drained("mail").await;
+    let events = receiver.events("mail");
+    assert_eq!(keys(&events).len(), 40);
+    // The position of the last rounds may not have been logged before the kill.
+    assert!(events.len() <= 40 + 14, "{} events", events.len());
 }
 
 #[tokio::test]

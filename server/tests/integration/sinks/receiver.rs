@@ -32,6 +32,8 @@ pub enum Behaviour {
     CloseAbove(usize),
     /// Answers a request with more events than this with 503.
     FullAbove(usize),
+    /// Accepts so many more events, and answers a request that has more with 503.
+    Quota(usize),
     /// Asks for a pause of so many seconds, and then accepts all.
     ThrottleOnce(u64),
 }
@@ -117,6 +119,11 @@ async fn serve(mut stream: BufReader<TcpStream>, state: Arc<Mutex<State>>) -> io
         let status = match behaviour {
             Behaviour::RejectPoison if request.body.contains(POISON) => 422,
             Behaviour::FullAbove(events_max) if count > events_max => 503,
+            Behaviour::Quota(left) if count > left => 503,
+            Behaviour::Quota(left) => {
+                state.lock().behaviour = Behaviour::Quota(left - count);
+                200
+            }
             Behaviour::RejectPoison
             | Behaviour::AcceptAll
             | Behaviour::SlowAbove(_)

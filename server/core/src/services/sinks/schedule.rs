@@ -116,6 +116,11 @@ impl Schedule {
         self.pending.is_empty()
     }
 
+    /// The first event that is neither done nor rejected.
+    pub fn first_pending(&self) -> Option<usize> {
+        self.pending.keys().next().copied()
+    }
+
     pub fn is_retrying_conflicts(&self) -> bool {
         self.round.is_some()
     }

@@ -228,6 +228,9 @@ impl Worker {
     }
 
     /// Returns true once every event is in the sink or is a dead letter, and false if the batch was given up.
+    ///
+    /// It acknowledges the events as they pass. Otherwise a batch that takes longer than the time between two pauses or
+    /// leader changes would start again each time, and never end.
     async fn deliver(&mut self, batch: &Batch) -> bool {
         let Some(first) = batch.events.first() else { return true };
         self.assignment.source.run = batch.token.run;
@@ -235,6 +238,9 @@ impl Worker {
         self.schedule.begin(batch.events.iter().map(|event| event.key.clone()).collect());
         while !self.schedule.is_finished() {
             let Some(pause) = Box::pin(self.attempt(batch)).await else { return false };
+            if let Some(index) = self.schedule.first_pending().filter(|index| *index > 0) {
+                self.assignment.frontend.node.consumers().ack_before(&batch.token, &batch.events[index]);
+            }
             if !pause.is_zero() {
                 self.assignment.pause(pause).await;
             }
