@@ -2,11 +2,12 @@
 //!
 //! A broker stores what it was sent, however late it answers. So each attempt runs in a task that outlives its call:
 //! once the call has ended, the task sends nothing more, but still records the answers to what it has sent. The shard's
-//! next call waits for that task, and sends only the events that are still without an outcome.
+//! next call waits for that task, and sends only the events that are still without an outcome. An answer counts only
+//! under its own lease: between two leases, another leader may have repeated an earlier event of the key.
 //!
 //! **Invariant.** A consumer has at most one attempt for each shard, so no event overtakes an earlier one of its key.
 
-use crate::{Delivery, Outcome, Report, Sink, SinkError, json};
+use crate::{Delivery, Outcome, Report, Sink, SinkError, Source, json};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::ShardId;
@@ -28,8 +29,8 @@ pub const SILENCE_MAX: Duration = Duration::from_secs(40);
 /// How long an outcome is kept if no call collects it, as after a change of leader. It exceeds every `backoff_max`.
 const OUTCOME_AGE_MAX: Duration = Duration::from_secs(3600);
 
-/// The outcomes that no call has reported yet, by consumer and event id.
-type Outcomes = BTreeMap<(String, String), Answer>;
+/// The outcomes that no call has reported yet, by consumer, lease and event id.
+type Outcomes = BTreeMap<(String, u64, String), Answer>;
 
 struct Answer {
     outcome: Outcome,
@@ -61,6 +62,7 @@ pub struct Attempt {
     /// In Unix milliseconds.
     pub now_ms: u64,
     consumer: String,
+    lease: u64,
     /// By event id.
     keys: BTreeMap<String, Bytes>,
     outcomes: Arc<Mutex<Outcomes>>,
@@ -72,7 +74,7 @@ pub struct Attempt {
 impl Attempt {
     pub fn record(&self, id: &str, outcome: Outcome) {
         let answer = Answer { outcome, key: self.keys[id].clone(), at: Instant::now() };
-        self.outcomes.lock().insert((self.consumer.clone(), id.to_owned()), answer);
+        self.outcomes.lock().insert((self.consumer.clone(), self.lease, id.to_owned()), answer);
     }
 
     pub fn throttle(&self, until: Instant) {
@@ -112,6 +114,7 @@ impl<P: Producer> BrokerSink<P> {
         let attempt = Arc::new(Attempt {
             now_ms: delivery.now_ms,
             consumer: delivery.source.consumer.clone(),
+            lease: delivery.source.lease,
             keys: delivery.events.iter().map(|event| (event.id(), event.key.clone())).collect(),
             outcomes: self.outcomes.clone(),
             throttled_until: Mutex::new(Instant::now()),
@@ -163,16 +166,17 @@ impl<P: Producer> BrokerSink<P> {
         locks.entry((delivery.source.consumer.clone(), delivery.events[0].shard)).or_default().clone()
     }
 
-    /// A worker that restarts repeats events that were done. The later events of their keys must then follow again, or
-    /// the broker would end with an old value, so their outcomes are forgotten.
+    /// If an event is sent again, the later events of its key must follow again, or the broker would end with an old
+    /// value. So their outcomes are forgotten.
     fn unanswered(&self, delivery: Delivery<'_>) -> Vec<Message> {
-        let consumer = &delivery.source.consumer;
+        let Source { consumer, lease, .. } = delivery.source;
         let mut messages = Vec::new();
         let mut keys: BTreeSet<&[u8]> = BTreeSet::new();
         let mut answered = BTreeSet::new();
         for event in delivery.events {
             let id = event.id();
-            if !keys.contains(&event.key[..]) && self.outcomes.lock().contains_key(&(consumer.clone(), id.clone())) {
+            let has_answer = self.outcomes.lock().contains_key(&(consumer.clone(), *lease, id.clone()));
+            if has_answer && !keys.contains(&event.key[..]) {
                 answered.insert(id);
             } else {
                 keys.insert(&event.key[..]);
@@ -180,8 +184,9 @@ impl<P: Producer> BrokerSink<P> {
             }
         }
         let mut recorded = self.outcomes.lock();
-        recorded
-            .retain(|(name, id), answer| name != consumer || answered.contains(id) || !keys.contains(&answer.key[..]));
+        recorded.retain(|(name, _, id), answer| {
+            name != consumer || answered.contains(id) || !keys.contains(&answer.key[..])
+        });
         messages
     }
 
@@ -189,7 +194,7 @@ impl<P: Producer> BrokerSink<P> {
         let mut recorded = self.outcomes.lock();
         let mut outcomes = Vec::new();
         for event in delivery.events {
-            let entry = recorded.remove(&(delivery.source.consumer.clone(), event.id()));
+            let entry = recorded.remove(&(delivery.source.consumer.clone(), delivery.source.lease, event.id()));
             outcomes.push(entry.map_or(Outcome::Retry, |answer| answer.outcome));
         }
         let now = Instant::now();
@@ -207,7 +212,6 @@ impl<P: Producer> Sink for BrokerSink<P> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Source;
     use kvorum_api::consumer::Event;
 
     /// Answers its second attempt only after the call has ended.
@@ -234,29 +238,35 @@ mod tests {
         }
     }
 
-    async fn deliver(sink: &dyn Sink, seqs: &[u64], timeout: Duration) -> Result<Report, SinkError> {
+    async fn deliver(sink: &dyn Sink, lease: u64, seqs: &[u64], timeout: Duration) -> Result<Report, SinkError> {
         let mut events = vec![Event::default(); seqs.len()];
         for (event, seq) in events.iter_mut().zip(seqs) {
             event.seq = Some(*seq);
         }
-        sink.deliver(Delivery { source: &Source::default(), events: &events, now_ms: 0, timeout }).await
+        let source = Source { lease, ..Source::default() };
+        sink.deliver(Delivery { source: &source, events: &events, now_ms: 0, timeout }).await
     }
 
-    /// What the broker has of one key if event 1 is done, event 2 is answered late, and these calls follow.
-    async fn stored_after(calls: &[&[u64]]) -> String {
+    /// What the broker has of one key if lease 1 has event 1 done and event 2 answered late, and these calls follow.
+    async fn stored_after(lease: u64, calls: &[&[u64]]) -> String {
         let sink = BrokerSink::new(LateProducer::default());
-        assert_eq!(deliver(&sink, &[1], SILENCE_MAX).await, Ok(Report::done(1)));
-        assert!(matches!(deliver(&sink, &[2], Duration::from_millis(1)).await, Err(SinkError::Failed(_))));
+        assert_eq!(deliver(&sink, 1, &[1], SILENCE_MAX).await, Ok(Report::done(1)));
+        assert!(matches!(deliver(&sink, 1, &[2], Duration::from_millis(1)).await, Err(SinkError::Failed(_))));
         for seqs in calls {
-            assert_eq!(deliver(&sink, seqs, SILENCE_MAX).await, Ok(Report::done(seqs.len())));
+            assert_eq!(deliver(&sink, lease, seqs, SILENCE_MAX).await, Ok(Report::done(seqs.len())));
         }
         sink.producer.stored.lock().join(" ")
     }
 
     #[tokio::test]
     async fn late_answer_counts_unless_an_earlier_event_of_its_key_is_repeated() {
-        assert_eq!(stored_after(&[&[2, 3]]).await, "1 2 3");
-        assert_eq!(stored_after(&[&[1, 2]]).await, "1 2 1 2");
-        assert_eq!(stored_after(&[&[1], &[2]]).await, "1 2 1 2");
+        assert_eq!(stored_after(1, &[&[2, 3]]).await, "1 2 3");
+        assert_eq!(stored_after(1, &[&[1, 2]]).await, "1 2 1 2");
+        assert_eq!(stored_after(1, &[&[1], &[2]]).await, "1 2 1 2");
+    }
+
+    #[tokio::test]
+    async fn late_answer_does_not_count_under_another_lease() {
+        assert_eq!(stored_after(2, &[&[2, 3]]).await, "1 2 2 3");
     }
 }

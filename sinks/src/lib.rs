@@ -37,6 +37,8 @@ pub struct Source {
     /// Empty if the consumer gets all keys.
     pub prefix: Bytes,
     pub run: u64,
+    /// Differs each time a batch is handed out; 0 outside a batch.
+    pub lease: u64,
 }
 
 /// One attempt at events of one shard.

@@ -218,7 +218,7 @@ impl Supervisor {
             assignments: self.assignments.subscribe(),
             id: row.id,
             shard,
-            source: Source { consumer: row.name.clone(), keyspace, prefix: row.prefix.clone(), run: row.run },
+            source: Source { consumer: row.name.clone(), keyspace, prefix: row.prefix.clone(), run: row.run, lease: 0 },
             problem: None,
             logged: None,
         }

@@ -234,6 +234,7 @@ impl Worker {
     async fn deliver(&mut self, batch: &Batch) -> bool {
         let Some(first) = batch.events.first() else { return true };
         self.assignment.source.run = batch.token.run;
+        self.assignment.source.lease = batch.token.lease;
         first.keyspace.as_ref().clone_into(&mut self.assignment.source.keyspace);
         self.schedule.begin(batch.events.iter().map(|event| event.key.clone()).collect());
         while !self.schedule.is_finished() {

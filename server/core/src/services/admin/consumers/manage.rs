@@ -119,7 +119,7 @@ pub async fn replay(
         let problem = "it is no event id: pass that of the last reply, or none".to_owned();
         return Err(AdminError::Invalid { field: "after", problem }.into());
     }
-    let source = Source { consumer: row.name, keyspace, prefix: row.prefix, run: row.run };
+    let source = Source { consumer: row.name, keyspace, prefix: row.prefix, run: row.run, lease: 0 };
     let replay = Replay { frontend: call.frontend(), outlet, source, letters };
     let duration = REPLAY_DURATION_MAX.min(deadline.time_left() / 2);
     Box::pin(replay.run(after, duration)).await.map_err(Error::with_unknown_effect)

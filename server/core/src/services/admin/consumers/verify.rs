@@ -71,7 +71,7 @@ pub async fn verify(call: &AdminCall, request: VerifyConsumerRequest) -> Result<
     let verifier = Verifier {
         call,
         id: row.id,
-        source: Source { consumer: row.name, keyspace, prefix: row.prefix, run: row.run },
+        source: Source { consumer: row.name, keyspace, prefix: row.prefix, run: row.run, lease: 0 },
         table,
         waits_until: Instant::now() + deadline.time_left() * 2 / 3,
     };
