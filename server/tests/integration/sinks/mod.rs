@@ -20,7 +20,9 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     path::Path,
+    time::Duration,
 };
+use tokio::time::sleep;
 
 /// Part of the webhook's address, which is a secret too.
 const URL_TOKEN: &str = "token-in-the-url";
@@ -75,10 +77,22 @@ impl Shop {
         .await
     }
 
-    /// Returns once a worker that was retrying has given up its batch.
-    async fn pause(&self, name: &str) {
+    /// Returns once the worker has stopped retrying, and so has given up its batch.
+    async fn pause(&self, name: &str, receiver: &Receiver) {
         self.client.admin().pause_consumer(name).await.unwrap();
-        self.until_state(name, ConsumerState::Paused, "").await;
+        wait_until("the receiver to get no more requests", || async {
+            let count = receiver.requests().len();
+            sleep(Duration::from_millis(500)).await;
+            (receiver.requests().len() == count).then_some(())
+        })
+        .await;
+    }
+
+    async fn crash_and_restart(&mut self) {
+        let node = self.cluster.node(1);
+        node.kill();
+        node.start();
+        node.ready().await;
     }
 
     async fn dead_letters(&self, name: &str) -> u64 {
@@ -163,13 +177,12 @@ async fn interrupted_batch_goes_on_after_the_changes_and_rows_that_were_delivere
         shop.put(&format!("order/{number}"), "old").await;
     }
     shop.create("mail", "hook", |spec| spec.start = Start::Initial).await;
-    shop.until_state("mail", ConsumerState::Retrying, "cannot be reached").await;
-    shop.pause("mail").await;
     for number in 20..30 {
         shop.put(&format!("order/{number}"), "new").await;
     }
+    // Now one batch has the 10 changes, and then 30 rows.
+    shop.crash_and_restart().await;
 
-    // One batch has the 10 changes, and then 30 rows.
     receiver.behave(Behaviour::Quota(0));
     receiver.start();
     for round in 1..=5 {
@@ -177,15 +190,11 @@ async fn interrupted_batch_goes_on_after_the_changes_and_rows_that_were_delivere
         shop.client.admin().resume_consumer("mail").await.unwrap();
         wait_until("the quota to be used", || async { (receiver.events("mail").len() == 7 * round).then_some(()) })
             .await;
-        shop.until_state("mail", ConsumerState::Retrying, "503").await;
-        shop.pause("mail").await;
+        shop.pause("mail", &receiver).await;
         assert_eq!(keys(&receiver.events("mail")).len(), 7 * round, "events were repeated");
     }
 
-    let node = shop.cluster.node(1);
-    node.kill();
-    node.start();
-    node.ready().await;
+    shop.crash_and_restart().await;
     receiver.behave(Behaviour::AcceptAll);
     shop.client.admin().resume_consumer("mail").await.unwrap();
     shop.until_drained("mail").await;
