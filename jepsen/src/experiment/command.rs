@@ -50,7 +50,7 @@ pub struct RunArgs {
     /// The run directory.
     pub out: Option<PathBuf>,
     pub network: NetworkKind,
-    /// As [`Request::is_secure`].
+    /// Whether TLS, access control, audit and encryption at rest are on.
     pub is_secure: bool,
 }
 
