@@ -6,7 +6,7 @@
 //!               └─────────────────┴─ retry, conflict, timeout
 //! ```
 //!
-//! **Invariant.** An event is acknowledged only once it and all before it are in the sink or in the dead-letter keyspace.
+//! **Invariant.** An event is acknowledged only once it and all before it are in the sink or are dead letters.
 
 mod current_row;
 pub(super) mod dead_letter;
