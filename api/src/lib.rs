@@ -68,6 +68,7 @@ pub use write_order::WriteOrder;
 
 /// The released protocol, whose types gain no fields. Used only by the server's gRPC layer and the client.
 #[allow(missing_docs, clippy::all, clippy::pedantic, reason = "generated code")]
+#[allow(rustdoc::broken_intra_doc_links, reason = "the released comments are not written in Markdown")]
 pub mod proto {
     tonic::include_proto!("kv.v1");
 

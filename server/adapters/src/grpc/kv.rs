@@ -99,7 +99,7 @@ fn write_request(call: &Call, op: Op, request: proto::BatchRequest) -> Result<Wr
     Ok(WriteRequest { header, operations, id, ack, op })
 }
 
-/// [`scan`], with its pages encoded as bulk work.
+/// [`scan()`], with its pages encoded as bulk work.
 pub fn encoded_scan(node: NodeCall, message: Bytes) -> BoxFuture<'static, Reply<Replies<AnyMessage>>> {
     Box::pin(async move {
         let response = scan(&node.call, decode(message)?).await?;

@@ -175,7 +175,7 @@ pub fn bytes(value: Value) -> Result<Bytes, String> {
     }
 }
 
-/// Whether a value is other JSON than the forms of [`bytes`], and not `null`.
+/// Whether a value is other JSON than the forms of [`bytes()`], and not `null`.
 pub fn is_document(value: &Value) -> bool {
     match value {
         Value::Null | Value::String(_) => false,
