@@ -5,7 +5,8 @@
 //! next call waits for that task, and sends only the events that are still without an outcome. An answer counts only
 //! under its own lease: between two leases, another leader may have repeated an earlier event of the key.
 //!
-//! **Invariant.** A consumer has at most one attempt for each shard, so no event overtakes an earlier one of its key.
+//! **Invariant.** On one node, a consumer has at most one attempt for each shard, so no event overtakes an earlier one
+//! of its key in that shard.
 
 use crate::{Delivery, Outcome, Report, Sink, SinkError, Source, json};
 use bytes::Bytes;

@@ -11,6 +11,7 @@ use crate::{
     context::NodeContext,
     cp::{Group, hibernate::last_leader},
     feed::check_majority,
+    load::mix,
     metadata::{ClusterMap, ConsumerRow, MetadataService},
     replicas::{
         CpReplica, ReplicaRegistry, RequiredRole,
@@ -35,7 +36,15 @@ use kvorum_storage::{
     txn::TxnOutcome,
 };
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, future::ready, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    future::ready,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 use tokio::{
     sync::Notify,
     time::{Instant, sleep, sleep_until, timeout_at},
@@ -58,12 +67,17 @@ pub(super) struct Leader {
     /// Starts the next round of the background task at once.
     pub(super) work: Arc<Notify>,
     cursors: Mutex<BTreeMap<Key, Cursor>>,
+    /// Counts from a random number. An acknowledgement names only its lease and may reach any later leader, so the
+    /// numbers of different nodes and process runs must differ, which timestamps need not.
+    next_lease: AtomicU64,
 }
 
 impl Leader {
     pub(super) fn new(replicas: Arc<ReplicaRegistry>, metadata: Arc<MetadataService>) -> Self {
         let context = replicas.context.clone();
-        Leader { context, replicas, metadata, work: Arc::default(), cursors: Mutex::default() }
+        let parts = [context.env.seed, context.actor.node.0, context.actor.start.0];
+        let next_lease = AtomicU64::new(parts.iter().fold(0, |mixed, part| mix(mixed ^ part)));
+        Leader { context, replicas, metadata, work: Arc::default(), cursors: Mutex::default(), next_lease }
     }
 
     /// Runs `work` on the cursor, if there is one for this run and the replica's current term.
@@ -191,7 +205,7 @@ impl Leader {
             let Some(from) = self.start_reading(replica, consumer, deadline).await? else { return Ok(None) };
             let batch = self.read(replica, &map, consumer, &from, events_max).await?;
             let is_empty = batch.changes.is_empty() && batch.rows.is_empty();
-            let lease_id = self.context.hlc.now().0;
+            let lease_id = self.next_lease.fetch_add(1, Ordering::Relaxed);
             let now = Instant::now();
             let has_moved = self.with_cursor(replica, id, run, |cursor| {
                 if cursor.leased_until(now).is_some() || *cursor.position() != from {

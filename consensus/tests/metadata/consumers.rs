@@ -24,7 +24,7 @@ use kvorum_storage::{
     command::ChangeImages,
     cp_shard::suite::{apply_next, seal},
 };
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
 use tokio::time::{Instant, sleep};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -462,6 +462,49 @@ async fn deposed_leader_does_not_extend_a_lease() {
     assert_eq!(repeated.events, batch.events);
     cluster.network.heal();
     assert_eq!(deposed.consumers().extend(&batch.token, WAIT_TIMEOUT, TIMEOUT).await, Ok(false));
+}
+
+/// Fetches a page of the scan on `node`, whose clock shows the time `due` when the read ends.
+async fn fetch_at(
+    cluster: &TestCluster,
+    node: u64,
+    id: ConsumerId,
+    shard: ShardId,
+    rows: usize,
+    due: Instant,
+) -> Batch {
+    let ahead_ms = cluster.machines[&node].ahead_ms.clone();
+    cluster.engines[&node].after_read(move || {
+        assert!(Instant::now() < due, "the failover took too long for this schedule");
+        ahead_ms.store((due - Instant::now()).as_millis() as i64, Ordering::SeqCst);
+    });
+    let fetched = cluster.nodes[&node].consumers().fetch_local(id, shard, options(rows, Duration::ZERO)).await;
+    cluster.machines[&node].ahead_ms.store(0, Ordering::SeqCst);
+    fetched.unwrap().unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn token_of_a_deposed_leader_is_stale_although_both_leased_in_the_same_millisecond() {
+    let (cluster, shard) = start_cluster(|cluster| {
+        cluster.timing.heartbeat = Duration::from_millis(50);
+        cluster.timing.election_min = Duration::from_millis(200);
+        cluster.timing.election_max = Duration::from_millis(300);
+    })
+    .await;
+    let id = create(&cluster, "worker", |spec| spec.start = Start::Initial).await;
+    let deposed = cluster.wait_for_leader(shard).await;
+    let due = Instant::now() + Duration::from_millis(900);
+    let short = fetch_at(&cluster, deposed, id, shard, 3, due).await;
+    cluster.network.isolate(deposed);
+    wait_until("another leader", || cluster.leader(shard).is_some_and(|node| node != deposed)).await;
+    let successor = cluster.wait_for_leader(shard).await;
+    let long = fetch_at(&cluster, successor, id, shard, 10, due).await;
+    cluster.network.heal();
+
+    let node = &cluster.nodes[&successor];
+    assert!(!ack(node, &short).await, "it would also acknowledge seven rows that its worker has not seen");
+    assert!(node.consumers().nack(&long.token, TIMEOUT).await.unwrap());
+    assert_eq!(drain(&cluster, id).await.len(), 26);
 }
 
 #[tokio::test(start_paused = true)]
