@@ -489,6 +489,8 @@ async fn token_of_a_deposed_leader_is_stale_although_both_leased_in_the_same_mil
         cluster.timing.heartbeat = Duration::from_millis(50);
         cluster.timing.election_min = Duration::from_millis(200);
         cluster.timing.election_max = Duration::from_millis(300);
+        // The clocks may then jump by more than the failover takes.
+        cluster.timing.clock_offset_max = SECOND;
     })
     .await;
     let id = create(&cluster, "worker", |spec| spec.start = Start::Initial).await;
