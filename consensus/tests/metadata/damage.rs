@@ -22,7 +22,7 @@ use kvorum_storage::{
     keys::data_key,
 };
 use std::{sync::Arc, time::Duration};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 /// Within this time, a damaged replica serves all keys again.
 const REPAIR_TIME: Duration = Duration::from_secs(15);
@@ -389,4 +389,32 @@ async fn rebuild_from_a_lagging_member_does_not_reopen_a_closed_replica() {
     fixture.cluster.start(1).await;
     wait_until("it is repaired", || !fixture.is_damaged(2)).await;
     assert_eq!(shard.fence(), closed);
+}
+
+/// A read that has proved its level may still be waiting, such as for an intent, when the rebuild ends.
+#[tokio::test(start_paused = true)]
+async fn rebuild_from_a_lagging_member_never_shows_its_older_rows() {
+    let mut fixture = Fixture::new(hash(1)).await;
+    fixture.cluster.network.cut(&[3]);
+    fixture.cluster.put_anywhere(fixture.shard, "a", "new").await;
+    let shard = fixture.cluster.replica(2, fixture.shard).shard().clone();
+    let read = || shard.get(b"a").map(|found| found.entry.and_then(|entry| entry.value).expect("it is never deleted"));
+    wait_until("the write is applied", || read().is_ok_and(|value| value == "new")).await;
+    fixture.cluster.crash(1).await;
+    fixture.cluster.network.lose_requests(MessageKind::Append, u32::MAX);
+    fixture.cluster.network.heal();
+    let mut applied = shard.watch_applied();
+    let before = *applied.borrow();
+    fixture.damage(2, "m");
+
+    // A task, because the test's own future is not polled between the install and the replay.
+    let reader = shard.clone();
+    let late_read = tokio::spawn(async move {
+        applied.wait_for(|position| *position < before).await.map(drop).expect("the shard stays open");
+        reader.get(b"a")
+    });
+    let found = timeout(REPAIR_TIME, late_read).await.expect("the replica goes back").unwrap();
+    assert!(matches!(found, Err(StorageError::Installing)), "{found:?}");
+    wait_until("the log is replayed", || read().is_ok()).await;
+    assert_eq!(read().unwrap(), "new");
 }

@@ -160,6 +160,8 @@ pub struct CpShard {
     fence: AtomicU64,
     /// Written while a snapshot is being installed.
     installs: SeqLock,
+    /// Reads fail while the applied index is below this.
+    readable_index_min: AtomicU64,
     /// Written from the start of a batch's write until its state is published.
     batches: SeqLock,
     applied: watch::Sender<Option<LogPosition>>,
@@ -195,6 +197,7 @@ impl CpShard {
             state: RwLock::new(ShardState::default()),
             fence: AtomicU64::new(0),
             installs: SeqLock::default(),
+            readable_index_min: AtomicU64::new(0),
             batches: SeqLock::default(),
             applied: watch::Sender::new(None),
             tail: watch::Sender::new(0),
@@ -547,7 +550,7 @@ impl CpShard {
     /// # Errors
     /// An engine error, or `Installing`.
     pub fn snapshot(&self) -> Result<ShardSnapshot, StorageError> {
-        self.unless_installing(|| ShardSnapshot::over(self.engine.view(), self.spec))
+        self.between_installs(|| ShardSnapshot::over(self.engine.view(), self.spec))
     }
 
     /// Starts receiving a snapshot of this shard into stage `stage`.
@@ -561,6 +564,16 @@ impl CpShard {
     /// Refuses reads and applies until [`CpShard::install`] succeeds. Called when startup finds an open `InstallBegin`.
     pub fn begin_installing(&self) {
         self.installs.begin_write();
+    }
+
+    /// Prepares the install of an older snapshot: reads then fail with `Installing` until the log is replayed up to the
+    /// present position. A reader may have proved its consistency level at this position, and not have read yet.
+    pub fn keep_reads_monotonic(&self) {
+        self.readable_index_min.fetch_max(self.applied_index(), Ordering::SeqCst);
+    }
+
+    fn applied_index(&self) -> u64 {
+        self.state.read().applied.position.map_or(0, |position| position.index)
     }
 
     /// Whether the published changelog ends before `seq`, so that a reader can skip the engine.
@@ -598,8 +611,19 @@ impl CpShard {
         Ok((view, state))
     }
 
-    /// Runs `read`; fails with `Installing` if a snapshot install overlaps it.
+    /// As [`CpShard::between_installs`], and also fails while the log is replayed after an older snapshot.
     fn unless_installing<T>(&self, read: impl FnOnce() -> Result<T, StorageError>) -> Result<T, StorageError> {
+        self.between_installs(|| {
+            let index_min = self.readable_index_min.load(Ordering::SeqCst);
+            if index_min > 0 && self.applied_index() < index_min {
+                return Err(StorageError::Installing);
+            }
+            read()
+        })
+    }
+
+    /// Runs `read`; fails with `Installing` if a snapshot install overlaps it.
+    fn between_installs<T>(&self, read: impl FnOnce() -> Result<T, StorageError>) -> Result<T, StorageError> {
         let Some(installs) = self.installs.begin_read() else { return Err(StorageError::Installing) };
         let result = read()?;
         if self.installs.count() != installs {

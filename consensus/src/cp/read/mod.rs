@@ -93,7 +93,9 @@ impl ReadPath {
         let deadline = Instant::now() + context.timeout;
         for attempt in 0..ATTEMPTS_MAX {
             let proof = self.prove(level, context, deadline, attempt).await?;
+            let installs = self.core.store.shard.install_count();
             let found = look_up().await?;
+            self.check_no_install_since(installs)?;
             // Last, because the proof may have applied the fence, or its end.
             check_readable(&self.core.store.shard)?;
             if self.still_holds(&proof) {
@@ -139,7 +141,9 @@ impl ReadPath {
         let caught_up = async {
             let ReadIndexResult { index, since } = self.read_index.request_from_leader(&self.core).await?;
             self.wait_for_applied(index).await?;
+            let installs = self.core.store.shard.install_count();
             self.pass_intents(level, keys, time).await?;
+            self.check_no_install_since(installs)?;
             check_readable(&self.core.store.shard)?;
             Ok(Some(since.elapsed()))
         };
@@ -206,6 +210,15 @@ impl ReadPath {
 
     fn local_proof(&self) -> Proof {
         Proof { since: self.core.fresh_as_of(), recheck: Recheck::NotNeeded }
+    }
+
+    /// A rebuild may install a snapshot from before an intent, which ends the wait for it although it is not resolved.
+    fn check_no_install_since(&self, installs: u64) -> Result<(), ReadError> {
+        if self.core.store.shard.install_count() == installs {
+            Ok(())
+        } else {
+            Err(ReadError::Installing { shard: self.core.shard_id() })
+        }
     }
 
     fn still_holds(&self, proof: &Proof) -> bool {

@@ -1,8 +1,8 @@
 //! Rebuilds a CP replica from the snapshot of any other member.
 //!
 //! The replica is suspended first, and asks for a snapshot at its applied position or later. If no member has one, it
-//! takes an older one and replays its own log from there: the others may need its vote to get any further. Its own rows
-//! stay until the whole snapshot is staged and verified.
+//! takes an older one and replays its own log from there: the others may need its vote to get any further. Reads fail
+//! until it is back at its position. Its own rows stay until the whole snapshot is staged and verified.
 
 use super::{
     RebuildError, other_members,
@@ -55,6 +55,7 @@ async fn replace_rows(replica: &CpReplica, sources: &[ReplicaRow], token: &Fence
     if let Some(record) = env.journal.group(store.group).installing {
         return Ok(store.install(StagedSnapshot::decode(&record)?, token).await?);
     }
+    replica.shard.keep_reads_monotonic();
     let mut result = Ok(());
     let mut positions = vec![replica.shard.state().applied.position];
     // An older snapshot may lack the fence, and a conversion relies on this replica to serve no more reads.
