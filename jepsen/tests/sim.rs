@@ -183,6 +183,14 @@ fn unsafe_recovery_keeps_the_surviving_rows() {
     assert_reaches(Feature::Recovery, &[RareState::UnsafeRecovery, RareState::InterruptedRecovery]);
 }
 
+/// In this seed no member is as far as a damaged replica, which goes back to an older snapshot.
+#[test]
+fn seed_with_a_rebuild_from_an_older_snapshot_passes() {
+    let report = replay::run(1001, OPTIONS);
+    assert!(report.violations.is_empty() || has_bug(), "{report}\nreplay: {}", replay::command(1001, OPTIONS));
+    assert!(report.reached.of(RareState::DamagedRows) > 0, "{report}");
+}
+
 /// Shards split under faults, and such a run repeats too.
 #[test]
 fn seeds_with_splits_pass() {

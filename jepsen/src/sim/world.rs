@@ -601,7 +601,8 @@ impl World {
             let journal = &*running.journal;
             let has_failed = machine.disk.has_failed();
             let has_lost_data = self.members.has_lost_data(*id);
-            Some(ObservedNode { id: *id, node, journal, has_failed, has_lost_data })
+            let is_damaged = machine.disk.engine().is_damaged();
+            Some(ObservedNode { id: *id, node, journal, has_failed, has_lost_data, is_damaged })
         });
         for violation in self.observer.check(observed, &self.network, &self.trace) {
             self.report_violation(violation);

@@ -4,6 +4,7 @@
 //! - The leader of the newest term has every committed entry.
 //! - No replica relies on a lease while there is a leader of a later term.
 //! - Terms and applied indexes never decrease within a boot, and a replica never falls below a term in which it led.
+//!   Only the rebuild of a damaged replica may go back to an older snapshot, from which it replays its log.
 //!
 //! All replicas are sampled at the same instant, so their states can be compared.
 
@@ -17,6 +18,8 @@ pub struct ReplicaSample {
     pub status: ReplicaStatus,
     /// The term of the lease that it relies on.
     pub trusted_term: Option<u64>,
+    /// Whether its node has unreadable rows.
+    pub is_damaged: bool,
 }
 
 /// The leadership history observed so far.
@@ -30,7 +33,7 @@ pub struct LeadershipChecker {
     committed: BTreeMap<ShardId, u64>,
     /// The highest term in which a replica led, across restarts.
     led: BTreeMap<(NodeId, ShardId, ReplicaId), u64>,
-    /// Last observed term and applied index of each replica in its current boot.
+    /// The term and the applied index that each replica must not fall below in its current boot.
     progress: BTreeMap<(NodeId, ShardId, ReplicaId), (u64, u64)>,
 }
 
@@ -122,11 +125,11 @@ impl LeadershipChecker {
         if is_participant && term < term_before {
             violations.push(format!("the term of shard {shard} on node {node} went back from {term_before} to {term}"));
         }
-        if applied < applied_before {
+        if applied < applied_before && !sample.is_damaged {
             violations.push(format!("shard {shard} on node {node} went back from {applied_before} to {applied}"));
         }
         let term = if is_participant { term } else { term_before };
-        self.progress.insert(key, (term, applied));
+        self.progress.insert(key, (term, if sample.is_damaged { 0 } else { applied }));
         let committed = self.committed.entry(shard).or_default();
         *committed = (*committed).max(applied);
     }
@@ -174,7 +177,7 @@ mod tests {
             state,
             repair: None,
         };
-        ReplicaSample { node: NodeId(node), status, trusted_term }
+        ReplicaSample { node: NodeId(node), status, trusted_term, is_damaged: false }
     }
 
     #[test]
@@ -184,6 +187,17 @@ mod tests {
         assert_eq!(checker.check(&first), Vec::<String>::new());
         let deposed = [sample(1, Role::Leader, (1, 5, 5), None), sample(2, Role::Leader, (2, 6, 6), Some(2))];
         assert_eq!(checker.check(&deposed), Vec::<String>::new());
+    }
+
+    #[test]
+    fn applied_index_may_go_back_only_until_the_damage_is_repaired() {
+        let follows =
+            |progress, is_damaged| [ReplicaSample { is_damaged, ..sample(1, Role::Follower, progress, None) }];
+        let mut checker = LeadershipChecker::default();
+        assert!(checker.check(&follows((2, 5, 5), true)).is_empty());
+        assert!(checker.check(&follows((1, 5, 5), true)).join("").contains("the term of shard 1"));
+        assert!(checker.check(&follows((2, 5, 4), false)).is_empty());
+        assert!(checker.check(&follows((2, 5, 3), false)).join("").contains("went back from 4 to 3"));
     }
 
     #[test]

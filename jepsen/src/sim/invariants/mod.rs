@@ -55,6 +55,8 @@ pub struct ObservedNode<'a> {
     pub has_failed: bool,
     /// Whether the machine lost its data, so that peers should refuse it.
     pub has_lost_data: bool,
+    /// Whether its engine has unreadable rows.
+    pub is_damaged: bool,
 }
 
 /// Everything observed of the nodes so far.
@@ -207,7 +209,7 @@ impl Observer {
         seen.extend(status.replicas.into_iter().map(|status| {
             let leads = status.role == Role::Leader;
             let trusted_term = node.replica(status.shard).filter(|_| leads).and_then(|replica| replica.lease_term());
-            ReplicaSample { node: id, status, trusted_term }
+            ReplicaSample { node: id, status, trusted_term, is_damaged: observed.is_damaged }
         }));
         found
     }
