@@ -106,6 +106,7 @@ async fn log(
     if group.core.is_leading() && is_in_future(&replica.context, stamp) {
         return Ok(SnapshotAnswer::Refused(HistoryRefusal::Future));
     }
+    let installs = replica.shard.install_count();
     let logged = Command::History(command.clone());
     let applied = group.writes.propose(logged, time_left(deadline), span::current()).await?;
     let Outcome::Txn(outcome) = applied.outcome else { return Err(refuse_outcome(group, &applied.outcome).into()) };
@@ -122,6 +123,10 @@ async fn log(
         }
         // This covers the commits that were resolved since the barrier was applied.
         grant.stamp = grant.stamp.max(replica.shard.state().last_version.stamp);
+        // A rebuild may have gone back to before the intents and those commits.
+        if replica.shard.install_count() != installs {
+            return Err(ShardError::Unavailable("the replica has installed a snapshot meanwhile".to_owned()));
+        }
         // Expiry is judged by the snapshot's time, so one in the future would hide live keys.
         if is_in_future(&replica.context, grant.stamp) {
             return Ok(SnapshotAnswer::Refused(HistoryRefusal::Future));
@@ -204,12 +209,19 @@ async fn pin_unless_refused(
             }
         }
     }
-    if replica.shard.has_locks() && !planted!("snapshot-ignores-intents") {
-        Box::pin(pass_intents(replica, footprint, moment.stamp, deadline)).await?;
-    }
-    let shard = replica.shard.clone();
-    let view = replica.context.env.blocking.run(move || shard.read_at(moment)).await;
-    let view = view.map_err(|error| to_read_error(shard_id, error))?;
+    let view = loop {
+        let installs = replica.shard.install_count();
+        if replica.shard.has_locks() && !planted!("snapshot-ignores-intents") {
+            Box::pin(pass_intents(replica, footprint, moment.stamp, deadline)).await?;
+        }
+        let shard = replica.shard.clone();
+        let view = replica.context.env.blocking.run(move || shard.read_at(moment)).await;
+        let view = view.map_err(|error| to_read_error(shard_id, error))?;
+        // A rebuild may have removed an intent that the replay of the log has brought back.
+        if replica.shard.install_count() == installs {
+            break view;
+        }
+    };
     if view.is_ok() {
         metrics::counter!("kv_history_reads_total").increment(1);
     }
