@@ -480,7 +480,7 @@ async fn fetch_at(
     });
     let fetched = cluster.nodes[&node].consumers().fetch_local(id, shard, options(rows, Duration::ZERO)).await;
     cluster.machines[&node].ahead_ms.store(0, Ordering::SeqCst);
-    fetched.unwrap().unwrap()
+    fetched.expect("the node leads").expect("the scan has rows")
 }
 
 #[tokio::test(start_paused = true)]

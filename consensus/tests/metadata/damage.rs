@@ -22,7 +22,10 @@ use kvorum_storage::{
     keys::data_key,
 };
 use std::{sync::Arc, time::Duration};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep, timeout},
+};
 
 /// Within this time, a damaged replica serves all keys again.
 const REPAIR_TIME: Duration = Duration::from_secs(15);
@@ -409,11 +412,12 @@ async fn rebuild_from_a_lagging_member_never_shows_its_older_rows() {
 
     // A task, because the test's own future is not polled between the install and the replay.
     let reader = shard.clone();
-    let late_read = tokio::spawn(async move {
+    let mut tasks = JoinSet::new();
+    tasks.spawn(async move {
         applied.wait_for(|position| *position < before).await.map(drop).expect("the shard stays open");
         reader.get(b"a")
     });
-    let found = timeout(REPAIR_TIME, late_read).await.expect("the replica goes back").unwrap();
+    let found = timeout(REPAIR_TIME, tasks.join_next()).await.expect("the replica goes back").unwrap().unwrap();
     assert!(matches!(found, Err(StorageError::Installing)), "{found:?}");
     wait_until("the log is replayed", || read().is_ok()).await;
     assert_eq!(read().unwrap(), "new");
