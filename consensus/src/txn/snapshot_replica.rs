@@ -210,7 +210,7 @@ async fn pin_unless_refused(
         }
     }
     let view = loop {
-        let installs = replica.shard.install_count();
+        let installs = replica.shard.begin_read().map_err(|error| to_read_error(shard_id, error))?;
         if replica.shard.has_locks() && !planted!("snapshot-ignores-intents") {
             Box::pin(pass_intents(replica, footprint, moment.stamp, deadline)).await?;
         }

@@ -6,10 +6,11 @@ use super::{
 };
 use crate::support::{Setup, TestCluster, context, put, text_of, wait_until};
 use bytes::Bytes;
-use kvorum_api::{GroupId, KeyspaceId, NodeId, ReadLevel, ShardId, Stamp, WriteAck};
+use kvorum_api::{GroupId, KeyFilter, KeyspaceId, NodeId, ReadLevel, ShardId, Sharding, Stamp, WriteAck};
 use kvorum_consensus::{
     Replicator as _, RequestContext,
     ap::ApReplica,
+    feed::{ShardWatch, WatchSpec, WatchStart},
     metadata::{KeyspaceSpec, MetadataCommand, OperatorSpec, OperatorState, Origin},
     net::peers::MessageKind,
 };
@@ -421,4 +422,35 @@ async fn rebuild_from_a_lagging_member_never_shows_its_older_rows() {
     assert!(matches!(found, Err(StorageError::Installing)), "{found:?}");
     wait_until("the log is replayed", || read().is_ok()).await;
     assert_eq!(read().unwrap(), "new");
+}
+
+/// A watch may have passed the barrier of a progress mark, and be waiting for its client, when the rebuild ends.
+#[tokio::test(start_paused = true)]
+async fn rebuild_from_a_lagging_member_takes_no_watch_back() {
+    let mut fixture = Fixture::new(hash(1)).await;
+    let replica = fixture.cluster.replica(2, fixture.shard);
+    let spec = WatchSpec { filter: KeyFilter::new(Bytes::new(), true), sharding: Sharding::Range, wants_values: true };
+    let mut watch = ShardWatch::open(replica.subscribe().await.unwrap(), spec, WatchStart::Now).await.unwrap();
+    let feed = replica.subscribe().await.unwrap();
+    fixture.cluster.network.cut(&[3]);
+    fixture.cluster.put_anywhere(fixture.shard, "a", "new").await;
+    wait_until("the write is applied", || watch.is_ready()).await;
+    fixture.cluster.crash(1).await;
+    fixture.cluster.network.lose_requests(MessageKind::Append, u32::MAX);
+    fixture.cluster.network.heal();
+    let head = feed.head();
+    let mut applied = replica.shard().watch_applied();
+    let before = *applied.borrow();
+    fixture.damage(2, "m");
+
+    let mut tasks = JoinSet::new();
+    tasks.spawn(async move {
+        applied.wait_for(|position| *position < before).await.map(drop).expect("the shard stays open");
+        watch.mark(7);
+        let update = watch.next().await.unwrap();
+        assert_eq!((update.events.len(), update.mark), (1, Some(7)));
+        assert_eq!(feed.head(), head);
+        assert!(replica.has_locks(), "a watch in version order must not rely on the older lock table");
+    });
+    timeout(REPAIR_TIME, tasks.join_next()).await.expect("the replica goes back").unwrap().unwrap();
 }

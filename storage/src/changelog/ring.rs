@@ -4,7 +4,7 @@
 //! node is over its byte budget; a reader that needed it is then behind and must use the stored changelog.
 //!
 //! **Invariant.** The ring holds consecutive seqs up to its head, and the head is published before any reader of the
-//! shard's state can observe that state.
+//! shard's state can observe that state. A CP shard never moves the head back.
 
 use super::{Change, Point};
 use kvorum_api::Dot;
@@ -146,6 +146,10 @@ impl Ring {
         });
         drop(state);
         self.tail.send_if_modified(|tail| std::mem::replace(tail, new_tail) != new_tail);
+    }
+
+    pub(crate) fn head_seq(&self) -> u64 {
+        self.state.lock().head.next_seq
     }
 
     /// Ends the ring: its shard is being removed.

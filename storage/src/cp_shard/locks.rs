@@ -21,10 +21,11 @@ use crate::{
 use kvorum_api::{LogPosition, Stamp};
 
 impl CpShard {
-    /// Whether any transaction holds a lock here. One atomic load.
+    /// Whether any transaction holds a lock here. No I/O. It is true while reads fail with `Installing`, because the
+    /// lock table may then be older than what a reader has seen.
     #[must_use]
     pub fn has_locks(&self) -> bool {
-        self.txns.has_locks()
+        self.unless_installing(|| Ok(self.txns.has_locks())).unwrap_or(true)
     }
 
     /// The locks that conflict with `footprint` now, except the reservation `own`.

@@ -567,7 +567,8 @@ impl CpShard {
     }
 
     /// Prepares the install of an older snapshot: reads then fail with `Installing` until the log is replayed up to the
-    /// present position. A reader may have proved its consistency level at this position, and not have read yet.
+    /// present position. A reader may have proved its consistency level at this position, and not have read yet. The
+    /// ring of changes stays at this position meanwhile.
     pub fn keep_reads_monotonic(&self) {
         self.readable_index_min.fetch_max(self.applied_index(), Ordering::SeqCst);
     }
@@ -576,10 +577,18 @@ impl CpShard {
         self.state.read().applied.position.map_or(0, |position| position.index)
     }
 
+    /// The install count for a read of several steps, which compares it with [`CpShard::install_count`] at its end. If
+    /// they are equal, no step has seen a state from before an earlier read.
+    ///
+    /// # Errors
+    /// `Installing`, also while the log is replayed after an older snapshot.
+    pub fn begin_read(&self) -> Result<u64, StorageError> {
+        self.unless_installing(|| Ok(self.install_count()))
+    }
+
     /// Whether the published changelog ends before `seq`, so that a reader can skip the engine.
     pub(crate) fn has_no_change_from(&self, seq: u64) -> bool {
-        let state = self.state();
-        !state.is_installing && seq >= state.change_next_seq
+        self.unless_installing(|| Ok(seq >= self.state.read().change_next_seq)).unwrap_or(false)
     }
 
     /// A view and the state read from it.
@@ -660,10 +669,18 @@ impl CpShard {
         Ok(state)
     }
 
-    fn push_to_ring(&self, changes: Vec<Change>, state: &ShardState) {
-        if let Some(ring) = self.ring.get() {
-            ring.push(ChangeBatch { changes, dots: Vec::new(), end: change_source::point_of(state) });
+    /// The replay after an older snapshot adds nothing that the ring has had, so its batch boundaries stay.
+    fn push_to_ring(&self, mut changes: Vec<Change>, state: &ShardState) {
+        let Some(ring) = self.ring.get() else { return };
+        let index_min = self.readable_index_min.load(Ordering::SeqCst);
+        if index_min > 0 {
+            if state.applied.position.is_none_or(|position| position.index < index_min) {
+                return;
+            }
+            let head_seq = ring.head_seq();
+            changes.retain(|change| change.seq >= head_seq);
         }
+        ring.push(ChangeBatch { changes, dots: Vec::new(), end: change_source::point_of(state) });
     }
 
     /// Publishes a state to readers. Its rows must already be visible in the engine.

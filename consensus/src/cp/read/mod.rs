@@ -93,7 +93,7 @@ impl ReadPath {
         let deadline = Instant::now() + context.timeout;
         for attempt in 0..ATTEMPTS_MAX {
             let proof = self.prove(level, context, deadline, attempt).await?;
-            let installs = self.core.store.shard.install_count();
+            let installs = self.begin_read()?;
             let found = look_up().await?;
             self.check_no_install_since(installs)?;
             // Last, because the proof may have applied the fence, or its end.
@@ -141,7 +141,7 @@ impl ReadPath {
         let caught_up = async {
             let ReadIndexResult { index, since } = self.read_index.request_from_leader(&self.core).await?;
             self.wait_for_applied(index).await?;
-            let installs = self.core.store.shard.install_count();
+            let installs = self.begin_read()?;
             self.pass_intents(level, keys, time).await?;
             self.check_no_install_since(installs)?;
             check_readable(&self.core.store.shard)?;
@@ -210,6 +210,10 @@ impl ReadPath {
 
     fn local_proof(&self) -> Proof {
         Proof { since: self.core.fresh_as_of(), recheck: Recheck::NotNeeded }
+    }
+
+    fn begin_read(&self) -> Result<u64, ReadError> {
+        self.core.store.shard.begin_read().map_err(|error| to_read_error(self.core.shard_id(), error))
     }
 
     /// A rebuild may install a snapshot from before an intent, which ends the wait for it although it is not resolved.

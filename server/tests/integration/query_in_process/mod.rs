@@ -270,6 +270,29 @@ async fn mirror_that_fell_off_the_feed_is_rebuilt_while_the_scan_answers() {
     assert_eq!(fixture.budget.used(), 0);
 }
 
+/// The rebuild of a damaged replica may install an older snapshot, and replays the log afterwards.
+#[tokio::test]
+async fn mirror_keeps_the_point_of_its_rows_when_the_replica_goes_back() {
+    let fixture = OneShard::start(Executor::new(Cpu::new(1), Err("none".to_owned()))).await;
+    let mut tasks = JoinSet::new();
+    tasks.spawn(fixture.mirror.clone().run());
+    fixture.ready().await;
+    let shard = fixture.node.replica(fixture.shard.id).unwrap().shard().clone();
+    let mut older = shard.snapshot().unwrap();
+    let mut receiver = shard.receive_snapshot(1).unwrap();
+    while let Some(chunk) = older.next_chunk(1 << 10).unwrap() {
+        receiver.put_chunk(&chunk).unwrap();
+    }
+    fixture.put(0..10).await;
+    let plan = sum_of("a", KernelChoice::Cpu).plan;
+    let before = fixture.mirror.view(plan.clone(), None).await.unwrap().point;
+
+    shard.keep_reads_monotonic();
+    shard.install(&receiver.finish().unwrap()).unwrap();
+    assert!(shard.state().change_next_seq < before.next_seq);
+    assert_eq!(fixture.mirror.view(plan, None).await.unwrap().point, before);
+}
+
 #[tokio::test]
 async fn mirror_columns_stay_on_the_device_until_evicted_and_a_lost_device_changes_no_answer() {
     const ROWS: i64 = 8_000;

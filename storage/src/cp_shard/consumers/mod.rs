@@ -154,6 +154,11 @@ impl CpShard {
     /// those whose next change this replica lacks. No I/O.
     #[must_use]
     pub fn consumers_to_lose(&self) -> Vec<ConsumerCommand> {
+        // The table of an older snapshot lacks acknowledgements.
+        self.unless_installing(|| Ok(self.losses_in_table())).unwrap_or_default()
+    }
+
+    fn losses_in_table(&self) -> Vec<ConsumerCommand> {
         // Before the table is read: trimming may follow an acknowledgement that an older table lacks.
         let oldest_seq = self.state.read().change_oldest_seq;
         let mut commands = Vec::new();

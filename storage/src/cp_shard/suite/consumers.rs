@@ -27,6 +27,7 @@ pub(super) const CASES: &[Case] = &[
     ("consumer_always_gets_values", consumer_always_gets_values),
     ("trimming_stops_at_the_lowest_position", trimming_stops_at_the_lowest_position),
     ("full_backlog_loses_or_refuses", full_backlog_loses_or_refuses),
+    ("older_snapshot_loses_no_consumer", older_snapshot_loses_no_consumer),
     ("full_disk_trims_only_backlogs_that_may_be_lost", full_disk_trims_only_backlogs_that_may_be_lost),
     ("snapshot_carries_the_backlog", snapshot_carries_the_backlog),
     ("replica_without_the_changes_reports_it", replica_without_the_changes_reports_it),
@@ -224,6 +225,26 @@ fn full_backlog_loses_or_refuses(fixture: &mut dyn Fixture) {
         Command::Maintain { up_to_ms: 0 },
     ];
     assert!(!accepted.iter().any(is_refused_when_full));
+}
+
+/// The rebuild of a damaged replica may go back to before an acknowledgement.
+fn older_snapshot_loses_no_consumer(fixture: &mut dyn Fixture) {
+    let replica = TestReplica::new(fixture);
+    let shard = &replica.shard;
+    act_ok(shard, 1, open(StartAt::Now, FullPolicy::Lose));
+    put_each(shard, &["a", "b"]);
+    let older = other_replica();
+    send_snapshot(shard, &older);
+    act_ok(shard, 1, ConsumerAction::Ack(at(3)));
+    shard.measure_backlogs(1).unwrap();
+
+    shard.keep_reads_monotonic();
+    send_snapshot(&older, shard);
+    assert_eq!(shard.consumers_to_lose(), []);
+    assert!(shard.read_for_consumer(&read_from(at(3), 1)).is_err());
+    act_ok(shard, 1, ConsumerAction::Ack(at(3)));
+    assert_eq!(shard.consumers_to_lose(), []);
+    assert!(shard.read_for_consumer(&read_from(at(3), 1)).is_ok());
 }
 
 fn full_disk_trims_only_backlogs_that_may_be_lost(fixture: &mut dyn Fixture) {

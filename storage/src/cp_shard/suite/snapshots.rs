@@ -6,8 +6,8 @@ use super::{
     fixture::{BEGIN_MS, Contents, SPEC, TestReplica, apply_next, increment, put, put_ttl, replicated_part, settings},
 };
 use crate::{
-    changelog::ChangesError,
-    command::{Command, Outcome, RequestId},
+    changelog::{ChangeSource as _, ChangesError, RingBudget},
+    command::{Command, Outcome, RequestId, WriteCommand},
     cp_shard::{CpShard, LogPayload, ScanRange, ShardSnapshot, StagedSnapshot},
     engine::{ColumnFamily, Direction, Engine},
     error::StorageError,
@@ -29,6 +29,7 @@ pub(super) const CASES: &[Case] = &[
     ("other shards are untouched", other_shards_are_untouched),
     ("empty shard snapshot installs", empty_shard_snapshot_installs),
     ("changelog of a new replica starts after its snapshot", changelog_of_a_new_replica_starts_after_its_snapshot),
+    ("replay after an older snapshot keeps the ring's batches", replay_after_an_older_snapshot_keeps_the_rings_batches),
 ];
 
 /// Gives a shard every kind of data and returns a request that it executed.
@@ -322,5 +323,30 @@ fn changelog_of_a_new_replica_starts_after_its_snapshot(fixture: &mut dyn Fixtur
         }
         let expected = source.changes(begins + number - 50).read(usize::MAX, usize::MAX).unwrap();
         assert_eq!((expected.len(), reader.read(usize::MAX, usize::MAX)), (1, Ok(expected)));
+    }
+}
+
+/// A watch that has pinned rows reads up to their seq, which must stay the end of a batch.
+fn replay_after_an_older_snapshot_keeps_the_rings_batches(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::new(fixture);
+    let shard = replica.shard.clone();
+    let older = chunks_of(shard.snapshot().unwrap(), 1 << 10);
+    let mut reader = shard.attach(&RingBudget::new(1 << 20)).unwrap();
+    let entries = ["a", "b", "c"].map(|key| {
+        let write = WriteCommand { request: None, principal: None, operations: vec![put(key, "1")] };
+        replica.log(vec![Command::Write(write)])
+    });
+    shard.apply(&entries[..2]).unwrap();
+    let head = reader.head();
+
+    shard.keep_reads_monotonic();
+    shard.install(&receive(&shard, &older).unwrap()).unwrap();
+    shard.apply(&entries[..1]).unwrap();
+    assert_eq!(reader.head(), head);
+    shard.apply(&entries[1..]).unwrap();
+    for (until_seq, expected) in [(head.next_seq, &["a", "b"][..]), (u64::MAX, &["c"])] {
+        let changes = reader.read(usize::MAX, until_seq).unwrap();
+        let keys: Vec<_> = changes.iter().map(|change| change.key.clone()).collect();
+        assert_eq!(keys, expected);
     }
 }

@@ -343,10 +343,7 @@ impl Follower<'_> {
         let before = self.point.next_seq;
         loop {
             let changes = self.subscription.read_live(PAGE_BYTES)?;
-            // A rebuilt replica may be behind the mirror's rows until it has replayed its log.
-            if changes.end.next_seq >= self.point.next_seq {
-                self.point = changes.end.clone();
-            }
+            self.point = changes.end.clone();
             if !changes.batches.is_empty() {
                 self.mirror.status.lock().behind_since.get_or_insert(self.caught_up.max(started - BATCH_DELAY));
                 for batch in &changes.batches {
