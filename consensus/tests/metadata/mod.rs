@@ -9,6 +9,7 @@ mod commands;
 mod consumers;
 mod conversions;
 mod damage;
+mod damage_intents;
 mod degraded;
 mod dropping;
 mod eviction;

@@ -15,13 +15,13 @@ use tokio::time::sleep;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy)]
-struct Keyspace {
-    id: KeyspaceId,
-    shard: ShardId,
+pub struct Keyspace {
+    pub id: KeyspaceId,
+    pub shard: ShardId,
 }
 
 /// Three nodes, and keyspaces of one shard each, in the order in which transactions lock them.
-async fn with_keyspaces<const N: usize>() -> (TestCluster, [Keyspace; N]) {
+pub async fn with_keyspaces<const N: usize>() -> (TestCluster, [Keyspace; N]) {
     let cluster = TestCluster::bootstrapped(Setup::Metadata(3)).await;
     let mut keyspaces = Vec::new();
     for number in 0..N {
@@ -36,7 +36,7 @@ async fn with_keyspaces<const N: usize>() -> (TestCluster, [Keyspace; N]) {
     (cluster, keyspaces)
 }
 
-fn write(key: &str) -> Action {
+pub fn write(key: &str) -> Action {
     Action::Write(put(key, "1", None).operations.remove(0), None)
 }
 
