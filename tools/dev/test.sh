@@ -239,6 +239,6 @@ chaos() {
 # Flags are passed to `jepsen planted`. The program has a name of its own, so nothing else carries bugs afterwards.
 planted() {
   prepare
-  cargo build --locked -q "${BUILD[@]}" --features kvorum-jepsen/bugs --example tour --bin jepsen-planted
-  "$CARGO_TARGET_DIR/debug/jepsen-planted" planted "$@"
+  cargo build --locked --profile planted -p kvorum-jepsen --features bugs --bin jepsen-planted
+  "$CARGO_TARGET_DIR/planted/jepsen-planted" planted "$@"
 }
