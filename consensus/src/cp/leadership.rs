@@ -17,9 +17,10 @@ use tokio::time::{Instant, timeout_at};
 
 /// Transfers leadership to the best follower that is caught up and alive. Returns whether this replica no longer
 /// leads. openraft stops serving as soon as a transfer starts and never resumes, so unresponsive followers are not
-/// chosen.
+/// chosen. A follower that declines may be unable to commit, so the others get some time to catch up first.
 pub(super) async fn transfer_leadership(group: &Group, time_limit: Duration) -> bool {
     let deadline = Instant::now() + time_limit;
+    let prefers_others_until = Instant::now() + group.core.context.timing.election_min.min(time_limit / 2);
     loop {
         if !group.core.is_leading() {
             return true;
@@ -32,6 +33,11 @@ pub(super) async fn transfer_leadership(group: &Group, time_limit: Duration) -> 
             tokio::time::sleep(group.core.context.timing.heartbeat.min(time_limit)).await;
             continue;
         };
+        let patience = prefers_others_until.saturating_duration_since(Instant::now());
+        if !patience.is_zero() && group.core.is_follower_declining(transferee) {
+            tokio::time::sleep(group.core.context.timing.heartbeat.min(patience)).await;
+            continue;
+        }
         tracing::info!(shard = %group.core.shard_id(), transferee, "transferring leadership");
         group.core.start_transfer();
         let result = group.call_raft(move |raft| async move { raft.trigger().transfer_leader(transferee).await }).await;

@@ -73,6 +73,20 @@ async fn leader_whose_entries_do_not_arrive_resigns_and_lets_another_win() {
     assert_ne!(cluster.leader().await, leader);
 }
 
+#[tokio::test(start_paused = true)]
+async fn transfer_waits_for_a_late_follower_instead_of_taking_one_that_declines() {
+    let cluster = GroupCluster::bootstrapped().await;
+    let leader = cluster.leader().await;
+    let [declining, late] = followers_of(leader);
+    let timing = Timing::default();
+    cluster.running[&declining].health.set_broken_link(Some("it does not reach node 4".to_owned()));
+    cluster.net.delay_lane(leader, late, Lane::Data, 5 * timing.heartbeat);
+    cluster.put(leader, "k", "v").await.unwrap();
+    sleep(3 * timing.heartbeat).await;
+    assert!(cluster.group(leader).transfer_leadership(2 * timing.election_max).await);
+    assert_eq!(cluster.leader().await, late);
+}
+
 /// No successor would be faster, and each would commit its empty first entry and so never back off.
 #[tokio::test(start_paused = true)]
 async fn leader_with_a_slow_link_stays_beside_a_full_follower() {
