@@ -13,12 +13,19 @@ use kvorum_consensus::metadata::METADATA_KEYSPACE;
 use kvorum_storage::{ColumnFamily, keys};
 use std::time::Duration;
 
+/// In even seeds the disk stalls just before each damage. A rebuild then replaces a Raft instance that still waits
+/// to apply what the others have committed.
 pub(super) fn steps(seed: u64, nodes: &[NodeId], length: Duration) -> Vec<(Duration, Fault)> {
     let mut rng = SimRng::new(seed, "damage");
+    let mut stalls = SimRng::new(seed, "stalls before damage");
     let node = *rng.pick(nodes);
     let mut steps = Vec::new();
     let mut at = rng.millis(1_000..4_000);
     while at < length {
+        if seed.is_multiple_of(2) {
+            steps.push((at - stalls.millis(200..800), Fault::SlowDisk(node, stalls.within(1_500..2_500))));
+            steps.push((at, Fault::SlowDisk(node, 1)));
+        }
         steps.push((at, Fault::DamageRows(node, rng.any() >> 32)));
         at += rng.millis(200..3_000);
     }

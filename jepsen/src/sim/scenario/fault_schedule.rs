@@ -185,8 +185,8 @@ fn failing_installations(seed: u64, nodes: &[NodeId], length: Duration) -> Vec<(
     steps
 }
 
-/// In seeds that end in 7, a leader with a stalled disk is cut off as it hands over. It then replaces its Raft instance
-/// while the old one still waits to apply what the followers have committed.
+/// In seeds that end in 7, a leader with a stalled disk is cut off as it hands over, while it still waits to apply
+/// what the followers have committed.
 fn failing_transfers(seed: u64, nodes: &[NodeId], length: Duration) -> Vec<(Duration, Fault)> {
     let mut rng = SimRng::new(seed, "transfers");
     let mut steps = Vec::new();
