@@ -134,7 +134,7 @@ struct LedgerArguments {
 
 #[derive(Args)]
 struct Planted {
-    /// Only these bugs (default: all in this build).
+    /// Only these bugs (default: all in this build, except those of `jepsen/planted-tests.txt`).
     #[arg(long = "bug", value_delimiter = ',')]
     bugs: Vec<String>,
     /// Seed ranges in which to search for each bug.

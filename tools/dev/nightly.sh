@@ -21,6 +21,11 @@ nightly_collections() {
 
 nightly_chaos() { ./dev chaos 300 20; }
 
+nightly_planted() {
+  ./dev planted tests
+  ./dev planted
+}
+
 nightly_packages() {
   ./dev package
   ./dev package-check

@@ -238,7 +238,32 @@ chaos() {
 
 # Flags are passed to `jepsen planted`. The program has a name of its own, so nothing else carries bugs afterwards.
 planted() {
+  if [[ "${1:-}" == tests ]]; then
+    [[ $# -eq 1 ]] || die "planted tests takes no arguments"
+    planted_tests
+    return
+  fi
   prepare
   cargo build --locked --profile planted -p kvorum-jepsen --features bugs --bin jepsen-planted
   "$CARGO_TARGET_DIR/planted/jepsen-planted" planted "$@"
+}
+
+# Each test of jepsen/planted-tests.txt must pass without its bug and fail with it. The build has a directory of its own,
+# because its kvd carries the bugs.
+planted_tests() {
+  prepare
+  install_nextest
+  local -r test_failed=100
+  local nextest=(cargo nextest run --locked --target-dir "$CARGO_TARGET_DIR/planted-tests" "${BUILD[@]}"
+    --features kvorum-server/bugs --lib --test cluster --test integration --test journal_durability)
+  local bug name code missed=()
+  "${nextest[@]}" --no-run
+  while read -r -u 3 bug name; do
+    [[ -n "$bug" && "$bug" != "#" ]] || continue
+    KVORUM_PLANTED='' "${nextest[@]}" --cargo-quiet -E "test(=$name)" || die "$name does not pass without a bug"
+    code=0
+    KVORUM_PLANTED=$bug "${nextest[@]}" -E "test(=$name)" >/dev/null 2>&1 || code=$?
+    if [[ $code -eq $test_failed ]]; then say "$bug: found by $name"; else missed+=("$bug"); fi
+  done 3<jepsen/planted-tests.txt
+  [[ ${#missed[@]} -eq 0 ]] || die "not found by their tests in jepsen/planted-tests.txt: ${missed[*]}"
 }

@@ -19,10 +19,13 @@ use std::{
 /// Default seed ranges.
 pub const RANGES: &str = "1..201,1001..1201,2001..2201";
 
+/// The bugs that a test finds instead of the simulation. `./dev planted tests` runs those tests.
+const FOUND_BY_TESTS: &str = include_str!("../../planted-tests.txt");
+
 /// Arguments of `jepsen planted`.
 #[derive(Clone, Debug)]
 pub struct Request {
-    /// Bug names; empty means all in this build.
+    /// Bug names; empty means all in this build that the simulation must find.
     pub bugs: Vec<String>,
     /// Each bug is searched for in each range.
     pub ranges: Vec<RangeInclusive<u64>>,
@@ -83,13 +86,18 @@ pub fn run(request: &Request, compiled_in: &[Bug], print: &(dyn Fn(&str) + Sync)
     Ok(missed.is_empty() && passes_without_bugs)
 }
 
-/// Resolves bug names; no names means all.
+fn bugs_found_by_tests() -> impl Iterator<Item = &'static str> {
+    FOUND_BY_TESTS.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_whitespace().next())
+}
+
+/// Resolves bug names; no names means all but those that a test finds.
 fn select_bugs(names: &[String], available: &[Bug]) -> Result<Vec<Bug>> {
     if available.is_empty() {
         bail!("this build has no planted bugs: run `jepsen/planted.sh`, which builds and runs one that has");
     }
     if names.is_empty() {
-        return Ok(available.to_vec());
+        let is_simulated = |bug: &Bug| bugs_found_by_tests().all(|name| name != bug.name);
+        return Ok(available.iter().copied().filter(is_simulated).collect());
     }
     let find = |name: &String| match planted::find(name, available) {
         Some(bug) => Ok(bug),
@@ -132,6 +140,14 @@ mod tests {
         let found = select_bugs(&["bug-stale-swap".to_owned()], available).unwrap();
         assert_eq!(found.iter().map(|bug| bug.name).collect::<Vec<_>>(), ["stale-swap"]);
         assert_eq!(select_bugs(&[], available).unwrap().len(), 2);
+    }
+
+    #[test]
+    fn bug_that_a_test_finds_is_searched_only_by_name() {
+        assert!(bugs_found_by_tests().all(planted::is_listed));
+        let available = &[Bug { name: "recall-skipped", what: "" }, Bug { name: "stale-swap", what: "" }];
+        assert_eq!(select_bugs(&[], available).unwrap(), available[1..]);
+        assert_eq!(select_bugs(&["recall-skipped".to_owned()], available).unwrap(), available[..1]);
     }
 
     #[test]

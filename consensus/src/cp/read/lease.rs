@@ -403,6 +403,23 @@ mod tests {
         assert_eq!(Lease::new(&shortened, Some(start)).guarded_until(), Some(start + PROMISE_MAX));
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn reply_of_a_learner_renews_no_lease() {
+        let log_id = LogId::new_term_index(3, 7);
+        let membership = Membership::new_with_defaults(vec![[1, 2, 3].into()], [1, 2, 3, 4]);
+        let mut metrics = Metrics::new_initial(1);
+        metrics.state = ServerState::Leader;
+        metrics.current_term = 3;
+        metrics.cluster_committed = Some(log_id);
+        metrics.membership_config = Arc::new(StoredMembership::new(Some(log_id), membership));
+        let sent = Instant::now();
+        let ack_times = AckTimes::default();
+        ack_times.record(2, 3, sent);
+        tokio::time::advance(Duration::from_secs(1)).await;
+        ack_times.record(4, 3, Instant::now());
+        assert_eq!(quorum_send_time(1, &ack_times, &metrics, 3), Some(sent));
+    }
+
     /// The successor of a removed leader may be elected despite promises.
     #[tokio::test(start_paused = true)]
     async fn non_voting_leader_holds_no_lease() {
