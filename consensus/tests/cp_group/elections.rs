@@ -75,16 +75,21 @@ async fn leader_whose_entries_do_not_arrive_resigns_and_lets_another_win() {
 
 #[tokio::test(start_paused = true)]
 async fn transfer_waits_for_a_late_follower_instead_of_taking_one_that_declines() {
-    let cluster = GroupCluster::bootstrapped().await;
-    let leader = cluster.leader().await;
-    let [declining, late] = followers_of(leader);
     let timing = Timing::default();
-    cluster.running[&declining].health.set_broken_link(Some("it does not reach node 4".to_owned()));
-    cluster.net.delay_lane(leader, late, Lane::Data, 5 * timing.heartbeat);
-    cluster.put(leader, "k", "v").await.unwrap();
-    sleep(3 * timing.heartbeat).await;
-    assert!(cluster.group(leader).transfer_leadership(2 * timing.election_max).await);
-    assert_eq!(cluster.leader().await, late);
+    for time_limit in [Duration::ZERO, 2 * timing.election_max] {
+        let cluster = GroupCluster::bootstrapped().await;
+        let leader = cluster.leader().await;
+        let [declining, late] = followers_of(leader);
+        cluster.running[&declining].health.set_broken_link(Some("it does not reach node 4".to_owned()));
+        cluster.converged().await;
+        // Below the timeout of an append.
+        cluster.net.delay_lane(leader, late, Lane::Data, timing.heartbeat.mul_f64(3.5));
+        cluster.put(leader, "k", "v").await.unwrap();
+        sleep(timing.heartbeat.mul_f64(2.5)).await;
+        cluster.group(leader).transfer_leadership(time_limit).await;
+        sleep(timing.heartbeat).await;
+        assert_eq!(cluster.leader().await, if time_limit.is_zero() { declining } else { late });
+    }
 }
 
 /// No successor would be faster, and each would commit its empty first entry and so never back off.
