@@ -32,7 +32,8 @@ pub struct Run {
     /// Operators by purpose: total, done, failed, cancelled.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub operators: BTreeMap<String, [u64; 4]>,
-    /// From each kill of a leader to the next acknowledged write on a shard it led; `null` = never.
+    /// From each kill of a leader to the next acknowledged write on a shard it led; `null` = never. A kill is
+    /// left out if no client wrote to those shards during the run.
     pub leader_kill_recoveries_ms: Vec<Option<u64>>,
     /// The command that repeats the run.
     pub replay: String,
@@ -89,7 +90,7 @@ impl Run {
         match name.split(' ').next() {
             Some("kill" | "replace" | "grow-and-drain") => {
                 self.kills += nodes;
-                if fault["leader_of_shards"].as_array().is_some_and(|shards| !shards.is_empty()) {
+                if fault["led_shards_have_writes"] == true {
                     self.leader_kill_recoveries_ms.push(fault["recovery_ms"].as_u64());
                 }
             }
@@ -119,16 +120,17 @@ mod tests {
     fn only_installed_faults_count_as_kills() {
         let run = Run::of(&result(&json!([
             {"fault": "kill leader", "outcome": "installed", "told": {"nodes": ["n2"]}, "leader_of_shards": [1],
-             "recovery_ms": 850},
+             "led_shards_have_writes": true, "recovery_ms": 850},
             {"fault": "kill all", "outcome": "installed", "told": {"nodes": ["n1", "n2", "n3"]},
-             "leader_of_shards": [1], "recovery_ms": null},
-            {"fault": "kill one", "outcome": "installed", "told": {"nodes": ["n3"]}, "leader_of_shards": []},
+             "leader_of_shards": [1], "led_shards_have_writes": true, "recovery_ms": null},
+            {"fault": "kill one", "outcome": "installed", "told": {"nodes": ["n3"]}, "leader_of_shards": [2],
+             "led_shards_have_writes": false, "recovery_ms": null},
             {"fault": "kill leader", "outcome": "skipped", "told": "there is no leader", "leader_of_shards": []},
             {"fault": "power-loss all", "outcome": "installed", "told": {"nodes": ["n1", "n2", "n3"]}},
             {"fault": "power-loss one", "outcome": "indeterminate", "told": "killed without discarding unsynced data"},
             {"fault": "restart-storm all", "outcome": "installed", "told": {"nodes": ["n1"], "restarts": 6}},
             {"fault": "grow-and-drain all", "outcome": "installed", "told": {"nodes": ["n3"]}, "leader_of_shards": [1],
-             "recovery_ms": 1200},
+             "led_shards_have_writes": true, "recovery_ms": 1200},
             {"fault": "replace one", "outcome": "installed", "told": {"nodes": ["n3"]}, "leader_of_shards": []},
             {"fault": "drain one", "outcome": "installed", "told": {"nodes": [], "drained": "n2"}},
         ])))

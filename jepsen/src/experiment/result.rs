@@ -1,7 +1,7 @@
 //! `result.json`: the machine-readable verdict of a run, with its evidence.
 
 use super::{
-    measure::{Window, recovery_ms},
+    measure::{Window, has_writes, recovery_ms},
     nemeses::{FaultAttempt, outcome_name},
     probe::ClaimResult,
     run::{Request, RunData},
@@ -133,6 +133,7 @@ fn fault(data: &RunData, attempt: &FaultAttempt) -> Json {
         "told": detail,
         "seen": attempt.seen.to_json(),
         "leader_of_shards": attempt.shards,
+        "led_shards_have_writes": has_writes(&data.samples, &attempt.shards),
         "recovery_ms": recovery_ms,
         "operations": window.samples.len(),
         "not_answered": window.samples.len() - window.count(RecordKind::Ok),
