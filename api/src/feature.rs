@@ -111,6 +111,11 @@ features! {
     WideDecimals = 6, "decimal arithmetic of 38 digits";
     WriteOrder = 6, "a choice of write order";
     ZoneReplicas = 6, "replicas and reads by zone";
+
+    BatchedRenewals = 7, "one renewal for all transactions of a coordinator";
+    CopiedOutcomes = 7, "conversions that copy the outcomes of idempotency keys";
+    DefaultReplicas = 7, "replica counts that rise with the cluster";
+    DepartedReplicas = 7, "replaced AP replicas that hand over their writes";
 }
 
 impl Feature {

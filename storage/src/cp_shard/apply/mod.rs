@@ -64,7 +64,8 @@ use undo::UndoWriter;
 ///   `docs/internals/storage-format.md` lists for version 5.
 /// - 6: `Maintain` leaves shrinking to `Evict` in a shard that evicts by use; every node reads the promises that
 ///   followers state for leader leases.
-pub const FEATURE_VERSION: u32 = 6;
+/// - 7: applies like 6; every node supports the formats and messages that `Feature` lists for version 7.
+pub const FEATURE_VERSION: u32 = 7;
 
 /// The most entries that one `Maintain` removes.
 pub const EXPIRED_PER_COMMAND_MAX: u32 = 1_024;
