@@ -384,12 +384,21 @@ pub async fn open_shard(env: &Env, config: &ShardConfig) -> Result<Arc<CpShard>,
     Ok(shard)
 }
 
+/// Opens the replica's store, and waits until its whole log is synced.
 async fn open_store(context: &GroupContext, shard: Arc<CpShard>) -> Result<Arc<ReplicaStore>, StartError> {
     let env = &context.node.env;
     let storage = NodeStorage::of(env);
     let health = context.node.health.clone();
     let read_bytes_max = context.node.size_limits.proposal_bytes_max;
-    Ok(env.blocking.run(move || ReplicaStore::open(storage, shard, health, read_bytes_max)).await?)
+    let store = env.blocking.run(move || ReplicaStore::open(storage, shard, health, read_bytes_max)).await?;
+    // openraft takes the log that it finds at its start for durable, and acknowledges those entries without I/O. An
+    // earlier instance in this process may have left entries in the journal's queue.
+    if let Some((_, last)) = store.journal.group(store.group).entries
+        && !planted!("restart-trusts-queued-log")
+    {
+        store.wait_durable(last).await?;
+    }
+    Ok(store)
 }
 
 /// The random seed of a Raft instance. It differs between replicas, process runs and instances, so that election

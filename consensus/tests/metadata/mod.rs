@@ -13,6 +13,7 @@ mod damage_intents;
 mod degraded;
 mod dropping;
 mod eviction;
+mod failed_rebuild;
 mod moves;
 mod nodes;
 mod recall;
