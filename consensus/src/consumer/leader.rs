@@ -13,10 +13,7 @@ use crate::{
     feed::check_majority,
     load::mix,
     metadata::{ClusterMap, ConsumerRow, MetadataService},
-    replicas::{
-        CpReplica, ReplicaRegistry, RequiredRole,
-        hibernate::policy::{Waker, wakes_for_expiry},
-    },
+    replicas::{CpReplica, ReplicaRegistry, RequiredRole, hibernate::policy::Waker},
     replicator::RequestContext,
 };
 use bytes::Bytes;
@@ -422,14 +419,12 @@ fn term_of(replica: &CpReplica) -> u64 {
     replica.hibernation.tenure_start(term)
 }
 
-/// Whether the replica leads, or is the one that wakes its hibernated group when there is work.
+/// Whether the replica leads, or knows no other live replica that last led its hibernated group. Several replicas may
+/// be in charge of a hibernated group, so that at least one is when they disagree on its last leader.
 pub(super) fn is_in_charge(replica: &CpReplica) -> bool {
     match replica.group() {
         Some(group) => group.core.is_leading(),
-        None => {
-            replica.is_hibernated()
-                && wakes_for_expiry(replica.last_known_leader(), &replica.members(), replica.context.me())
-        }
+        None => replica.is_hibernated() && matches!(replica.waker(), Waker::Here(_)),
     }
 }
 

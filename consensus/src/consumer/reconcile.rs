@@ -45,7 +45,7 @@ pub(super) async fn run_round(router: &Router) -> StepResult {
         }
         if has_sink_backlog(&map, &replica) {
             replica.hibernation.touch();
-            // After a restart, no replica may regard itself as the one to wake the group.
+            // After a restart, the replica may lack changes that only a leader can send it.
             if replica.is_hibernated() && !replica.is_hibernated_and_current() {
                 replica.wake_group();
             }

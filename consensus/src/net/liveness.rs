@@ -20,6 +20,14 @@ use tokio::time::Instant;
 /// A node that has not responded to a handshake for longer than this is lost.
 pub const SILENCE_MAX: Duration = Duration::from_secs(2);
 
+/// How long a node must have been alive before leaders move to it, by its number of recent losses from one on. The
+/// first wait is short, so that a rolling restart stays quick.
+const UPTIMES_MIN: [Duration; 4] =
+    [Duration::from_secs(5), Duration::from_secs(20), Duration::from_secs(80), Duration::from_secs(240)];
+
+/// A node's losses are forgotten once it has been alive this long without a break.
+const LOSSES_KEPT_FOR: Duration = Duration::from_secs(600);
+
 /// A node's liveness, as seen from this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeLiveness {
@@ -54,6 +62,8 @@ pub struct Liveness {
 struct NodeEntry {
     start: Option<StartCount>,
     liveness: NodeLiveness,
+    /// How often it was alive and then lost, with less than [`LOSSES_KEPT_FOR`] of uptime between.
+    losses: usize,
 }
 
 impl Liveness {
@@ -85,6 +95,18 @@ impl Liveness {
         matches!(self.of(node), NodeLiveness::Alive { .. })
     }
 
+    /// Whether another node has been alive for long enough to be given leaderships. Each loss of a leader's node
+    /// interrupts its shards until an election, so the wait grows for a node that keeps failing.
+    #[must_use]
+    pub fn is_stable(&self, node: NodeId) -> bool {
+        let Some(NodeEntry { liveness: NodeLiveness::Alive { since }, losses, .. }) =
+            self.known.lock().get(&node).copied()
+        else {
+            return false;
+        };
+        since.elapsed() >= UPTIMES_MIN[losses.clamp(1, UPTIMES_MIN.len()) - 1]
+    }
+
     /// How many other nodes respond, apart from `excluded`.
     #[must_use]
     pub fn alive_count(&self, excluded: &[NodeId]) -> usize {
@@ -104,15 +126,18 @@ impl Liveness {
             let hello = seen.hello.as_ref().filter(|(hello, _)| !hello.is_poisoned && !seen.has_exited);
             let responded_at = hello.map(|(_, responded_at)| *responded_at);
             let is_poisoned = seen.hello.as_ref().is_some_and(|(hello, _)| hello.is_poisoned);
-            (*node, seen.boot.map(|boot| boot.start), responded_at, is_poisoned)
+            let is_responsive = responded_at.is_some_and(|responded_at| responded_at.elapsed() <= SILENCE_MAX);
+            (*node, seen.boot.map(|boot| boot.start), is_responsive, is_poisoned)
         });
+        // If all of several peers are silent, the fault is probably this node's, and is not held against them.
+        let is_isolated = seen.len() > 1 && !observations.clone().any(|(_, _, is_responsive, _)| is_responsive);
         let mut changes = LivenessChanges::default();
         let mut known = self.known.lock();
         known.retain(|node, _| seen.contains_key(node));
-        for (node, start, responded_at, is_poisoned) in observations {
-            let before = known.get(&node).copied().unwrap_or(NodeEntry { start, liveness: NodeLiveness::Unknown });
+        for (node, start, is_responsive, is_poisoned) in observations {
+            let unknown = NodeEntry { start, liveness: NodeLiveness::Unknown, losses: 0 };
+            let before = known.get(&node).copied().unwrap_or(unknown);
             let has_restarted = before.start.is_some() && before.start != start;
-            let is_responsive = responded_at.is_some_and(|responded_at| responded_at.elapsed() <= SILENCE_MAX);
             let boot = match (is_responsive, before.liveness) {
                 (true, NodeLiveness::Alive { since }) if !has_restarted => NodeLiveness::Alive { since },
                 (true, _) => NodeLiveness::Alive { since: Instant::now() },
@@ -125,7 +150,13 @@ impl Liveness {
             if is_responsive && (has_restarted || !matches!(before.liveness, NodeLiveness::Alive { .. })) {
                 changes.returned.push(node);
             }
-            known.insert(node, NodeEntry { start, liveness: boot });
+            let losses = match before.liveness {
+                NodeLiveness::Alive { since } if !is_isolated && (has_restarted || !is_responsive) => {
+                    if since.elapsed() < LOSSES_KEPT_FOR { before.losses + 1 } else { 1 }
+                }
+                _ => before.losses,
+            };
+            known.insert(node, NodeEntry { start, liveness: boot, losses });
         }
         changes
     }
@@ -199,6 +230,26 @@ mod tests {
         assert_eq!(returned, [NODE], "it restarted");
         let newcomer = Liveness::new(NodeId(1));
         assert_eq!(newcomer.observe(&poisoned()), lost, "also on first contact");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn node_that_keeps_failing_takes_longer_to_be_stable() {
+        let liveness = Liveness::new(NodeId(1));
+        liveness.observe(&seen(1, Some(Instant::now())));
+        let seconds_after_a_loss = async || {
+            liveness.observe(&seen(1, None));
+            liveness.observe(&seen(1, Some(Instant::now())));
+            let returned_at = Instant::now();
+            while !liveness.is_stable(NODE) {
+                tokio::time::advance(Duration::from_secs(1)).await;
+            }
+            returned_at.elapsed().as_secs()
+        };
+        for expected in [5, 20, 80, 240, 240] {
+            assert_eq!(seconds_after_a_loss().await, expected);
+        }
+        tokio::time::advance(LOSSES_KEPT_FOR).await;
+        assert_eq!(seconds_after_a_loss().await, 5);
     }
 
     #[tokio::test(start_paused = true)]

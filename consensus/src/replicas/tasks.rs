@@ -11,11 +11,7 @@
 //! **Invariant.** A round that runs more than once a second does work proportional to the active groups, not to all
 //! replicas.
 
-use super::{
-    ReplicaRegistry,
-    cp_replica::CpReplica,
-    hibernate::policy::{WakeMode, Waker, wakes_for_expiry},
-};
+use super::{ReplicaRegistry, cp_replica::CpReplica, hibernate::policy::Waker};
 use crate::{
     cp::{
         failover::{self, Evidence},
@@ -23,7 +19,7 @@ use crate::{
         split::CHILD_START,
     },
     metadata::{ReplicaState, ShardStage},
-    net::liveness::{LivenessChanges, NodeLiveness},
+    net::liveness::LivenessChanges,
     worker::StepResult,
 };
 use futures::future::{BoxFuture, join_all};
@@ -50,9 +46,6 @@ const TRANSFERS_PER_ROUND_MAX: usize = 32;
 
 /// How long one round sweeps history. The rest is left to the next.
 const SWEEP_TIME_LIMIT: Duration = Duration::from_secs(1);
-
-/// A node must have been alive this long before leaders move to it.
-const UPTIME_MIN: Duration = Duration::from_secs(5);
 
 /// How long a leader stays after a transfer failed, since each failure stops writes for an election timeout.
 const TRANSFER_BACKOFF: Duration = Duration::from_secs(30);
@@ -156,38 +149,13 @@ impl ReplicaRegistry {
             if woken == WAKES_PER_ROUND_MAX {
                 break;
             }
-            if let Some(mode) = self.wake_mode_if_needed(&replica, now_ms) {
-                replica.spawn_wake(mode);
+            if has_work_for_leader(&replica, now_ms) && replica.wake_in_turn() {
                 woken += 1;
             }
         }
         let active = self.active();
         join_all(active.iter().map(|replica| replica.settings.propose(replica))).await;
         self.report_ready(&active).await
-    }
-
-    /// The wake mode for a hibernated group that has work to do, if this node should wake it.
-    fn wake_mode_if_needed(&self, replica: &CpReplica, now_ms: u64) -> Option<WakeMode> {
-        let is_due = replica.hibernation.next_due_ms().is_some_and(|due_ms| due_ms <= now_ms);
-        if is_due || replica.shard.needs_leader() || replica.has_unapplied_entries() {
-            let is_mine = wakes_for_expiry(replica.last_known_leader(), &replica.members(), self.context.me());
-            let waker = replica.waker();
-            return match waker {
-                Waker::Here(mode) if is_mine => Some(mode),
-                Waker::Here(_) | Waker::Elsewhere(_) => None,
-            };
-        }
-        // Only the leader can change settings, so only it wakes.
-        if !replica.settings.may_differ()
-            || !replica.was_last_leader()
-            || replica.settings.to_propose(replica).is_none()
-        {
-            return None;
-        }
-        match replica.waker() {
-            Waker::Here(mode) => Some(mode),
-            Waker::Elsewhere(_) => None,
-        }
     }
 
     /// Removes undo rows that no read can need, a step for each shard in turn. It wakes none. Returns the failures.
@@ -286,10 +254,7 @@ impl ReplicaRegistry {
             if matches!(assignment.stage, ShardStage::Pending | ShardStage::Starting | ShardStage::Retired) {
                 continue;
             }
-            let is_stable = match self.context.liveness.of(preferred) {
-                NodeLiveness::Alive { since } => since.elapsed() >= UPTIME_MIN,
-                NodeLiveness::Lost | NodeLiveness::Unknown => false,
-            };
+            let is_stable = self.context.liveness.is_stable(preferred);
             if preferred == self.context.me() || !is_stable || !group.core.is_leading() || assignment.has_operator {
                 continue;
             }
@@ -308,4 +273,12 @@ impl ReplicaRegistry {
             }
         }
     }
+}
+
+/// Whether a hibernated replica has work that only a leader can do.
+fn has_work_for_leader(replica: &CpReplica, now_ms: u64) -> bool {
+    replica.hibernation.next_due_ms().is_some_and(|due_ms| due_ms <= now_ms)
+        || replica.shard.needs_leader()
+        || replica.has_unapplied_entries()
+        || replica.settings.may_differ() && replica.settings.to_propose(replica).is_some()
 }

@@ -20,6 +20,21 @@ async fn leaders_move_back_after_a_restart() {
     wait_for_preferred_leaders(&cluster, &shards).await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn node_that_keeps_failing_gets_its_leader_back_later() {
+    let mut cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
+    let preferred = 1 + SHARD.0 % 3;
+    wait_for_preferred_leaders(&cluster, &[SHARD]).await;
+    for seconds_min in [5, 20] {
+        cluster.crash(preferred).await;
+        cluster.put_anywhere(SHARD, "k", "v").await;
+        let returned_at = Instant::now();
+        cluster.start(preferred).await;
+        wait_for_preferred_leaders(&cluster, &[SHARD]).await;
+        assert!((seconds_min..seconds_min + 5).contains(&returned_at.elapsed().as_secs()), "{returned_at:?}");
+    }
+}
+
 /// Waits until every shard is led on its preferred node. Writes keep the groups active.
 async fn wait_for_preferred_leaders(cluster: &TestCluster, shards: &[ShardId]) {
     for _ in 0..60 {

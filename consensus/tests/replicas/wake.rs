@@ -5,14 +5,14 @@ use crate::support::{BEGIN_MS, SHARD, Setup, TestCluster, keyspace_of, put, wait
 use bytes::Bytes;
 use futures::future::join_all;
 use kvorum_api::{
-    Effect, ReadError, ReadLevel, ShardId, WriteError,
+    Effect, NodeId, ReadError, ReadLevel, ShardId, WriteError,
     token::{SessionToken, ShardPosition},
 };
 use kvorum_consensus::{
     Replicator as _, RequestContext, metadata::ClusterVersion, net::peers::MessageKind, replicator::Role,
 };
 use std::{collections::BTreeMap, time::Duration};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// This process hibernated the group cleanly, so the leader wins the next term at once.
 #[tokio::test(start_paused = true)]
@@ -187,4 +187,30 @@ async fn last_leader_with_a_stalled_disk_has_its_followers_elect() {
     let leader = cluster.leader(SHARD).expect("no request has reached a follower, and yet one leads");
     assert_ne!(leader, stalled);
     cluster.put(leader, SHARD, "k", "v").await.unwrap();
+}
+
+/// A leader that has resigned names no leader in its vote, while its followers still name it.
+#[tokio::test(start_paused = true)]
+async fn key_expires_after_a_restart_whichever_replica_has_resigned() {
+    for leader in 1..=3 {
+        let mut cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
+        cluster.change(|map| map.shards.values_mut().for_each(|row| row.preferred_leader = NodeId(leader))).await;
+        while cluster.leader(SHARD) != Some(leader) {
+            cluster.put_anywhere(SHARD, "other", "v").await;
+            sleep(Duration::from_millis(500)).await;
+        }
+        cluster.replica(leader, SHARD).write(put("k", "v", Some(30_000)), context()).await.unwrap();
+        let due_at = Instant::now() + Duration::from_secs(30);
+        wait_until("the write is applied", || cluster.is_converged(SHARD)).await;
+        for follower in (1..=3).filter(|id| *id != leader) {
+            cluster.stop(follower).await;
+        }
+        wait_until("the leader resigns", || cluster.leader(SHARD).is_none()).await;
+        cluster.stop(leader).await;
+        cluster.start_all().await;
+        sleep_until(due_at + Duration::from_secs(4)).await;
+        for id in 1..=3 {
+            assert_eq!(cluster.get(id, SHARD, "k", ReadLevel::Local).await.unwrap(), None, "{leader} led, {id} reads");
+        }
+    }
 }

@@ -28,7 +28,7 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::ReplicaId;
-use policy::{HibernatedState, VoteAction, WakeMode, Waker, may_hibernate, vote_action};
+use policy::{HibernatedState, VoteAction, WakeMode, Waker, may_hibernate, vote_action, wake_delay};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
@@ -49,7 +49,23 @@ impl CpReplica {
         !is_clean && last() > position.map(|position| position.index)
     }
 
-    pub(super) fn was_last_leader(&self) -> bool {
+    /// Wakes the hibernated group for pending work, once this replica has waited for those before it. The caller repeats
+    /// this while the work is pending. Returns whether it started the wake.
+    pub(crate) fn wake_in_turn(&self) -> bool {
+        let Some(delay) = wake_delay(self.last_known_leader(), &self.members(), self.context.me()) else {
+            return false;
+        };
+        if self.hibernation.record_redirect() < delay {
+            return false;
+        }
+        match self.waker() {
+            Waker::Here(mode) => self.spawn_wake(mode),
+            Waker::Elsewhere(_) => self.spawn_wake(WakeMode::Campaign),
+        }
+        true
+    }
+
+    fn was_last_leader(&self) -> bool {
         self.hibernation.leader() == Some(self.id)
     }
 

@@ -8,6 +8,10 @@ use crate::{
     net::{handshake::majority, liveness::NodeLiveness},
 };
 use kvorum_api::{LogPosition, NodeId, ReplicaId};
+use std::time::Duration;
+
+/// How much longer each member waits than the one before it, to wake a group that has work to do.
+const WAKE_STEP: Duration = Duration::from_secs(1);
 
 /// What a replica remembers of its group while hibernated.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -120,23 +124,20 @@ pub fn may_hibernate(inputs: &HibernateInputs) -> Result<(), StayAwakeReason> {
     Ok(())
 }
 
-/// Whether this node wakes a hibernated group that has a key due to expire. The last leader's node does, or the first
-/// live member if that is down.
+/// How long this node waits before it wakes a hibernated group that has work to do; `None` if it is no member.
+///
+/// The last leader goes first, and then each member that is not lost. Replicas can disagree on the last leader and on
+/// who is lost, so no replica relies on another for ever. A needless wake costs only an election.
 #[must_use]
-pub fn wakes_for_expiry(
+pub fn wake_delay(
     leader: Option<(NodeId, NodeLiveness)>,
     members: &[(NodeId, NodeLiveness)],
     me: NodeId,
-) -> bool {
-    match leader {
-        Some((node, _)) if node == me => true,
-        Some((_, NodeLiveness::Alive { .. } | NodeLiveness::Unknown)) => false,
-        Some((_, NodeLiveness::Lost)) | None => {
-            let first =
-                members.iter().find(|(node, liveness)| *node == me || matches!(liveness, NodeLiveness::Alive { .. }));
-            first.is_some_and(|(node, _)| *node == me)
-        }
-    }
+) -> Option<Duration> {
+    let followers = members.iter().copied().filter(|member| Some(member.0) != leader.map(|(node, _)| node));
+    let mut order = leader.into_iter().chain(followers).filter(|(_, liveness)| *liveness != NodeLiveness::Lost);
+    let rank = order.position(|(node, _)| node == me)?;
+    Some(WAKE_STEP * rank as u32)
 }
 
 /// Why no leader can be elected, if a majority of the group's nodes is not alive. A node of unknown liveness counts as
@@ -254,12 +255,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn leader_or_first_live_member_wakes_for_expiry() {
+    async fn last_leader_wakes_first_and_then_each_live_member() {
         let members = [(OTHER, NodeLiveness::Lost), (ME, alive()), (NodeId(3), alive())];
-        assert!(wakes_for_expiry(Some((ME, alive())), &members, ME));
-        assert!(!wakes_for_expiry(Some((NodeId(3), alive())), &members, ME));
-        assert!(wakes_for_expiry(Some((OTHER, NodeLiveness::Lost)), &members, ME));
-        assert!(!wakes_for_expiry(Some((OTHER, NodeLiveness::Lost)), &members, NodeId(3)));
-        assert!(wakes_for_expiry(None, &members, ME));
+        let delays = |leader| [ME, NodeId(3)].map(|node| wake_delay(leader, &members, node).unwrap().as_secs());
+        assert_eq!(delays(Some((ME, alive()))), [0, 1]);
+        assert_eq!(delays(Some((NodeId(3), alive()))), [1, 0]);
+        assert_eq!(delays(Some((OTHER, NodeLiveness::Lost))), [0, 1]);
+        assert_eq!(delays(None), [0, 1]);
+        assert_eq!(wake_delay(None, &members, NodeId(4)), None);
     }
 }

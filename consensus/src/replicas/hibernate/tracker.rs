@@ -20,7 +20,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// A longer gap between redirects starts a new series.
 const REDIRECT_WINDOW: Duration = Duration::from_secs(10);
 
-/// A series of requests that were redirected, or votes that were refused, while hibernated.
+/// A series of requests, votes or pending work that the hibernated replica has left to another.
 #[derive(Clone, Copy)]
 struct Redirects {
     first: Instant,

@@ -19,11 +19,7 @@ mod split;
 pub mod steps;
 pub(crate) mod transfer_leader;
 
-use super::{
-    ReplicaRegistry,
-    cp_replica::CpReplica,
-    hibernate::policy::{WakeMode, Waker, wakes_for_expiry},
-};
+use super::{ReplicaRegistry, cp_replica::CpReplica};
 use crate::{
     cp::{
         Group, MembershipView, leadership, maintenance,
@@ -237,22 +233,8 @@ impl Driver<'_> {
         Ok(())
     }
 
-    /// Wakes a hibernated group. Only the node that would wake it for an expiry does so.
     fn wake_for_operator(&self) -> Result<(), StepBlocker> {
-        let Driver { replica, map, .. } = *self;
-        let is_mine = wakes_for_expiry(replica.last_known_leader(), &replica.members(), replica.context.me());
-        if let (true, Waker::Here(mode)) = (is_mine, replica.waker()) {
-            replica.spawn_wake(mode);
-            return Ok(());
-        }
-        // That node may be unable to lead, or may expect this node to wake the group.
-        let is_member =
-            map.replicas_of(replica.shard_id()).iter().any(|row| row.replica == replica.id && row.is_member());
-        if is_member && replica.record_redirect_and_check_overdue() {
-            replica.spawn_wake(WakeMode::Campaign);
-            return Ok(());
-        }
-        Err(StepBlocker::Hibernated)
+        if self.replica.wake_in_turn() { Ok(()) } else { Err(StepBlocker::Hibernated) }
     }
 }
 
