@@ -113,9 +113,10 @@ features! {
     ZoneReplicas = 6, "replicas and reads by zone";
 
     BatchedRenewals = 7, "one renewal for all transactions of a coordinator";
-    CopiedOutcomes = 7, "conversions that copy the outcomes of idempotency keys";
+    ClientLists = 7, "lists of the clients that a converted keyspace's old shards know";
     DefaultReplicas = 7, "replica counts that rise with the cluster";
     DepartedReplicas = 7, "replaced AP replicas that hand over their writes";
+    LockReleases = 7, "leases that remember the locks which they have released";
 }
 
 impl Feature {

@@ -33,7 +33,7 @@ async fn deliver(node: &Participant, to: NodeId, call: Call, timeout: Duration) 
     if node.context.liveness.is_lost(to) {
         return Err(Failure::Retry(format!("node {to} is down")));
     }
-    let is_bulk = matches!(call, Call::Load { .. } | Call::Digests { .. });
+    let is_bulk = matches!(call, Call::Load { .. } | Call::Digests { .. } | Call::Clients { .. });
     let request = Outgoing {
         to,
         lane: if is_bulk { Lane::Bulk } else { Lane::Data },

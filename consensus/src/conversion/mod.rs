@@ -11,6 +11,7 @@
 mod attempt;
 mod calls;
 mod checkpoint;
+mod clients;
 mod copier;
 mod driver;
 mod local;
@@ -34,16 +35,11 @@ use kvorum_api::{AdminError, Effect, Feature, KeyspaceId, Mode, ShardId, Stamp};
 use kvorum_storage::{
     StorageError,
     fence::{Fence, FenceLevel},
-    txn::{PendingState, TxnId},
 };
 use parking_lot::Mutex;
 use participant::{Participant, time_left};
 use sender::Sender;
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep},
@@ -51,6 +47,9 @@ use tokio::{
 use wire::{Answer, Call, Failure, Request, encode_response};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The pause after no node could list the clients of an old shard.
+const LISTING_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long a check waits for a node or a leader that may be about to answer.
 const CHECK_RETRY_MAX: Duration = Duration::from_secs(3);
@@ -76,6 +75,8 @@ pub struct Conversions {
     tasks: Mutex<BTreeMap<KeyspaceId, JoinSet<()>>>,
     /// When this process first saw each predecessor. No wall clock can shorten its time.
     predecessors: Mutex<BTreeMap<KeyspaceId, Instant>>,
+    /// The task that lists the clients of predecessors, while one is needed.
+    listing: Mutex<JoinSet<()>>,
 }
 
 impl Conversions {
@@ -94,7 +95,12 @@ impl Conversions {
             boot_nonce,
             attempts: Mutex::default(),
         };
-        Conversions { node: Arc::new(node), tasks: Mutex::default(), predecessors: Mutex::default() }
+        Conversions {
+            node: Arc::new(node),
+            tasks: Mutex::default(),
+            predecessors: Mutex::default(),
+            listing: Mutex::default(),
+        }
     }
 
     /// Looks for what the map cannot show, and returns the estimated bytes of one copy of the keyspace.
@@ -199,28 +205,7 @@ impl Conversions {
             return Ok(());
         }
         // Later transactions only read here.
-        let mut awaited = self.prepared(shard, deadline).await?;
-        while let Some(id) = awaited.first() {
-            if time_left(deadline) <= 2 * RETRY_INTERVAL {
-                return Err(Failure::Retry(format!("shard {shard} has not finished transaction {id}")));
-            }
-            sleep(RETRY_INTERVAL).await;
-            let prepared = self.prepared(shard, deadline).await?;
-            awaited.retain(|id| prepared.contains(id));
-        }
-        Ok(())
-    }
-
-    async fn prepared(&self, shard: ShardId, deadline: Instant) -> Result<BTreeSet<TxnId>, Failure> {
-        let mut ids = BTreeSet::new();
-        for (_, parts) in Box::pin(self.node.transactions.pending(vec![shard], time_left(deadline))).await? {
-            for part in parts? {
-                if matches!(part.pending.state, PendingState::Prepared { .. }) {
-                    ids.insert(part.pending.id);
-                }
-            }
-        }
-        Ok(ids)
+        Ok(Box::pin(self.node.transactions.wait_for_intents(shard, time_left(deadline))).await?)
     }
 
     /// Serves a call from another node.
@@ -233,6 +218,7 @@ impl Conversions {
     pub(crate) async fn maintain(&self) -> StepResult {
         let map = self.node.metadata.map();
         self.follow_map(&map);
+        self.update_client_lists(&map);
         if let Some(predecessor) = self.due_predecessor(&map)
             && self.node.metadata.is_leader()
         {
@@ -263,6 +249,28 @@ impl Conversions {
         }
     }
 
+    /// Drops the lists of clients that no request needs any more, and starts to fetch those that are missing.
+    fn update_client_lists(&self, map: &ClusterMap) {
+        let is_old = |shard| map.shards.get(&shard).is_some_and(|row| map.is_predecessor(row.keyspace));
+        self.node.transactions.client_lists().retain(|shard| map.is_converting(shard) || is_old(shard));
+        let mut listing = self.listing.lock();
+        while listing.try_join_next().is_some() {}
+        if !listing.is_empty() {
+            return;
+        }
+        for old in map.keyspaces.values().flat_map(|row| &row.options.convert.predecessors) {
+            let Predecessor { keyspace, fence, .. } = *old;
+            if !clients::unlisted(&self.node, map, keyspace, fence).is_empty() {
+                let node = self.node.clone();
+                listing.spawn(async move {
+                    if !clients::list_all(&node, keyspace, fence).await {
+                        sleep(LISTING_RETRY_INTERVAL).await;
+                    }
+                });
+            }
+        }
+    }
+
     fn due_predecessor(&self, map: &ClusterMap) -> Option<KeyspaceId> {
         let mut first_seen = self.predecessors.lock();
         first_seen.retain(|keyspace, _| map.is_predecessor(*keyspace));
@@ -278,7 +286,8 @@ impl Conversions {
     /// Ends all tasks. The node's workers must have stopped.
     pub(crate) async fn stop(&self) {
         let tasks = std::mem::take(&mut *self.tasks.lock());
-        for mut running in tasks.into_values() {
+        let listing = std::mem::take(&mut *self.listing.lock());
+        for mut running in tasks.into_values().chain([listing]) {
             running.shutdown().await;
         }
     }

@@ -6,6 +6,7 @@
 use super::{
     attempt::{Attempt, CopierHandle},
     checkpoint::Checkpoints,
+    clients,
     local::LocalReplica,
     rows::{self, PIECE_BYTES},
     wire::{Answer, Call, Failure, Frontier, Response},
@@ -18,7 +19,7 @@ use crate::{
     txn::Transactions,
 };
 use bytes::Bytes;
-use futures::future::{BoxFuture, FutureExt as _, try_join_all};
+use futures::future::{BoxFuture, FutureExt as _, join, try_join_all};
 use kvorum_api::{KeyspaceId, Mode, ShardId, Stamp};
 use kvorum_storage::{
     ColumnFamily, CpShard, StorageError,
@@ -33,9 +34,12 @@ use std::{
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// How long the pause waits for the list of the source's clients. A longer list is completed after the swap.
+const LISTING_TIME_MAX: Duration = Duration::from_millis(100);
 
 /// No call is served for longer, whatever it asks for.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3_600);
@@ -80,6 +84,7 @@ impl Participant {
             Call::Check { source, revision, refuses_collections } => {
                 self.check(source, revision, refuses_collections, deadline).boxed()
             }
+            Call::Clients { shard, fence, from } => clients::serve(self, shard, fence, from).boxed(),
             Call::Fence { shard, fence } => Box::pin(async move {
                 self.raise_fence(shard, fence, Stamp::default(), deadline).await.map(|()| Answer::Done)
             }),
@@ -304,7 +309,22 @@ impl Participant {
             wait_for(deadline, || replica.check_covers(&loaded)).await?;
         }
         let level = if attempt.source.options.convert.is_read_only { FenceLevel::ReadOnly } else { FenceLevel::Open };
-        self.raise_fences(&shards, step.fence.next(level), loaded.stamp, deadline).await?;
+        let sealing = async {
+            self.raise_fences(&shards, step.fence.next(level), loaded.stamp, deadline).await?;
+            if attempt.target.mode == Mode::Cp {
+                // A restarted replica serves weak reads before it learns what is committed. Without the last copied
+                // rows it would show older values than the source did.
+                self.context.flush().await?;
+            }
+            Ok::<_, Failure>(())
+        };
+        let listing = async {
+            if attempt.source.mode == Mode::Cp {
+                let time_limit = LISTING_TIME_MAX.min(time_left(deadline) / 4);
+                let _ = timeout(time_limit, Box::pin(clients::list_all(self, step.source, step.fence))).await;
+            }
+        };
+        join(Box::pin(sealing), listing).await.0?;
         self.frontier(&shards).map(Answer::Frontier)
     }
 

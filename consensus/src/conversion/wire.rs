@@ -53,6 +53,12 @@ pub(super) enum Call {
         shard: ShardId,
         fence: Fence,
     },
+    /// Lists the clients of a CP shard that this fence has closed, from the id `from` on. Needs feature version 7.
+    Clients {
+        shard: ShardId,
+        fence: Fence,
+        from: u128,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,6 +74,8 @@ pub(super) enum Answer {
         time_ms: u64,
     },
     Size(u64),
+    /// In ascending order.
+    Clients(Vec<u128>),
 }
 
 /// Why a step was not done, by rising severity. The text has no key or value.
@@ -140,6 +148,7 @@ tagged!(Call {
     7 => Digests { shard, keys },
     8 => Check { source, revision, refuses_collections },
     9 => Fence { shard, fence },
+    10 => Clients { shard, fence, from },
 });
 tagged!(Answer {
     1 => Done {},
@@ -148,6 +157,7 @@ tagged!(Answer {
     4 => WrongStart { 0: start },
     5 => Digests { digests, time_ms },
     6 => Size { 0: bytes },
+    7 => Clients { 0: clients },
 });
 tagged!(Failure { 1 => Retry { 0: why }, 2 => Restart { 0: why }, 3 => Cancel { 0: why } });
 message!(Request, FORMAT, "conversion call");
@@ -231,6 +241,7 @@ mod tests {
             (Call::Digests { shard, keys: vec!["k".into()] }, "7 u64:7 u32:1 text:k"),
             (Call::Check { source: step.source, revision: 4, refuses_collections: true }, "8 u32:2 u64:4 1"),
             (Call::Fence { shard, fence: step.fence }, "9 u64:7 u64:10"),
+            (Call::Clients { shard, fence: step.fence, from: 3 }, "10 u64:7 u64:10 u64:0 u64:3"),
         ];
         calls.map(|(call, words)| (Request { timeout_ms: 9, call }, golden(&format!("1 u64:9 {words}")))).into()
     }
@@ -255,6 +266,7 @@ mod tests {
             (Ok(Answer::WrongStart(2)), "1 0 4 u64:2"),
             (Ok(Answer::Digests { digests: vec![2], time_ms: 3 }), "1 0 5 u32:1 u64:2 u64:3"),
             (Ok(Answer::Size(2)), "1 0 6 u64:2"),
+            (Ok(Answer::Clients(vec![2])), "1 0 7 u32:1 u64:0 u64:2"),
             (Err(Failure::Restart("x".to_owned())), "1 1 2 text:x"),
             (Err(Failure::Cancel("x".to_owned())), "1 1 3 text:x"),
         ];

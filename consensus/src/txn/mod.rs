@@ -8,6 +8,7 @@
 //! **Invariant.** Transactions are strictly serializable. Clocks and timeouts decide only how long something waits.
 
 mod batch;
+mod client_lists;
 pub(crate) mod coordinator;
 mod keyspace_drop;
 mod leases;
@@ -30,7 +31,7 @@ pub use kvorum_storage::txn::{
     Cause, Failure, Note, PendingState, TxnId,
     lease::{Lease, LeaseId},
 };
-pub use leases::{LeaseInfo, Leases, LockHolder};
+pub use leases::{LeaseInfo, Leases, LockHolder, LockState};
 pub use recall::needs_recall;
 
 use crate::{
@@ -41,6 +42,7 @@ use crate::{
     worker::StepResult,
 };
 use bytes::Bytes;
+use client_lists::ClientLists;
 use coordinator::Coordinator;
 use futures::{StreamExt as _, stream};
 use kvorum_api::{
@@ -55,7 +57,7 @@ use kvorum_storage::{
     fence::Fence,
     pages::StoredPage,
     splice::CollectionSplice,
-    txn::{Pending, TxnCommand, TxnOutcome},
+    txn::{Part, Pending, Span, Step, Table, TxnCommand, TxnOutcome},
 };
 use plan::{Plan, plan_error};
 use recall::Recall;
@@ -440,6 +442,19 @@ impl Transactions {
         time_limit: Duration,
     ) -> Result<(), TxnError> {
         self.propose(shard, BackupCommand::Fence { fence, floor }, time_limit).await.map(drop)
+    }
+
+    /// Waits for a moment at which no prepared transaction has a write in the shard. It is a linearizable read of the
+    /// whole range, so neither a deposed leader nor a replica that lags can answer it.
+    pub(crate) async fn wait_for_intents(&self, shard: ShardId, time_limit: Duration) -> Result<(), TxnError> {
+        let range = self.router().map().shards.get(&shard).map(|row| row.range.clone()).unwrap_or_default();
+        let part = Part { steps: vec![(0, Step::Scan(Span::of(Table::Data, range), 1))], ..Part::default() };
+        let delivery = self.router().call(shard, &Call::Read(Arc::new(part)), Instant::now() + time_limit).await;
+        delivery.result.map(drop).map_err(|error| error.into_txn_error(shard))
+    }
+
+    pub(crate) fn client_lists(&self) -> &ClientLists {
+        &self.router().client_lists
     }
 
     async fn propose(&self, shard: ShardId, command: BackupCommand, time_limit: Duration) -> Result<Answer, TxnError> {

@@ -3,7 +3,8 @@
 //! A conversion copies rows, but no stored outcomes. So a request that may have been sent before the swap first asks
 //! the old shard that would have its outcome: for a write that of its first key, for a note that of its key, and for a
 //! transaction its primary. No other shard is asked, because a client's watermark there says nothing about the request.
-//! The same lookup finds the results that a pinned shard has kept for its primary.
+//! A shard whose list of clients lacks the request's is not asked either. The same lookup finds the results that a
+//! pinned shard has kept for its primary.
 //!
 //! **Invariant.** Only a replica with the predecessor's closed fence answers. It has applied every write that its shard
 //! will ever take, so a request that it does not know can run on the new shards.
@@ -41,8 +42,11 @@ use tokio::time::Instant;
 #[must_use]
 pub fn needs_recall(row: &KeyspaceRow, id: Option<&RequestId>) -> bool {
     let Some(id) = id else { return false };
-    let predecessors = &row.options.convert.predecessors;
-    predecessors.iter().any(|it| id.first_sent.ms() <= it.floor.ms() || id.lowest_unanswered <= 1)
+    was_sent_before_a_swap(row, id) || id.lowest_unanswered <= 1 && !row.options.convert.predecessors.is_empty()
+}
+
+fn was_sent_before_a_swap(row: &KeyspaceRow, id: &RequestId) -> bool {
+    row.options.convert.predecessors.iter().any(|it| id.first_sent.ms() <= it.floor.ms())
 }
 
 /// Answers [`Call::Recall`] from the rows of the local replica, which need not lead or be awake.
@@ -196,13 +200,18 @@ impl Recall<'_> {
         homes: Vec<(ShardId, Fence)>,
         id: RequestId,
     ) -> Result<Option<Stored>, TxnError> {
-        if !self.map.keyspaces.get(&keyspace).is_some_and(|row| needs_recall(row, Some(&id))) {
+        let Some(row) = self.map.keyspaces.get(&keyspace).filter(|row| needs_recall(row, Some(&id))) else {
             return Ok(None);
-        }
+        };
+        // An old shard may refuse an id from before the swap as too old, although it has forgotten the client.
+        let is_new = !was_sent_before_a_swap(row, &id);
         let mut expired = None;
         for (shard, fence) in homes {
+            if is_new && !self.router().client_lists.may_know(shard, fence, id.client) {
+                continue;
+            }
             let answer = self.router().call(shard, &Call::Recall(id, fence), self.deadline).await.result;
-            match stored_of(answer).map_err(|error| error.into_txn_error(shard))? {
+            match stored_of(answer).map_err(|error| not_recalled(shard, error))? {
                 Some(stored @ Stored::RequestIdExpired { .. }) => expired = Some(stored),
                 Some(stored) => return Ok(Some(stored)),
                 None => {}
@@ -227,6 +236,17 @@ impl Recall<'_> {
 
     fn router(&self) -> &Router {
         &self.coordinator.router
+    }
+}
+
+/// Says why a shard that the caller's keyspace no longer has is needed.
+fn not_recalled(shard: ShardId, error: ShardError) -> TxnError {
+    match error.into_txn_error(shard) {
+        TxnError::Unavailable { why, .. } => {
+            let why = format!("it may have run this request before its keyspace was converted, and {why}");
+            WriteError::NoQuorum { shard, why }.into()
+        }
+        other => other,
     }
 }
 

@@ -3,6 +3,7 @@
 //! **Invariant.** A command that takes locks is sent again only if the last try certainly had no effect.
 
 use super::{
+    client_lists::ClientLists,
     participant::Participant,
     snapshot_wire::SnapshotCall,
     wire::{self, Answer, Call, ShardError},
@@ -42,6 +43,7 @@ pub(crate) struct Router {
     pub(crate) participant: Participant,
     pub(super) metadata: Arc<MetadataService>,
     pub(super) leaders: LeaderRouter,
+    pub(super) client_lists: ClientLists,
 }
 
 impl Router {
@@ -52,7 +54,7 @@ impl Router {
     ) -> Self {
         let participant = Participant::new(replicas.clone(), metadata.clone());
         let leaders = LeaderRouter::new(replicas, MessageKind::Transaction, Guess::EveryOtherTry);
-        Router { context, participant, metadata, leaders }
+        Router { context, participant, metadata, leaders, client_lists: ClientLists::default() }
     }
 
     pub(crate) fn map(&self) -> Arc<ClusterMap> {

@@ -20,7 +20,7 @@ use kvorum_consensus::{
 use kvorum_storage::{
     ColumnFamily, Condition, Engine as _, Entry, Operation, WriteCommand,
     changelog::ChangeSource,
-    cp_shard::ScanRange,
+    cp_shard::{CpShard, ScanRange, ShardSpec},
     engine::Batch,
     keys::{MetaKind, data_key, meta_key},
 };
@@ -556,6 +556,23 @@ async fn obstacles_are_named_by_the_check_and_cancel_a_conversion() {
     fixture.cluster.stop(3).await;
     sleep(TIMEOUT).await;
     assert!(fixture.refusal(Mode::Cp).await.unwrap().contains("node 3"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn target_replica_that_loses_power_after_the_swap_has_every_row_at_its_start() {
+    let mut fixture = Fixture::with_rows(hashed(Mode::Cp, 1)).await;
+    fixture.cluster.network.delay_replies(MessageKind::Conversion, STEP_DELAY);
+    fixture.begin(hashed(Mode::Cp, 2), UNLIMITED).await;
+    fixture.write_until_done().await;
+    let target = fixture.row().id;
+    let sealed = fixture.row().options.convert.fence;
+    for id in 1..=3 {
+        let engine = fixture.cluster.machines[&id].engine.duplicate().open();
+        for row in newest_map(&fixture.cluster).shards_of(target) {
+            let flushed = CpShard::open(engine.clone(), ShardSpec { shard: row.shard, keyspace: target }).unwrap();
+            assert_eq!(flushed.fence(), sealed, "shard {} on node {id}", row.shard);
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -142,6 +142,41 @@ async fn batch_that_a_fast_clock_has_stamped_is_recalled_by_one_shard() {
     assert!(fixture.transact(None, vec![("first", count("a"))]).await.version.unwrap().stamp < id.first_sent);
 }
 
+/// An idempotency key is a client with one request, whose `first_sent` is that of the latest attempt.
+#[tokio::test(start_paused = true)]
+async fn only_a_known_idempotency_key_needs_the_old_shard() {
+    let mut fixture = Fixture::new().await;
+    let spec = KeyspaceSpec { replicas: Some(1), ..KeyspaceSpec::default() };
+    let create = MetadataCommand::CreateKeyspace { name: "lone".to_owned(), spec };
+    run_command(&fixture.0.nodes[&1], create).await.unwrap();
+    fixture.wait_for("lone", None).await;
+    fixture.transact(Some(fixture.request_id(1, 1)), vec![("lone", count("a"))]).await;
+    let source = fixture.id("lone");
+    let holder = fixture.0.nodes[&1].map().shards_of(source)[0].replicas[0].node.0;
+    let spec = Box::new(KeyspaceSpec { replicas: Some(3), ..KeyspaceSpec::default() });
+    let begin = ConvertCommand::Begin { source, spec, rate: 0, pause_ms_max: 0 };
+    run_command(&fixture.0.nodes[&1], MetadataCommand::Convert(begin)).await.unwrap();
+    fixture.wait_for("lone", Some(source)).await;
+    let target = fixture.id("lone");
+
+    fixture.0.crash(holder).await;
+    let asked = holder % 3 + 1;
+    // After its restart, the node can get the list only from the third node.
+    fixture.0.crash(asked).await;
+    let node = fixture.0.start(asked).await;
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    let send = async |client| {
+        let id = RequestId { client, sequence: 1, first_sent: node.stamp(), lowest_unanswered: 1 };
+        let request = Request { id: Some(id), actions: vec![(target, count("a"))], ..Request::default() };
+        node.transactions().transact(request, TIMEOUT).await
+    };
+    assert_eq!(send(2).await.unwrap().results.unwrap()[0].number, Some(2));
+    let refused = send(1).await.unwrap_err().to_string();
+    assert!(refused.contains("before its keyspace was converted"), "{refused}");
+    fixture.0.start(holder).await;
+    assert!(send(1).await.unwrap().repeated);
+}
+
 #[tokio::test(start_paused = true)]
 async fn note_is_stored_once_across_conversions() {
     let fixture = Fixture::new().await;

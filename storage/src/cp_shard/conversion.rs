@@ -48,6 +48,14 @@ impl CpShard {
         })
     }
 
+    /// Up to `count_max` of the clients that have sent request ids here, in order from `from` on. May block on disk I/O.
+    ///
+    /// # Errors
+    /// An engine error, or `Installing`.
+    pub fn clients(&self, from: u128, count_max: usize) -> Result<Vec<u128>, StorageError> {
+        self.unless_installing(|| dedup::scan_clients(&*self.engine, self.spec.shard, from, count_max))
+    }
+
     /// No request id with a later `first_sent` was executed here. Only the first call after an open or an install reads
     /// rows, and writes go on meanwhile.
     ///

@@ -24,7 +24,7 @@ use crate::{
     },
     command::{OperationResult, Outcome, Previous, RequestExpiry, RequestId},
     cp_shard::state::ShardState,
-    engine::{ColumnFamily, Direction, Engine},
+    engine::{ColumnFamily, Direction, Engine, KeyRange},
     error::StorageError,
     keys, planted,
     txn::{FinalOutcome, TxnOutcome, without_large_values},
@@ -278,6 +278,25 @@ pub(crate) fn scan_first_sent_ms(engine: &dyn Engine, shard: ShardId) -> Result<
         highest_ms = decode_client(client)?.seen_ms.max(highest_ms);
     }
     Ok(highest_ms)
+}
+
+/// The ids of up to `count_max` stored clients, in order from `from` on.
+pub(crate) fn scan_clients(
+    engine: &dyn Engine,
+    shard: ShardId,
+    from: u128,
+    count_max: usize,
+) -> Result<Vec<u128>, StorageError> {
+    let view = engine.view();
+    let range = KeyRange::new(keys::client_key(shard, from), keys::meta_range(keys::MetaKind::Client, shard).end);
+    let mut rows = view.cursor(ColumnFamily::Meta, range, Direction::Forward);
+    let mut clients = Vec::new();
+    while clients.len() < count_max
+        && let Some((key, _)) = rows.next()?
+    {
+        clients.push(u128::from_be_bytes(*key.last_chunk().expect("a client's key ends with its id")));
+    }
+    Ok(clients)
 }
 
 fn load(overlay: &mut BatchOverlay<'_>, shard: ShardId, id: u128) -> Result<ClientState, StorageError> {
