@@ -26,7 +26,7 @@ use kvorum_storage::{
     command::Previous,
     txn::{
         Key, Step, StepResult, Table,
-        lease::{self, Checkpoint, Claim, Lease, LeaseId},
+        lease::{self, Checkpoint, Claim, Lease, LeaseId, Release},
     },
 };
 use std::{collections::BTreeMap, sync::Arc};
@@ -75,6 +75,20 @@ impl LockHolder {
             Step::Check(self.lease.attachment_row(placed_key), Condition::Present),
         ]
     }
+}
+
+/// What a lease has to do with a lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LockState {
+    /// It holds the lock with this token.
+    Held(u64),
+    /// It does not hold the lock.
+    Free {
+        /// The token of its last acquisition that it has unlocked; 0 if there is none.
+        released: u64,
+        /// The version of the row that says so, if there is one.
+        version: Option<Version>,
+    },
 }
 
 /// The lease operations of one keyspace, until one deadline. Each fails as a transaction does, or with
@@ -165,17 +179,37 @@ impl Leases {
         }
     }
 
-    /// The ticket with which the lease holds the lock `name`. `ticket_of` takes the name and a key of the lease.
-    pub async fn held_ticket(
+    /// Whether the lease holds the lock `name`. `ticket_of` takes the name and a key of the lease.
+    pub async fn lock_state(
+        &self,
+        id: LeaseId,
+        name: &[u8],
+        ticket_of: fn(&[u8], &[u8]) -> Option<u64>,
+    ) -> Result<LockState, TxnError> {
+        self.get(id).await?;
+        let Some(row) = self.read(id.claimed_row(name)).await? else {
+            return Ok(LockState::Free { released: 0, version: None });
+        };
+        let version = Some(row.version);
+        if let Some(value) = row.value.filter(|value| !value.is_empty()) {
+            return Ok(LockState::Free { released: Release::decode(value).map_err(unreadable)?.token, version });
+        }
+        match self.held_ticket(id, name, ticket_of).await? {
+            Some(token) => Ok(LockState::Held(token)),
+            None if self.read(id.claimed_row(name)).await?.map(|row| row.version) == version => {
+                Ok(LockState::Free { released: 0, version })
+            }
+            // The lease has unlocked between the two reads.
+            None => Box::pin(self.lock_state(id, name, ticket_of)).await,
+        }
+    }
+
+    async fn held_ticket(
         &self,
         id: LeaseId,
         name: &[u8],
         ticket_of: fn(&[u8], &[u8]) -> Option<u64>,
     ) -> Result<Option<u64>, TxnError> {
-        self.get(id).await?;
-        if self.read(id.claimed_row(name)).await?.is_none() {
-            return Ok(None);
-        }
         let sharding = self.sharding()?;
         let mut rest = id.attachments();
         loop {
@@ -192,13 +226,23 @@ impl Leases {
 
     /// Gives a lock's claim and queue key to the lease `to`, which may be the holder's, and sets the key's value. Both
     /// get a new version, so the end of the former lease deletes neither. `false` if `holder` no longer holds the lock,
-    /// its key is gone, or `to` has ended.
-    pub async fn hand_over(&self, holder: &LockHolder, to: LeaseId, value: Bytes) -> Result<bool, TxnError> {
+    /// its key is gone, or `to` has ended. If `to` is another lease, also if its [`LockState::Free`] no longer has the
+    /// version `seen`.
+    pub async fn hand_over(
+        &self,
+        holder: &LockHolder,
+        to: LeaseId,
+        seen: Option<Version>,
+        value: Bytes,
+    ) -> Result<bool, TxnError> {
         let key = self.sharding()?.placement_key(&holder.key);
         let ttl_ms = Some(Expiry::At(Expiry::LOCK_ROW_MS).ttl_ms());
         let write =
             Operation::Put { key: key.clone(), value, ttl_ms, condition: Condition::Present, return_previous: false };
         let mut steps = holder.checks(&key);
+        if to != holder.lease {
+            steps.push(Step::Check(to.claimed_row(&holder.name), seen.map_or(Condition::Absent, Condition::Version)));
+        }
         steps.extend([
             Step::Check(to.open_row(), Condition::Present),
             put(Claim::row(&holder.name), Claim(to).encode()),
@@ -210,13 +254,20 @@ impl Leases {
         self.try_commit(steps).await
     }
 
-    /// Deletes a lock's claim and queue key, and keeps the lease. `false` if `holder` no longer holds the lock.
-    pub async fn unlock(&self, holder: &LockHolder) -> Result<bool, TxnError> {
+    /// Deletes a lock's claim and queue key, and keeps the lease, which remembers `token` until it ends. `false` if
+    /// `holder` no longer holds the lock.
+    pub async fn unlock(&self, holder: &LockHolder, token: u64) -> Result<bool, TxnError> {
         let key = self.sharding()?.placement_key(&holder.key);
+        let claimed = holder.lease.claimed_row(&holder.name);
+        let release = if self.coordinator.router.map().has(Feature::LockReleases) {
+            put(claimed, Release { token }.encode())
+        } else {
+            delete(claimed, Condition::Always)
+        };
         let mut steps = holder.checks(&key);
         steps.extend([
             delete(Claim::row(&holder.name), Condition::Always),
-            delete(holder.lease.claimed_row(&holder.name), Condition::Always),
+            release,
             delete(holder.lease.attachment_row(&key), Condition::Always),
             delete(Key(Table::Data, key), Condition::Always),
         ]);

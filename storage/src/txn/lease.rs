@@ -3,7 +3,7 @@
 //! | key | value |
 //! |---|---|
 //! | `h` · length u64 · name | a [`Claim`] on the lock of that name; void once its lease has ended |
-//! | `i` · lease u64 · name | empty: a lock that the lease has claimed; its version is that of the claim |
+//! | `i` · lease u64 · name | empty: a lock that the lease has claimed, at the claim's version; or its [`Release`] |
 //! | `j` · lease u64 | empty: keys may be attached. Puts lock this row, and so never hold up a keep-alive |
 //! | `k` · lease u64 · key | empty: an attached key; its version is that of the put |
 //! | `l` · lease u64 | a [`Lease`]; its version is that of the last keep-alive |
@@ -14,6 +14,7 @@ use super::{Key, Span, Table};
 use crate::{
     codec::{Reader, Writer, field::Field},
     error::StorageError,
+    message, record,
 };
 use bytes::Bytes;
 use kvorum_api::{PlacementRange, Version};
@@ -168,6 +169,15 @@ impl Claim {
     }
 }
 
+/// The token with which a lease last held a lock that it has unlocked. Needs feature version 7.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Release {
+    pub token: u64,
+}
+
+record!(Release { token });
+message!(Release, FORMAT, "lock release");
+
 /// Pairs of a version and an age in milliseconds, newest first: every live row up to that version is at least so old.
 /// That stays true, because a shard's versions grow in the order of its log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -223,6 +233,8 @@ mod tests {
         assert_eq!(Claim::row(b"x").1, b"h\0\0\0\0\0\0\0\x01x"[..]);
         assert_eq!(LeaseId(5).claimed_row(b"x").1, b"i\0\0\0\0\0\0\0\x05x"[..]);
         assert_eq!(Claim(LeaseId(5)).encode(), [1, 0, 0, 0, 0, 0, 0, 0, 5][..]);
+        assert_eq!(Release { token: 6 }.encode(), [1, 0, 0, 0, 0, 0, 0, 0, 6][..]);
+        assert_eq!(Release::decode(Release { token: 6 }.encode()).unwrap(), Release { token: 6 });
         let checkpoint = Checkpoint(vec![(Version { stamp: kvorum_api::Stamp(7), ..Version::default() }, 9)]);
         let fixture = [&[1, 0, 0, 0, 1][..], &[0; 7], &[7], &[0; 16], &[0; 7], &[9]].concat();
         assert_eq!(checkpoint.encode(), fixture);

@@ -27,8 +27,12 @@ async fn grant(client: &Client) -> LeaseId {
 }
 
 async fn lock(node: Channel, lease: LeaseId) -> Result<u64, Status> {
+    lock_after(node, lease, 0).await
+}
+
+async fn lock_after(node: Channel, lease: LeaseId, after_token: u64) -> Result<u64, Status> {
     let request = LockRequest { keyspace: "data".into(), name: "job".into(), lease: lease.get(), ..Default::default() };
-    let mut request = tonic::Request::new(request);
+    let mut request = tonic::Request::new(LockRequest { after_token, ..request });
     request.set_timeout(WAIT_TIMEOUT);
     Ok(LeasesClient::new(node).lock(request).await?.into_inner().token)
 }
@@ -84,7 +88,10 @@ async fn calls_are_safe_to_repeat_and_exclude_the_library() {
     data.delete(held["key"].as_str().unwrap().to_owned()).await.unwrap();
     assert!(matches!(data.lock("job").wait(Duration::ZERO).await, Err(TxnError::LockBusy)));
     assert_eq!(post("resign", ours, json!({ "token": token })).json()["released"], true);
-    let next = post("lock", ours, json!({})).json()["token"].as_u64().unwrap();
+    // A delayed copy of the first call must not take the lock again.
+    post("campaign", ours, json!({ "value": "a" })).refuses("after_token");
+    assert!(leader()["token"].is_null());
+    let next = post("lock", ours, json!({ "after_token": token })).json()["token"].as_u64().unwrap();
     assert!(next > token);
     assert_eq!(post("unlock", ours, json!({ "token": token })).json()["released"], false);
     assert_eq!(leader()["token"], next);
@@ -158,6 +165,34 @@ async fn call_that_lost_its_ticket_does_not_acquire_later() {
     lock(node, lease).await.unwrap();
 }
 
+#[tokio::test]
+async fn call_that_is_queued_behind_its_retry_does_not_acquire_after_the_unlock() {
+    let (cluster, client) = start(1).await;
+    let data = client.keyspace("data");
+    let node = cluster.nodes[0].channel();
+    let holder = data.lock("job").ttl(HOUR).await.unwrap();
+    let lease = grant(&client).await;
+    let retry = async { unlock(node.clone(), lease, lock(node.clone(), lease).await.unwrap()).await.unwrap() };
+    let late = async {
+        until_queued(&client, 2).await;
+        // The lock of the library keeps the late call waiting until the retry has unlocked.
+        let between = async { data.lock("job").ttl(HOUR).await.unwrap().release().await.unwrap() };
+        let call = async {
+            until_queued(&client, 3).await;
+            lock(node.clone(), lease).await
+        };
+        tokio::join!(Box::pin(between), Box::pin(call)).1
+    };
+    let release = async {
+        until_queued(&client, 4).await;
+        holder.release().await.unwrap();
+    };
+    let (is_released, _, ()) = tokio::join!(Box::pin(retry), Box::pin(late), Box::pin(release));
+    assert!(is_released);
+    // The late call was refused, or saw the token of the retry. Either way the lock is free.
+    data.lock("job").wait(WAIT_TIMEOUT).await.unwrap();
+}
+
 /// Sends each call to the first node that answers it.
 struct Contender {
     nodes: Vec<(Channel, Curl)>,
@@ -184,18 +219,25 @@ impl Contender {
         let mut nodes = self.nodes.iter().cycle();
         let mut node = nodes.next().unwrap();
         let mut held = None;
+        let mut released = 0;
         let mut rounds = 0;
         while rounds < ROUNDS {
             let (channel, curl) = node;
             let answer = match (held, self.uses_http) {
-                (None, true) => self.post(curl, "lock", json!({})).await.map(|reply| reply["token"].as_u64()),
-                (None, false) => lock(channel.clone(), self.lease).await.ok().map(Some),
+                (None, true) => self
+                    .post(curl, "lock", json!({ "after_token": released }))
+                    .await
+                    .map(|reply| reply["token"].as_u64()),
+                (None, false) => lock_after(channel.clone(), self.lease, released).await.ok().map(Some),
                 (Some(token), false) => unlock(channel.clone(), self.lease, token).await.ok().map(|_| None),
                 (Some(token), true) => self.post(curl, "unlock", json!({ "token": token })).await.map(|_| None),
             };
             match answer {
                 Some(Some(token)) => holders.hold(token).await,
-                Some(None) => rounds += 1,
+                Some(None) => {
+                    released = held.unwrap();
+                    rounds += 1;
+                }
                 None => node = nodes.next().unwrap(),
             }
             held = answer.unwrap_or(held);

@@ -5,8 +5,9 @@
 //! expires, which removes a ticket that was not handed over. A repeated call finds that the caller's lease holds the
 //! lock, and returns the same token.
 //!
-//! A call fails if the node's lease ends, as it does on a node that is paused or cut off. With a new ticket it could
-//! queue behind its own retry, and acquire the lock after the caller has finished.
+//! A call can be delayed until its retry has acquired the lock and unlocked it. No client waits for its token then, and
+//! the lock would stay held for as long as the lease lives. So a lease remembers the token that it last released, and
+//! only a call that names that token can take the same lock again.
 //!
 //! **Invariant.** A waiting call has written nothing under its caller's lease, and a call's clean-up ends only the
 //! node's lease. So no clean-up can release a lock that the caller holds.
@@ -24,7 +25,7 @@ use crate::{
 use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture};
 use kvorum_api::{
-    Effect, Feature, Permission, Refused, Retry,
+    Effect, Feature, Permission, Refused, Retry, Version,
     frame::{Condition, Operation},
     live,
 };
@@ -32,7 +33,7 @@ use kvorum_client::{
     ClientError, Cp, Keyspace,
     txn::{TxnError as RecipeError, queue_key, ticket_of},
 };
-use kvorum_consensus::txn::{LeaseId, LockHolder, TxnError};
+use kvorum_consensus::txn::{LeaseId, LockHolder, LockState, TxnError};
 use std::{slice, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -134,6 +135,8 @@ struct Waiter<'a> {
     target: Target,
     value: Bytes,
     lease: LeaseId,
+    /// The token that the caller knows to be released.
+    after_token: u64,
 }
 
 impl<'a> Waiter<'a> {
@@ -144,14 +147,15 @@ impl<'a> Waiter<'a> {
         let (_, granted) = call.own_lease(&target.keyspace, request.lease).await?;
         // A slice would keep the whole request in memory.
         let value = Bytes::copy_from_slice(&request.value);
-        Ok(Waiter { call, target, value, lease: granted.id })
+        Ok(Waiter { call, target, value, lease: granted.id, after_token: request.after_token })
     }
 
     /// Returns the token.
     async fn run(&self, wait_ends: Instant, stop: BoxFuture<'_, ()>) -> Result<u64, Error> {
-        if let Some(token) = self.held_token().boxed().await? {
-            return Ok(token);
-        }
+        let seen = match self.state().boxed().await? {
+            LockState::Held(token) => return Ok(token),
+            LockState::Free { version, .. } => version,
+        };
         let mut interruption = Err(Error::from(Refused::Draining));
         let cancel = async {
             tokio::select! {
@@ -166,7 +170,7 @@ impl<'a> Waiter<'a> {
         let error = match acquired {
             // Dropping the lock revokes the node's lease.
             Ok(Some(lock)) => {
-                if self.take_from(lock.lease().get(), lock.token()).boxed().await? {
+                if self.take_from(lock.lease().get(), lock.token(), seen).boxed().await? {
                     return Ok(lock.token());
                 }
                 RecipeError::LockLost
@@ -193,18 +197,32 @@ impl<'a> Waiter<'a> {
     }
 
     async fn held_token(&self) -> Result<Option<u64>, Error> {
-        self.check_grants()?;
-        let name = &self.target.name;
-        let leases = self.call.leases(&self.target.keyspace).await?;
-        Ok(leases.held_ticket(self.lease, name, ticket_of).await?)
+        match self.state().await? {
+            LockState::Held(token) => Ok(Some(token)),
+            LockState::Free { .. } => Ok(None),
+        }
     }
 
-    /// Moves the lock from the node's lease to the caller's. `false` if either has ended, or the queue key is gone.
-    async fn take_from(&self, node_lease: u64, token: u64) -> Result<bool, Error> {
+    /// Fails if the lease has released the lock with a token that the caller did not know when it sent this call.
+    async fn state(&self) -> Result<LockState, Error> {
+        self.check_grants()?;
+        let leases = self.call.leases(&self.target.keyspace).await?;
+        match leases.lock_state(self.lease, &self.target.name, ticket_of).await? {
+            LockState::Free { released, .. } if released > self.after_token => {
+                let problem = format!("must be {released}: the lease has released this lock with that token");
+                Err(Refused::Malformed { field: "after_token", problem }.into())
+            }
+            state => Ok(state),
+        }
+    }
+
+    /// Moves the lock from the node's lease to the caller's. `false` if either has ended, the queue key is gone, or the
+    /// caller's lease has held the lock since its state had the version `seen`.
+    async fn take_from(&self, node_lease: u64, token: u64, seen: Option<Version>) -> Result<bool, Error> {
         self.check_grants()?;
         let holder = self.target.holder(node_lease, token)?;
         let leases = self.call.leases(&self.target.keyspace).await?.written_by(self.call.authorizer.author());
-        Ok(leases.hand_over(&holder, self.lease, self.value.clone()).await?)
+        Ok(leases.hand_over(&holder, self.lease, seen, self.value.clone()).await?)
     }
 
     /// By the present policy, not the one that admitted the call.
@@ -249,7 +267,7 @@ pub async fn release(txn: &TxnCall<'_>, request: live::UnlockRequest) -> Result<
         target.validate(&call, &Bytes::new()).await?;
         let holder = target.holder(lease, token)?;
         let released = match call.own_lease(&target.keyspace, lease).await {
-            Ok((leases, _)) => leases.written_by(call.authorizer.author()).unlock(&holder).await?,
+            Ok((leases, _)) => leases.written_by(call.authorizer.author()).unlock(&holder, token).await?,
             Err(error) if error.is(&Reason::LeaseNotFound) => false,
             Err(error) => return Err(error),
         };
@@ -267,7 +285,7 @@ pub async fn proclaim(txn: &TxnCall<'_>, request: live::ProclaimRequest) -> Resu
         target.validate(&call, &value).await?;
         let holder = target.holder(lease, token)?;
         let (leases, _) = call.own_lease(&target.keyspace, lease).await?;
-        if !leases.written_by(call.authorizer.author()).hand_over(&holder, holder.lease, value.clone()).await? {
+        if !leases.written_by(call.authorizer.author()).hand_over(&holder, holder.lease, None, value.clone()).await? {
             let message = "the lease does not hold the lock with this token: resign, and campaign again";
             return Err(Error::new(Reason::LockNotHeld, message, Retry::Never));
         }
