@@ -387,6 +387,7 @@ impl World {
                 self.trace.event(format_args!("node {node}: {corrupted:?}"));
             }
             Fault::DamageRows(node, draw) => self.damage_rows(node, draw),
+            Fault::FailRebuilds(node, is_failing) => self.network.fail_rebuilds(node, is_failing),
             Fault::Pause(node, is_paused) => self.network.set_paused(node, is_paused),
             Fault::TransferLeader(draw, to) => self.transfer_leader(draw, to),
             Fault::TransferShard(shard, to) => self.transfer_shard(shard, to),
@@ -471,10 +472,10 @@ impl World {
         let has_exited = Arc::new(AtomicBool::new(false));
         let node_ = Arc::clone(&node);
         let boot_ = boot.clone();
+        self.network.connect(id, Arc::clone(&node), Arc::clone(&journal), boot.clone());
         machine.running =
             Some(Running { node: node_, boot: boot_, engine, journal, has_exited: Arc::clone(&has_exited) });
         machine.set_low_on_disk(machine.is_low_on_disk);
-        self.network.connect(id, Arc::clone(&node), boot.clone());
         let trace = self.trace.clone();
         let violations = Arc::clone(&self.violations);
         let disk = &self.machine(id).disk;

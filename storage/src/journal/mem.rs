@@ -83,6 +83,15 @@ impl MemJournal {
         &self.disk
     }
 
+    /// The term of a group's entry, if the log has that entry and has not synced it. Unlike [`Journal::when_durable`] it
+    /// requests no sync, so a check of invariants changes nothing.
+    #[must_use]
+    pub fn unsynced_term(&self, group: GroupId, index: u64) -> Option<u64> {
+        let state = self.shared.state.lock();
+        let slot = state.index.group(group)?.slot(index)?;
+        slot.sync_state.location().is_none().then_some(slot.term)
+    }
+
     /// Writes the queue as one batch, or syncs the written batch and runs its completions. A stalled disk does not
     /// sync.
     pub fn step(&self) -> Step {

@@ -33,6 +33,11 @@ impl SlowJournal {
         SlowJournal { journal, boot, wake: Notify::new(), sync_ms }
     }
 
+    /// See [`MemJournal::unsynced_term`].
+    pub fn unsynced_term(&self, group: GroupId, index: u64) -> Option<u64> {
+        self.journal.unsynced_term(group, index)
+    }
+
     /// Writes and syncs queued batches until the boot ends. Waits while the machine is paused.
     pub async fn run(self: Arc<Self>, id: NodeId, network: Arc<Network>) {
         tokio::select! {

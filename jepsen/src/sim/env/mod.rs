@@ -8,3 +8,4 @@ pub mod journal;
 pub mod machine;
 pub mod network;
 pub mod rng;
+pub mod synced_acks;

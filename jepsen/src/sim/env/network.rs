@@ -16,7 +16,9 @@
 use super::{
     answers::{Answer, Answers, SendTime},
     holds::{Direction, Flow, Holds, Traffic},
+    journal::SlowJournal,
     rng::SimRng,
+    synced_acks::AckCheck,
 };
 use crate::sim::{
     rare_states::RareState,
@@ -113,6 +115,12 @@ struct State {
     /// Share of the same messages that arrive a second time, after later ones.
     replayed_per_mille: u32,
     nodes: BTreeMap<NodeId, (Arc<Node>, Boot)>,
+    /// The journal of each node's latest boot.
+    journals: BTreeMap<NodeId, Arc<SlowJournal>>,
+    /// Nodes whose requests for the rows of a rebuild fail.
+    failing_rebuilds: BTreeSet<NodeId>,
+    /// Acknowledgements of unsynced entries that the invariants have not seen yet.
+    early_acks: Vec<String>,
     /// A link works unless one of these cuts contains it.
     cuts: BTreeMap<CutId, Links>,
     holds: Holds,
@@ -135,6 +143,11 @@ struct State {
 impl State {
     fn is_cut(&self, link: (NodeId, NodeId)) -> bool {
         self.cuts.values().any(|links| links.contains(&link))
+    }
+
+    fn stops(&self, route: &Route) -> bool {
+        let is_fetch = || Envelope::decode(&route.envelope).is_ok_and(|it| it.kind == MessageKind::FetchRows as u8);
+        self.filter.stops(route) || self.failing_rebuilds.contains(&route.from) && is_fetch()
     }
 
     /// Bytes per second; `None` is unlimited.
@@ -201,6 +214,9 @@ impl Network {
                 stalled_per_mille: 0,
                 replayed_per_mille: 0,
                 nodes: BTreeMap::new(),
+                journals: BTreeMap::new(),
+                failing_rebuilds: BTreeSet::new(),
+                early_acks: Vec::new(),
                 cuts: BTreeMap::new(),
                 holds: Holds::default(),
                 bandwidths: BTreeMap::new(),
@@ -235,6 +251,16 @@ impl Network {
     /// Replaces the filter.
     pub fn set_filter(&self, filter: Filter) {
         self.state.lock().filter = filter;
+    }
+
+    /// Sets whether every attempt of a node to rebuild a damaged replica fails.
+    pub fn fail_rebuilds(&self, id: NodeId, is_failing: bool) {
+        let mut state = self.state.lock();
+        if is_failing {
+            state.failing_rebuilds.insert(id);
+        } else {
+            state.failing_rebuilds.remove(&id);
+        }
     }
 
     /// Cuts these directed links until they are healed.
@@ -286,6 +312,7 @@ impl Network {
         state.cuts.clear();
         state.holds = Holds::default();
         state.bandwidths.clear();
+        state.failing_rebuilds.clear();
     }
 
     /// Whether any link is cut, held or limited.
@@ -323,6 +350,11 @@ impl Network {
         std::mem::take(&mut self.state.lock().transfers)
     }
 
+    /// The acknowledgements since the last call that a node gave before its journal's sync.
+    pub fn take_early_acks(&self) -> Vec<String> {
+        std::mem::take(&mut self.state.lock().early_acks)
+    }
+
     /// Names the replicas that still act as leaders although a successor has committed.
     pub fn set_deposed(&self, deposed: BTreeSet<(NodeId, GroupId)>) {
         self.state.lock().deposed = deposed;
@@ -354,8 +386,15 @@ impl Network {
     }
 
     /// Connects one boot of a node.
-    pub fn connect(&self, id: NodeId, node: Arc<Node>, boot: Boot) {
-        self.state.lock().nodes.insert(id, (node, boot));
+    pub fn connect(&self, id: NodeId, node: Arc<Node>, journal: Arc<SlowJournal>, boot: Boot) {
+        let mut state = self.state.lock();
+        state.nodes.insert(id, (node, boot));
+        state.journals.insert(id, journal);
+    }
+
+    /// The journal of a node's latest boot.
+    pub fn journal(&self, id: NodeId) -> Option<Arc<SlowJournal>> {
+        self.state.lock().journals.get(&id).cloned()
     }
 
     /// Disconnects a node whose boot has ended.
@@ -487,7 +526,7 @@ impl Network {
     /// Sends a request and waits for its response, for ever if either is lost.
     async fn exchange(self: Arc<Self>, route: Route) -> Result<Bytes, TransportError> {
         self.wait_unpaused(route.from).await;
-        if self.state.lock().filter.stops(&route) {
+        if self.state.lock().stops(&route) {
             sleep(Duration::from_millis(1)).await;
             return Err(TransportError::Unreachable { node: route.to, why: "the connection broke".to_owned() });
         }
@@ -541,10 +580,14 @@ impl Network {
         self.wait_unpaused(route.to).await;
         let Some((node, boot)) = self.node(route.to) else { return };
         self.trace.event(route.arrow("▶"));
+        let request = Envelope::decode(&route.envelope).ok();
+        let check = self.journal(route.to).zip(request.clone()).map(|(journal, it)| AckCheck::begin(journal, it));
         let response = node.handle(route.envelope.clone()).await;
         let reply = Envelope::decode(&response).ok().filter(|response| response.form == EnvelopeForm::Reply);
-        if let (Some(_), Ok(request)) = (&reply, Envelope::decode(&route.envelope)) {
-            self.record_progress(&request);
+        if let (Some(reply), Some(request)) = (&reply, &request) {
+            self.record_progress(request);
+            let violation = check.filter(|_| boot.is_running()).and_then(|check| check.violation(&node, reply));
+            self.state.lock().early_acks.extend(violation);
         }
         self.wait_unpaused(route.to).await;
         // The receiver may have crashed meanwhile, and then sends no response.

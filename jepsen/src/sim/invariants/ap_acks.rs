@@ -1,11 +1,12 @@
 //! Checks each acknowledgement of an AP write against the replicas at that moment: that it counted only replicas of its
-//! own epoch, and for `local_quorum` those of the coordinator's zone.
+//! own epoch whose journals have synced it, and for `local_quorum` those of the coordinator's zone.
 
 use super::ap_handoff::holds;
 use crate::sim::{actors::cp_client::WorkloadContext, env::network::Boot};
 use bytes::Bytes;
 use kvorum_api::{NodeId, Receipt, ShardId, Version, WriteAck};
-use std::collections::BTreeMap;
+use kvorum_consensus::ap::ApReplica;
+use std::{collections::BTreeMap, sync::Arc};
 
 /// The epoch that each running replica knew when a write began.
 pub struct Epochs(BTreeMap<NodeId, (u64, Boot)>);
@@ -42,8 +43,9 @@ impl Epochs {
         let may_count = |node: &&NodeId| {
             let Some((epoch, _)) = self.0.get(node).filter(|(_, boot)| boot.is_running()) else { return true };
             // A write that is acknowledged from memory need not be in the rows yet.
-            let has_it = |replica: std::sync::Arc<_>| {
-                workload.scenario.has_ap_interval() || holds(&replica, written.0, written.1)
+            let has_it = |replica: Arc<ApReplica>| {
+                workload.scenario.has_ap_interval()
+                    || holds(&replica, written.0, written.1) && has_synced_its_rows(workload, **node, &replica)
             };
             *epoch <= receipt.epoch && replica_on(**node).is_none_or(has_it)
         };
@@ -52,4 +54,10 @@ impl Epochs {
             format!("a write at {ack} was acknowledged in epoch {} by {counted} of nodes {request:?}", receipt.epoch)
         })
     }
+}
+
+/// Whether the node's journal has synced every record that is merged into the replica's rows.
+fn has_synced_its_rows(workload: &WorkloadContext, node: NodeId, replica: &ApReplica) -> bool {
+    let journal = workload.network.journal(node);
+    journal.is_none_or(|journal| journal.unsynced_term(replica.shard_id().into(), replica.shard().merged()).is_none())
 }

@@ -129,7 +129,7 @@ impl Observer {
         network: &Network,
         trace: &EventTrace,
     ) -> Vec<String> {
-        let mut found = Vec::new();
+        let mut found = network.take_early_acks();
         let mut seen = Vec::new();
         let mut durable = BTreeMap::new();
         let mut groups = Vec::new();

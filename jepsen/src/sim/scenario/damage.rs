@@ -14,10 +14,12 @@ use kvorum_storage::{ColumnFamily, keys};
 use std::time::Duration;
 
 /// In even seeds the disk stalls just before each damage. A rebuild then replaces a Raft instance that still waits
-/// to apply what the others have committed.
+/// to apply what the others have committed. After a third of the damages the rebuilds fail for a while, so that the
+/// replica restarts on its own log, beside whichever other faults the run has then.
 pub(super) fn steps(seed: u64, nodes: &[NodeId], length: Duration) -> Vec<(Duration, Fault)> {
     let mut rng = SimRng::new(seed, "damage");
     let mut stalls = SimRng::new(seed, "stalls before damage");
+    let mut failures = SimRng::new(seed, "failing rebuilds");
     let node = *rng.pick(nodes);
     let mut steps = Vec::new();
     let mut at = rng.millis(1_000..4_000);
@@ -25,6 +27,10 @@ pub(super) fn steps(seed: u64, nodes: &[NodeId], length: Duration) -> Vec<(Durat
         if seed.is_multiple_of(2) {
             steps.push((at - stalls.millis(200..800), Fault::SlowDisk(node, stalls.within(1_500..2_500))));
             steps.push((at, Fault::SlowDisk(node, 1)));
+        }
+        if failures.hits(333) {
+            steps.push((at, Fault::FailRebuilds(node, true)));
+            steps.push((length.min(at + failures.millis(200..3_000)), Fault::FailRebuilds(node, false)));
         }
         steps.push((at, Fault::DamageRows(node, rng.any() >> 32)));
         at += rng.millis(200..3_000);

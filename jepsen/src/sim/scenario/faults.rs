@@ -60,6 +60,8 @@ pub enum Fault {
     CorruptJournal(NodeId, u64),
     /// Makes rows of one of the node's replicas unreadable. The number selects them.
     DamageRows(NodeId, u64),
+    /// Sets whether the node's requests for the rows of a damaged replica fail.
+    FailRebuilds(NodeId, bool),
     /// Pauses or resumes the machine.
     Pause(NodeId, bool),
     /// Sets the disk's sync latency, in milliseconds.
@@ -111,6 +113,7 @@ impl Fault {
             | Fault::LowDisk(node, _)
             | Fault::CorruptJournal(node, _)
             | Fault::DamageRows(node, _)
+            | Fault::FailRebuilds(node, _)
             | Fault::Pause(node, _)
             | Fault::SlowDisk(node, _)
             | Fault::Resign(node)
@@ -173,6 +176,8 @@ impl fmt::Display for Fault {
             Fault::DiskFull(node, false) => write!(f, "the disk of node {node} has room"),
             Fault::CorruptJournal(node, draw) => write!(f, "node {node} loses power, and its journal rots {draw}"),
             Fault::DamageRows(node, draw) => write!(f, "rows {draw} of node {node} become unreadable"),
+            Fault::FailRebuilds(node, true) => write!(f, "the rebuilds of node {node} fail"),
+            Fault::FailRebuilds(node, false) => write!(f, "the rebuilds of node {node} work"),
             Fault::Pause(node, true) => write!(f, "node {node} is paused"),
             Fault::Pause(node, false) => write!(f, "node {node} resumes"),
             Fault::SlowDisk(node, sync_ms) => write!(f, "a sync on node {node} takes {sync_ms} ms"),
