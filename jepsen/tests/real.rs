@@ -106,6 +106,15 @@ fn leader_kill_and_partition_lose_no_acknowledged_write_while_credentials_rotate
     assert_eq!(again.status.code(), Some(0), "{}", text(&again.stdout));
 }
 
+/// The flapping node and the orderly stop take half a minute each, so only the campaigns run them.
+#[test]
+fn repair_that_meets_a_second_fault_loses_nothing() {
+    let Some(_kvd) = kvd() else { return };
+    let home = tempfile::tempdir().unwrap();
+    let output = jepsen(home.path(), &["run", "disturbed-repair", "--seed", "1", "--seconds", "10", "--out", "run"]);
+    assert_eq!(output.status.code(), Some(0), "{}\n{}", text(&output.stdout), text(&output.stderr));
+}
+
 #[test]
 fn watches_caches_and_aggregates_hold_under_kills_pauses_and_partitions() {
     let Some(_kvd) = kvd() else { return };

@@ -14,6 +14,7 @@ mod corrupt_engine;
 mod corrupt_journal;
 mod damage_table;
 mod disk;
+mod flap;
 mod hold_lane;
 mod idle;
 mod kill;
@@ -23,6 +24,7 @@ mod lifecycle;
 mod low_disk;
 mod members;
 mod netem;
+mod orderly_stop;
 mod partition;
 mod pause;
 mod power;
@@ -215,6 +217,22 @@ pub const KINDS: &[FaultKind] = &[
         build: |_, target, rng| Ok(Box::new(pause::Pause::new(target, rng))),
     },
     FaultKind {
+        name: "flap",
+        about: "pauses one node three times, with about ten seconds between: it must lead nothing at the third",
+        targets: &["leader", "one"],
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, target, rng| Ok(Box::new(flap::Flap::new(target, rng))),
+    },
+    FaultKind {
+        name: "orderly-stop",
+        about: "stops all nodes with SIGTERM, one after the other, and restarts them: keys in idle shards must expire",
+        targets: &["all"],
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, _, rng| Ok(Box::new(orderly_stop::OrderlyStop::new(rng))),
+    },
+    FaultKind {
         name: "restart-storm",
         about: "kills and restarts every node in turn, repeatedly, without waiting for readiness",
         targets: &["all"],
@@ -324,6 +342,14 @@ pub const KINDS: &[FaultKind] = &[
         fields: &[],
         needs: Requirement::Nothing,
         build: |_, target, rng| Ok(Box::new(damage_table::DamageTable::new(target, rng))),
+    },
+    FaultKind {
+        name: "disturbed-repair",
+        about: "as damage-table, and meanwhile any node is killed, paused, cut off or slow: the repair must end after it",
+        targets: &["one", "leader"],
+        fields: &[],
+        needs: Requirement::Recording,
+        build: |spec, target, rng| Ok(Box::new(damage_table::DamageTable::disturbed(spec, target, rng)?)),
     },
     FaultKind {
         name: "slow-sync",
@@ -484,6 +510,7 @@ impl FaultPlan {
     #[must_use]
     pub fn ends_majority(&self) -> bool {
         self.kind.name == "clock-boot" && self.target != "one"
+            || ["orderly-stop", "disturbed-repair"].contains(&self.kind.name)
     }
 
     /// `kill leader`.
