@@ -5,7 +5,7 @@
 name: kvorum
 
 x-image: &image
-  image: ${KVORUM_IMAGE:-kvorum:0.1.1}
+  image: ${KVORUM_IMAGE:-kvorum:0.2.0}
   # The image is built locally: a registry's image of that name is another project's.
   pull_policy: never
   read_only: true
