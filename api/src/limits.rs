@@ -89,6 +89,9 @@ pub const INTERVAL_MS_MAX: u32 = 1_000;
 /// Bytes of a keyspace's name.
 pub const KEYSPACE_NAME_BYTES_MAX: usize = 64;
 
+/// The replicas of a keyspace that chooses no count, once the cluster has as many nodes.
+pub const REPLICAS_DEFAULT: u32 = 3;
+
 /// Shards of all keyspaces together.
 pub const CLUSTER_SHARDS_MAX: usize = 20_000;
 

@@ -43,6 +43,8 @@ pub struct KeyspaceOptions {
     pub zone_replicas: Option<String>,
     /// Whether it refuses leases and locks that would store a pinned key outside its region.
     pub strict_regions: Option<bool>,
+    /// Whether it has one replica only until the cluster has three nodes. In a request, `true` sets the count aside.
+    pub default_replicas: Option<bool>,
 }
 
 impl KeyspaceOptions {
@@ -95,6 +97,7 @@ impl KeyspaceOptions {
             ("read_only", Feature::Conversions, self.read_only.is_some()),
             ("zone_replicas", Feature::ZoneReplicas, self.zone_replicas.is_some()),
             ("strict_regions", Feature::ZoneReplicas, self.strict_regions.is_some()),
+            ("default_replicas", Feature::DefaultReplicas, self.default_replicas == Some(true)),
         ];
         options.into_iter().find(|(_, _, is_set)| *is_set).map(|(name, feature, _)| (name, feature))
     }
@@ -102,8 +105,17 @@ impl KeyspaceOptions {
     pub(super) fn into_proto(self) -> proto::KeyspaceOptions {
         let row_cache = self.row_cache.map(|policy| policy.to_string());
         let write_order = self.write_order.map(|order| order.to_string());
-        let KeyspaceOptions { columnar, schema, read_only, zone_replicas, strict_regions, .. } = self;
-        proto::KeyspaceOptions { columnar, schema, row_cache, write_order, read_only, zone_replicas, strict_regions }
+        let KeyspaceOptions { columnar, schema, read_only, zone_replicas, strict_regions, default_replicas, .. } = self;
+        proto::KeyspaceOptions {
+            columnar,
+            schema,
+            row_cache,
+            write_order,
+            read_only,
+            zone_replicas,
+            strict_regions,
+            default_replicas,
+        }
     }
 }
 
@@ -192,10 +204,27 @@ impl Admin {
         let read = |(name, options): (String, proto::KeyspaceOptions)| {
             let row_cache = options.row_cache.as_deref().and_then(RowCachePolicy::parse);
             let write_order = options.write_order.as_deref().and_then(WriteOrder::parse);
-            let proto::KeyspaceOptions { columnar, schema, read_only, zone_replicas, strict_regions, .. } = options;
+            let proto::KeyspaceOptions {
+                columnar,
+                schema,
+                read_only,
+                zone_replicas,
+                strict_regions,
+                default_replicas,
+                ..
+            } = options;
             (
                 name,
-                KeyspaceOptions { columnar, schema, row_cache, write_order, read_only, zone_replicas, strict_regions },
+                KeyspaceOptions {
+                    columnar,
+                    schema,
+                    row_cache,
+                    write_order,
+                    read_only,
+                    zone_replicas,
+                    strict_regions,
+                    default_replicas,
+                },
             )
         };
         Ok(reply.keyspaces.into_iter().map(read).collect())

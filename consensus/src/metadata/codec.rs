@@ -14,7 +14,8 @@
 //!            │                                   format 8 the bound (3 × 8) │ count (4) │ (shard (8), share (8)) …,
 //!            │                                   format 9 (any mode) the layout, format 10 the shares of the history,
 //!            │                                   format 11 the eviction policy (1), and format 12 (any mode) the
-//!            │                                   conversion state and the zone options
+//!            │                                   conversion state and the zone options; format 13 is format 12 with a
+//!            │                                   replica count that was not chosen
 //!   (layout) │ split mode │ split bytes (8) │ notice │ serial (8)? │ delimiter │ count (4) │ (prefix, zones) …
 //!            │ leader zone │ leader mode │ spread by load
 //!   counters │ 2 │ serial (8) │ node (8) │ keyspace (4) │ shard (8) │ replica (8) │ operator (8)
@@ -75,7 +76,7 @@ use std::time::Duration;
 const FORMAT: u8 = 1;
 
 /// The newest format of a row that this build knows.
-const ROW_FORMAT_MAX: u8 = 12;
+const ROW_FORMAT_MAX: u8 = 13;
 
 /// Flags of a membership change.
 const ADDS: u8 = 1;
@@ -223,6 +224,7 @@ impl Row {
     /// The format this build writes it in.
     fn format(&self) -> u8 {
         match self {
+            Row::Keyspace(row) if row.options.has_default_replicas => 13,
             Row::Keyspace(row) if row.options.convert != ConvertState::default() => 12,
             Row::Keyspace(row) if row.options.zones != ZoneOptions::default() => 12,
             Row::Keyspace(row) if row.options.bound.eviction != EvictionPolicy::Safe => 11,
@@ -395,7 +397,7 @@ fn put_keyspace(writer: &mut Writer, format: u8, row: &KeyspaceRow) {
 
 fn keyspace(reader: &mut Reader, format: u8, id: KeyspaceId) -> DecodeResult<KeyspaceRow> {
     let mut row = KeyspaceRow { id, ..Field::get(reader)? };
-    if !matches!((row.mode, format), (Mode::Cp, 1 | 6..=8 | 10 | 11) | (Mode::Ap, 2 | 3) | (_, 4 | 5 | 9 | 12)) {
+    if !matches!((row.mode, format), (Mode::Cp, 1 | 6..=8 | 10 | 11) | (Mode::Ap, 2 | 3) | (_, 4 | 5 | 9 | 12 | 13)) {
         return Err(reader.format_error(format!("a keyspace of mode {} in format {format}", row.mode)));
     }
     if format >= 2 {
@@ -434,6 +436,7 @@ fn keyspace(reader: &mut Reader, format: u8, id: KeyspaceId) -> DecodeResult<Key
         row.options.convert = Field::get(reader)?;
         row.options.zones = Field::get(reader)?;
     }
+    row.options.has_default_replicas = format == 13;
     Ok(row)
 }
 
@@ -1122,6 +1125,18 @@ pub(super) mod tests {
              1 u32:3 1 text:why u64:4  u32:1 text:eu u32:3 1 0",
         );
         let expected = [&[12][..], &format_11[1..], &tail[..]].concat();
+        let row = Row::Keyspace(row);
+        assert_eq!(row.encode(), expected);
+        assert_eq!(Row::decode(row.key(), expected.into()), Ok(row));
+    }
+
+    #[test]
+    fn default_replicas_golden_bytes() {
+        let Row::Keyspace(mut row) = orders() else { panic!() };
+        row.options.zones.is_resident = true;
+        let format_12 = Row::Keyspace(row.clone()).encode();
+        row.options.has_default_replicas = true;
+        let expected = [&[13][..], &format_12[1..]].concat();
         let row = Row::Keyspace(row);
         assert_eq!(row.encode(), expected);
         assert_eq!(Row::decode(row.key(), expected.into()), Ok(row));

@@ -71,6 +71,9 @@ pub struct KeyspaceOptions {
     pub convert: ConvertState,
     /// As `convert`.
     pub zones: ZoneOptions,
+    /// Whether it has one replica only because the cluster was too small for the default, to which the balancer will
+    /// raise it. Needs feature version 7, and is encoded as the row's format.
+    pub has_default_replicas: bool,
 }
 
 /// How much of its past a CP keyspace keeps.

@@ -42,7 +42,7 @@ pub struct Name {
 #[derive(Debug, Default, Args)]
 pub struct KeyspaceFlags {
     /// Default read level: linearizable, session, local, bounded:200ms; in ap session, one, local_quorum, quorum, all,
-    /// bounded:200ms
+    /// bounded:200ms. In ap it follows --write-ack unless it is given
     #[arg(long, value_name = "LEVEL", value_parser = parse::default_level)]
     pub read_level: Option<parse::DefaultLevel>,
     /// Default number of replicas that must acknowledge a write (ap): one, local_quorum, quorum, all
@@ -95,8 +95,8 @@ pub struct Create {
     /// A key at which a shard begins; may be given more than once, in ascending order (`range`)
     #[arg(long, value_name = "KEY")]
     pub split_at: Vec<OsString>,
-    /// Replicas of each shard, odd; in ap also a count for each zone: eu=3,us=3 [default: 3, or 1 while the cluster
-    /// has fewer than 3 nodes]
+    /// Replicas of each shard, odd; in ap also a count for each zone: eu=3,us=3 [default: 3; in a smaller cluster 1,
+    /// until it has 3 nodes]
     #[arg(long, value_name = "N|ZONE=N,…", value_parser = parse::replicas)]
     pub replicas: Option<parse::Replicas>,
     #[command(flatten)]

@@ -136,9 +136,9 @@ async fn diff_refuses_what_the_cluster_refuses(cluster: &Cluster) {
 }
 
 async fn only_prune_removes(cluster: &Cluster) {
-    let text = "keyspaces:\n  no: {read-level: quorum}\nroles:\n  shop:\n";
+    let text = "keyspaces:\n  no: {read-level: session}\nroles:\n  shop:\n";
     let run = with_file(cluster, &["apply"], text).await.ok();
-    assert_eq!(run.out, "~ alter keyspace \"no\": read-level session -> quorum\n1 change applied\n");
+    assert_eq!(run.out, "~ alter keyspace \"no\": read-level quorum -> session\n1 change applied\n");
     assert!(run.err.contains("- drop keyspace orders") && run.err.contains("- revoke from role shop"), "{run:?}");
 
     let before = dump(cluster).await;

@@ -6,7 +6,7 @@ use crate::cluster::{
     wait_until, wait_until_settled,
 };
 
-async fn until_replicas(cluster: &Cluster, keyspace: &str, count: usize) {
+pub(crate) async fn until_replicas(cluster: &Cluster, keyspace: &str, count: usize) {
     wait_until_settled(&format!("{count} replicas of {keyspace}"), || async {
         let described = kvctl_json(cluster, &["keyspace", "describe", keyspace]).await;
         let has_count = |shard: &serde_json::Value| shard["replicas"].as_array().unwrap().len() == count;

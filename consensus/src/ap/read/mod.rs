@@ -48,6 +48,9 @@ use resolver::ReadResolver;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout_at};
 
+/// What a caller can do when too few replicas answer.
+const WEAKER_READ: &str = "`--level one` reads a single replica, which may lack acknowledged writes";
+
 /// After this long, a read that waits for a repair also tries the replicas that responded later.
 const SLOW_REPAIR_AFTER: Duration = Duration::from_millis(250);
 
@@ -390,10 +393,10 @@ impl ReadCoordinator {
             }
             ReadLevel::Quorum if self.is_zonal => match self.core.node.peers.local_quorum_refusal() {
                 Some(why) => ReadError::Stopped { shard, why },
-                None => ReadError::NoQuorum { shard, why: format!("in this zone, {why}") },
+                None => ReadError::NoQuorum { shard, why: format!("in this zone, {why}; {WEAKER_READ}") },
             },
             ReadLevel::Quorum | ReadLevel::All | ReadLevel::One | ReadLevel::Linearizable | ReadLevel::Local => {
-                ReadError::NoQuorum { shard, why }
+                ReadError::NoQuorum { shard, why: format!("{why}; {WEAKER_READ}") }
             }
         }
     }

@@ -46,7 +46,7 @@ fn ap_keyspace_is_ready_at_once_and_has_no_leader() {
     let mut map = cluster(&[1, 2, 3], &[]);
     apply_command(&mut map, &create(ap()), &BTreeSet::new());
     let row = map.keyspace("carts").unwrap();
-    assert_eq!((row.mode, row.read_level, row.write_ack), (Mode::Ap, ReadLevel::Session, WriteAck::Quorum));
+    assert_eq!((row.mode, row.read_level, row.write_ack), (Mode::Ap, ReadLevel::Quorum, WriteAck::Quorum));
     let shard = map.shards_of(row.id)[0];
     assert_eq!((shard.stage, shard.preferred_leader, shard.replicas.len()), (ShardStage::Ready, NO_NODE, 3));
     let alter = |spec| MetadataCommand::AlterKeyspace { name: "carts".to_owned(), spec };

@@ -3,7 +3,7 @@
 //! **Invariant.** A setting that the request does not name is inherited, unless the new mode lacks it.
 
 use super::{
-    NewKeyspace, PlanBuilder,
+    NewKeyspace, PlanBuilder, defaults,
     keyspace_spec::invalid,
     operator::{check_idle, settled_shard},
 };
@@ -39,7 +39,7 @@ fn inherited_spec(map: &ClusterMap, source: &KeyspaceRow, request: &KeyspaceSpec
             Sharding::Range => spec.split_at = ranges.into_iter().filter_map(|range| range.end).collect(),
         }
     }
-    if spec.replicas.is_none() && spec.options.zone_replicas.is_none() {
+    if spec.replicas.is_none() && spec.options.zone_replicas.is_none() && !source.options.has_default_replicas {
         // CP gets the default instead of a sum over zones, which may be even.
         if zones.replicas.is_empty() {
             spec.replicas = Some(source.replicas);
@@ -55,6 +55,7 @@ fn inherited_spec(map: &ClusterMap, source: &KeyspaceRow, request: &KeyspaceSpec
     if mode != source.mode {
         return spec;
     }
+    let mut spec = defaults::with_following_read_level(map, source, &spec);
     if spec.read_level.is_none() && spec.options.reads_locally != Some(true) {
         spec.read_level = Some(source.read_level);
         spec.options.reads_locally = spec.options.reads_locally.or(Some(zones.reads_locally));

@@ -177,7 +177,7 @@ fn target_inherits_what_its_mode_can_have() {
     let mut map = cluster_with(&[0, 0, 1, 1], spec);
     let row = convert(&mut map, to(Mode::Ap));
     assert_eq!(map.ranges_of(row.id), map.ranges_of(KEYSPACE));
-    assert_eq!((row.read_level, row.has_leases, row.options.layout.split), (ReadLevel::Session, false, SplitMode::Off));
+    assert_eq!((row.read_level, row.has_leases, row.options.layout.split), (ReadLevel::Quorum, false, SplitMode::Off));
     assert!(row.options.ap_changelog);
 
     let mut spec = KeyspaceSpec { write_ack: Some(WriteAck::LocalQuorum), ..by_zone(&[("z0", 2), ("z1", 2)]) };

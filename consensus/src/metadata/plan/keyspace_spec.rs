@@ -10,15 +10,12 @@ use bytes::Bytes;
 use kvorum_api::{
     AdminError, Limits, MergeRule, Mode, PlacementRange, ReadLevel, Sharding, WriteAck,
     capabilities::{Support, offer_of_level},
-    limits::{INTERVAL_MS_MAX, KEY_BYTES_MAX, VALUE_BYTES_CEILING},
+    limits::{INTERVAL_MS_MAX, KEY_BYTES_MAX, REPLICAS_DEFAULT, VALUE_BYTES_CEILING},
     placement::SHARDS_MAX,
 };
 use std::collections::BTreeSet;
 
 pub use kvorum_api::limits::{CLUSTER_SHARDS_MAX, KEYSPACE_NAME_BYTES_MAX as NAME_BYTES_MAX, SPLIT_BYTES_MAX};
-
-/// The default replica count, if there are enough nodes.
-const REPLICAS_DEFAULT: u32 = 3;
 
 /// How many keyspace names an error lists.
 const NAMES_SHOWN: usize = 10;

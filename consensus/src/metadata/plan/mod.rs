@@ -19,6 +19,7 @@ pub(super) mod conversion;
 mod conversion_target;
 #[cfg(test)]
 mod conversion_tests;
+pub(super) mod defaults;
 mod history;
 mod index;
 mod keyspace_drop;
@@ -299,6 +300,7 @@ impl<'a> PlanBuilder<'a> {
         keyspace_spec::check_values(spec, mode)?;
         self.check_mode(mode)?;
         super::check_feature_version(self.map, spec, mode)?;
+        let spec = &if mode == Mode::Ap { defaults::with_read_level(self.map, spec) } else { spec.clone() };
         let mut options = base.with(spec, mode, spec.merge.unwrap_or_default())?;
         options.layout = layout::merged(self.map, &base.layout, &spec.options.layout)?;
         options.zones = zones::merged(&base.zones, spec, mode)?;
@@ -315,16 +317,15 @@ impl<'a> PlanBuilder<'a> {
         } else {
             zones::replicas(self.map, &options.zones, spec)?
         };
+        let is_chosen = spec.replicas.is_some() || !options.zones.replicas.is_empty();
+        options.has_default_replicas = !is_chosen && replicas == 1 && self.map.has(Feature::DefaultReplicas);
         let row = KeyspaceRow {
             id: self.counters.next_keyspace,
             name: name.to_owned(),
             mode,
             sharding,
             replicas,
-            read_level: zones::read_level(spec).unwrap_or(match mode {
-                Mode::Cp => ReadLevel::Linearizable,
-                Mode::Ap => ReadLevel::Session,
-            }),
+            read_level: zones::read_level(spec).unwrap_or(ReadLevel::Linearizable),
             write_ack: spec.write_ack.unwrap_or(WriteAck::Quorum),
             merge: spec.merge.unwrap_or_default(),
             interval_ms: spec.interval_ms.unwrap_or(0),
@@ -430,14 +431,16 @@ impl<'a> PlanBuilder<'a> {
         keyspace_spec::check_unalterable(spec, row, self.map.shards_of(row.id).len())?;
         keyspace_spec::check_values(spec, row.mode)?;
         super::check_feature_version(self.map, spec, row.mode)?;
+        let spec = &defaults::with_following_read_level(self.map, row, spec);
         let zones = zones::altered(row, spec)?;
+        let has_default_replicas = row.options.has_default_replicas && spec.replicas.is_none();
         let replicas = match spec.replicas {
             Some(replicas) if replicas != row.replicas => keyspace_spec::replicas(spec, self.active_nodes())?,
             Some(_) | None => row.replicas,
         };
         let mut altered = KeyspaceRow {
             replicas,
-            options: KeyspaceOptions { zones, ..row.options.with(spec, row.mode, row.merge)? },
+            options: KeyspaceOptions { zones, has_default_replicas, ..row.options.with(spec, row.mode, row.merge)? },
             read_level: zones::read_level(spec).unwrap_or(row.read_level),
             write_ack: spec.write_ack.unwrap_or(row.write_ack),
             limits: keyspace_spec::limits(spec, row.limits),

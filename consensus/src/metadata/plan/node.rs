@@ -5,7 +5,7 @@
 
 use super::{PlanBuilder, keyspace_spec::invalid};
 use crate::metadata::model::{ClusterMap, ClusterVersion, NodeRow, NodeState, Row, RowEdit, RowKey};
-use kvorum_api::{AdminError, NodeId};
+use kvorum_api::{AdminError, Feature, NodeId};
 use std::collections::BTreeSet;
 
 /// How many node ids an error message lists.
@@ -73,7 +73,7 @@ impl PlanBuilder<'_> {
         if let Some(row) = blocking {
             let problem = format!(
                 "keyspace {:?} has {} replicas of each shard, and without node {} only {left} nodes that are up could hold \
-                 them: add a node first",
+                 them: add a node first, or lower the count with `kvctl keyspace alter --replicas`",
                 row.name, row.replicas, leaving.node
             );
             return Err(invalid("node", problem));
@@ -159,6 +159,9 @@ impl PlanBuilder<'_> {
         }
         if wanted > current {
             self.put(Row::ClusterVersion(wanted));
+        }
+        if Feature::DefaultReplicas.is_in(wanted.0) && !self.map.has(Feature::DefaultReplicas) {
+            self.raise_older_defaults();
         }
         Ok(())
     }

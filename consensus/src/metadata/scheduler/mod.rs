@@ -3,6 +3,7 @@
 //! In order:
 //! - Cancels operators whose target node is gone, and its own leader transfers that do not end.
 //! - Moves replicas off draining, removed or long-dead nodes, to the least loaded node in the least used zone.
+//! - Raises the replica counts that were not chosen, once there are enough nodes.
 //! - Adds or removes replicas to reach each shard's replica count, including the metadata group's.
 //! - Splits at the boundaries of regions, and moves replicas into their regions and leaders into their zone.
 //! - Brings together the leaders of the keyspaces that ask for it.
@@ -30,7 +31,7 @@ use super::{
         ClusterMap, NodeState, ReplicaRow, ShardRow, ShardStage,
         operator::{OperatorRow, OperatorState, Origin, Task},
     },
-    plan::{metadata_replicas, plan},
+    plan::{defaults, metadata_replicas, plan},
 };
 use kvorum_api::{Mode, NodeId, ShardId};
 use std::{
@@ -104,6 +105,9 @@ pub fn balance(map: &ClusterMap, stats: &ClusterStats, config: BalanceConfig) ->
     let mut balancer = BalanceState::new(map, stats, config);
     balancer.cancel_stuck_operators();
     balancer.evacuate_nodes();
+    if config.is_enabled {
+        balancer.output.commands.extend(defaults::raise_replicas(map, &balancer.lost));
+    }
     balancer.fix_replica_counts();
     balancer.split_at_regions();
     balancer.move_into_regions();

@@ -10,14 +10,27 @@ use crate::{
         table::{or_dash, table, text_or_dash},
     },
 };
-use kvorum_client::admin::upgrade::UpgradeReply;
+use kvorum_api::Feature;
+use kvorum_client::{
+    ClientError,
+    admin::{Admin, KeyspaceSpec, upgrade::UpgradeReply},
+};
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, process::ExitCode};
 
 pub async fn run(globals: &Globals, output: &Output, command: Upgrade) -> anyhow::Result<ExitCode> {
     let admin = client(globals, TIMEOUT_DEFAULT)?.admin();
+    let status = admin.upgrade_status().await?;
+    let raised = match raised_defaults(&admin, &status).await {
+        // The status is needed most when the cluster cannot list its keyspaces.
+        Err(_) if matches!(command, Upgrade::Status) => Vec::new(),
+        raised => raised?,
+    };
+    for change in &raised {
+        print_stderr(&format!("finalizing raises {change}"));
+    }
     let reply = match command {
-        Upgrade::Status => admin.upgrade_status().await?,
+        Upgrade::Status => status,
         Upgrade::Finalize => admin.finalize_upgrade().await?,
     };
     // A shard switches to the new version when its own log applies the change, so query each node about its replicas.
@@ -29,6 +42,37 @@ pub async fn run(globals: &Globals, output: &Output, command: Upgrade) -> anyhow
         .collect();
     show(output, &reply, &outdated)?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Whether a keyspace has the levels that were the defaults of AP before feature version 7.
+pub fn has_older_read_level(spec: &KeyspaceSpec) -> bool {
+    spec.write_ack == "quorum" && spec.read_level == "session"
+}
+
+/// The settings that finalizing would take for older defaults, each with the command that brings it back.
+async fn raised_defaults(admin: &Admin, status: &UpgradeReply) -> Result<Vec<String>, ClientError> {
+    if Feature::DefaultReplicas.is_in(status.behaviour) || !Feature::DefaultReplicas.is_in(status.newest) {
+        return Ok(Vec::new());
+    }
+    let options = admin.keyspace_options().await?;
+    let mut raised = Vec::new();
+    for keyspace in admin.keyspaces(&[]).await? {
+        let name = keyspace.name;
+        let spec = keyspace.wish.unwrap_or_default();
+        let undo = format!("to keep it, run `kvctl keyspace alter {name}");
+        let is_by_zone = options.get(&name).is_some_and(|options| options.zone_replicas.is_some());
+        if spec.replicas == 1 && !is_by_zone {
+            raised.push(format!(
+                "keyspace {name} from 1 replica to 3, once there are three nodes; {undo} --replicas 1` afterwards"
+            ));
+        }
+        if has_older_read_level(&spec) {
+            raised.push(format!(
+                "keyspace {name} from read level session to quorum; {undo} --read-level session` afterwards"
+            ));
+        }
+    }
+    Ok(raised)
 }
 
 fn show(output: &Output, reply: &UpgradeReply, outdated: &BTreeMap<u64, usize>) -> anyhow::Result<()> {

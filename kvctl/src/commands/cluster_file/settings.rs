@@ -147,6 +147,11 @@ impl Settings {
             None | Some(0) => "synced".to_owned(),
             Some(interval_ms) => format!("interval:{interval_ms}ms"),
         };
+        let replicas = match &options.zone_replicas {
+            Some(counts) => json!(counts),
+            None if options.default_replicas == Some(true) => json!("default"),
+            None => json!(spec.replicas),
+        };
         vec![
             ("mode", json!(spec.mode)),
             ("merge", or(&spec.merge, "lww")),
@@ -161,7 +166,7 @@ impl Settings {
             ("strict-regions", json!(options.strict_regions.unwrap_or(false))),
             ("leader-zone", or(placement.leader_zone.as_deref().unwrap_or_default(), placement::OFF)),
             ("leaders", json!(placement.leaders.unwrap_or_default().as_str())),
-            ("replicas", options.zone_replicas.as_ref().map_or(json!(spec.replicas), |counts| json!(counts))),
+            ("replicas", replicas),
             ("read-level", json!(level_text(spec))),
             ("write-ack", or(&spec.write_ack, "quorum")),
             ("write-order", json!(options.write_order.unwrap_or_default().as_str())),
@@ -200,6 +205,7 @@ impl Settings {
             "strict-regions" => self.options.strict_regions == Some(true),
             "eviction" => bound::has_policy(self.bound),
             "schema" => self.options.columnar == Some(true),
+            "replicas" => self.options.default_replicas != Some(true),
             "shards" => false,
             _ => true,
         }

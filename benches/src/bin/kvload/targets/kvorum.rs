@@ -13,9 +13,12 @@ use std::{
     os::unix::fs::OpenOptionsExt as _,
 };
 
-/// Configuration of the AP keyspace `load-ap` with `shards` shards.
+/// Configuration of the AP keyspace `load-ap` with `shards` shards. The Redis protocol cannot name a level, and its
+/// reads are compared with those of a single server, so the keyspace reads at `session`.
 pub fn ap_keyspace_config(shards: u32) -> String {
-    format!("[[keyspaces]]\nname = \"load-ap\"\nmode = \"ap\"\nshard_by = \"hash:{shards}\"\n\n")
+    format!(
+        "[[keyspaces]]\nname = \"load-ap\"\nmode = \"ap\"\nread_level = \"session\"\nshard_by = \"hash:{shards}\"\n\n"
+    )
 }
 
 /// Configuration of the range-sharded keyspace `load-range`, for scans.

@@ -30,19 +30,20 @@ use super::{
 };
 use crate::{
     args::{OutputFormat, RestoreBackup},
-    commands::keyspace::history,
+    commands::{cluster::upgrade::has_older_read_level, keyspace::history},
     exit::{self, Usage, print_stderr},
     output::{Output, escaped},
 };
 use checkpoint::{Checkpoint, RestoreState, SavedKeyspace};
 use choice::{Choice, Request};
 use indicatif::HumanCount;
-use kvorum_api::{Feature, live, proto::KeyspaceDescription};
+use kvorum_api::{Feature, live, proto::KeyspaceDescription, text::plural};
 use kvorum_client::{
     ClientError, FailureKind,
     admin::{KeyspaceOptions, KeyspaceSpec, WriteOrder},
     snapshot::HistoryOptions,
 };
+use prost::Message as _;
 use serde_json::json;
 use std::{collections::BTreeMap, process::ExitCode, time::Duration};
 use target::Target;
@@ -227,6 +228,21 @@ impl<'a> Restore<'a> {
         }
     }
 
+    /// Gives `spec` a replica count that this cluster can hold, and notes a change that was not asked for.
+    fn fit_replicas(&self, backup: &KeyspaceBackup, name: &str, spec: &mut KeyspaceSpec) -> anyhow::Result<()> {
+        let args = self.request.args;
+        let settings = live::BackupSettings::decode(backup.settings.0.clone())?;
+        let count = placement::replicas(args, &settings, self.active_nodes);
+        let gets = count.unwrap_or(placement::default_replicas(self.active_nodes));
+        if args.replicas.is_none() && gets != spec.replicas {
+            let had = plural(spec.replicas as usize, "replica");
+            let until = if count.is_none() && gets == 1 { " until it has three nodes" } else { "" };
+            note(self.output, &format!("keyspace {name} had {had}, and gets {gets} in this cluster{until}"));
+        }
+        spec.replicas = count.unwrap_or(0);
+        Ok(())
+    }
+
     async fn create(&self, backup: &KeyspaceBackup, name: &str) -> anyhow::Result<KeyspaceDescription> {
         let args = self.request.args;
         let Target { backup, mut spec, placement: mut wanted, left_out } = Target::of(backup, args)?;
@@ -234,14 +250,18 @@ impl<'a> Restore<'a> {
             let settings = left_out.join(", ");
             print_stderr(&format!("warning: in its new form, keyspace {name} is restored without its {settings}"));
         }
-        let options = Box::pin(placement::options(self.cluster, &backup, name, args, &mut spec)).await?;
-        let had = spec.replicas;
-        if options.zone_replicas.is_none() {
-            spec.replicas = placement::replicas(args, had, self.active_nodes);
+        let mut options = Box::pin(placement::options(self.cluster, &backup, name, args, &mut spec)).await?;
+        // An older backup gets the defaults that finalizing feature version 7 gives an older keyspace.
+        let is_older = options.default_replicas.take().is_none();
+        if is_older && has_older_read_level(&spec) {
+            "quorum".clone_into(&mut spec.read_level);
+            note(
+                self.output,
+                &format!("keyspace {name} was read at session, and is restored with --read-level quorum"),
+            );
         }
-        if args.replicas.is_none() && spec.replicas < had {
-            let gets = spec.replicas;
-            note(self.output, &format!("keyspace {name} had {had} replicas, and gets {gets} in this cluster"));
+        if options.zone_replicas.is_none() {
+            self.fit_replicas(&backup, name, &mut spec)?;
         }
         if args.without_regions && !wanted.regions.is_empty() {
             wanted.regions.clear();

@@ -11,7 +11,7 @@ use crate::{
 };
 use kvorum_api::{
     Feature,
-    limits::SPLIT_BYTES_MAX,
+    limits::{REPLICAS_DEFAULT, SPLIT_BYTES_MAX},
     live,
     placement::zone_counts,
     proto::{self, KeyspaceDescription, PlacementOptions},
@@ -19,11 +19,25 @@ use kvorum_api::{
 use kvorum_client::{ClientError, FailureKind};
 use prost::Message as _;
 
-/// The replicas of a restored keyspace that `had` this many.
-pub fn replicas(args: &RestoreBackup, had: u32, active_nodes: u32) -> u32 {
+/// The replicas of a keyspace that is restored from `settings`. `None` leaves the count to the cluster, which raises it
+/// as it grows.
+pub fn replicas(args: &RestoreBackup, settings: &live::BackupSettings, active_nodes: u32) -> Option<u32> {
+    if args.replicas.is_some() {
+        return args.replicas;
+    }
+    let had = settings.spec.as_ref().map_or(0, |spec| spec.replicas);
+    // A backup from before feature version 7 cannot tell the default from a choice.
+    let was_default = settings.options.as_ref().and_then(|options| options.default_replicas).unwrap_or(had == 1);
+    if was_default || had >= REPLICAS_DEFAULT && active_nodes < REPLICAS_DEFAULT {
+        return None;
+    }
     // Counts by zone may have had an even sum.
-    let largest_odd = had.min(active_nodes).saturating_sub(1) | 1;
-    args.replicas.unwrap_or(largest_odd)
+    Some(had.min(active_nodes).saturating_sub(1) | 1)
+}
+
+/// The count that the cluster gives a keyspace that leaves it open.
+pub fn default_replicas(active_nodes: u32) -> u32 {
+    if active_nodes < REPLICAS_DEFAULT { 1 } else { REPLICAS_DEFAULT }
 }
 
 /// The options to create the keyspace with, including those for zones that the cluster can honour. Without its counts a
@@ -81,8 +95,8 @@ pub async fn check_regions(
         if regions.is_empty() {
             continue;
         }
-        let spec = proto::BackupSettings::decode(backup.settings.0.clone())?.spec.unwrap_or_default();
-        let needed = replicas(args, spec.replicas, active_nodes);
+        let settings = live::BackupSettings::decode(backup.settings.0.clone())?;
+        let needed = replicas(args, &settings, active_nodes).unwrap_or(default_replicas(active_nodes));
         let mut nodes = cluster.client.admin().nodes().await?;
         nodes.retain(|node| node.state == "active");
         for region in &regions {

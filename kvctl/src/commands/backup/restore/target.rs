@@ -113,7 +113,7 @@ impl Target {
             )));
         }
         let removed = [
-            ("--read-level", self.spec.read_level != "session"),
+            ("--read-level", !matches!(self.spec.read_level.as_str(), "session" | "quorum")),
             ("--write-order", take(&mut self.backup.is_ordered_by_clock)),
             ("--replicas by zone", self.backup.zone_replicas.take().is_some()),
         ];

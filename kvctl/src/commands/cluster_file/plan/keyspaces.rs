@@ -125,7 +125,8 @@ impl FileKeyspace<'_> {
                 continue;
             }
             let difference = Difference { setting: name, from: after[name].clone(), to };
-            let is_by_zone = name == "replicas" && (difference.from.is_string() || difference.to.is_string());
+            let is_by_zone = name == "replicas"
+                && (current.options.zone_replicas.is_some() || wanted.options.zone_replicas.is_some());
             if is_alterable(name) && !is_by_zone {
                 after.insert(name, difference.to.clone());
                 changed.push(setting.clone());
@@ -139,6 +140,12 @@ impl FileKeyspace<'_> {
             let is_new = |setting: &&Setting| setting.name == "schema" && !changed.contains(setting);
             let schema = given.iter().find(is_new).cloned();
             changed.extend(schema);
+        }
+        // The read level may follow a new write level, unless the request repeats it.
+        if changed.iter().any(|setting| setting.name == "write-ack") {
+            let is_kept = |setting: &&Setting| setting.name == "read-level" && !changed.contains(setting);
+            let level = given.iter().find(is_kept).cloned();
+            changed.extend(level);
         }
         self.check_rules(&wanted, &changed, after, plan);
         // Protection has a request of its own.

@@ -205,7 +205,11 @@ pub fn parsed(
         read_only: _,
         zone_replicas,
         strict_regions,
+        default_replicas,
     } = options.unwrap_or_default();
+    if default_replicas == Some(true) {
+        spec.replicas = None;
+    }
     if let Some(text) = zone_replicas.filter(|text| !text.is_empty()) {
         let invalid = |problem: &str| AdminError::Invalid { field: "zone_replicas", problem: problem.to_owned() };
         spec.options.zone_replicas = Some(zone_counts(&text).map_err(invalid)?);
@@ -253,6 +257,7 @@ pub fn options(map: &ClusterMap, KeyspaceRow { options, mode, merge, .. }: &Keys
         read_only: options.convert.is_read_only.then_some(true),
         zone_replicas: Some(options.zones.replicas_text()).filter(|text| !text.is_empty()),
         strict_regions: options.zones.is_resident.then_some(true),
+        default_replicas: options.has_default_replicas.then_some(true),
     }
 }
 

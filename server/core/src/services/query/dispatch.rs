@@ -113,8 +113,11 @@ impl PreparedQuery {
         resolved.set_read_level(scan.level);
         let keyspace = &resolved.keyspace.row;
         check_merge_rule(keyspace.merge)?;
-        // Without a token, `session` would not show what was acknowledged a moment ago.
-        if keyspace.mode == Mode::Ap && keyspace.read_level == ReadLevel::Session && resolved.session.is_none() {
+        // Until finalizing raises the older default, `session` would not show what was acknowledged a moment ago.
+        let may_be_older_default = keyspace.mode == Mode::Ap
+            && keyspace.read_level == ReadLevel::Session
+            && !resolved.table.map.has(Feature::DefaultReplicas);
+        if may_be_older_default && resolved.session.is_none() {
             scan.level.get_or_insert(ReadLevel::Quorum);
         }
         let level = validate::read_level(scan.level, keyspace)?;
