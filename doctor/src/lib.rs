@@ -35,6 +35,9 @@ const CONSUMER_LAG_MS_MAX: u64 = 5 * 60_000;
 const REPLICAS_SAFE: u32 = 3;
 /// Of the final name, within the temporary name of a restore.
 const RESTORE_NAME_BYTES_MAX: usize = 40;
+const SECOND_CLUSTER_FIX: &str = "if the other cluster is given up, stop its nodes; if this node was its member, stop it, \
+                                  move its data directory away, and start it with --join and that cluster's key";
+
 /// More keyspaces with one replica share a finding.
 const SINGLE_REPLICA_FINDINGS_MAX: usize = 8;
 
@@ -318,6 +321,7 @@ impl Findings {
                 }
                 "cut_off" => ("node_unready", "start the other nodes, or check the network to their peer ports".into()),
                 "repairing" => ("repair", "start any node that is down, and wait: `kvctl repair status`".to_owned()),
+                "contested" => ("second_cluster", SECOND_CLUSTER_FIX.to_owned()),
                 // The checks of the shards report what holds them up.
                 "held_up" => continue,
                 _ => ("node_unready", details.clone()),
@@ -534,7 +538,10 @@ impl Findings {
     fn replicas(&mut self, sample: &ClusterSample) {
         let first = match nodes_missing(sample, REPLICAS_SAFE) {
             0 => String::new(),
-            missing => format!("add {} (`kvctl node add`), then ", plural(missing, "node")),
+            missing => format!(
+                "add {} (`kvctl node add`); a count that was not chosen then rises by itself, and another with ",
+                plural(missing, "node")
+            ),
         };
         let fix = |name: &str| format!("{first}`kvctl keyspace alter {name} --replicas {REPLICAS_SAFE}`");
         let single = keyspaces_in_use(sample).filter(|keyspace| keyspace.replicas == 1);

@@ -49,7 +49,7 @@ struct Arguments {
     /// terminal. Ctrl-C removes everything.
     #[arg(long, conflicts_with_all = [
         "config", "data_dir", "listen_client", "listen_peer", "listen_admin", "listen_http", "listen_redis", "peers",
-        "join", "cluster_key", "admin_token", "print_config", "demo_node",
+        "join", "new_cluster", "cluster_key", "admin_token", "print_config", "demo_node",
     ])]
     demo: bool,
 
@@ -103,6 +103,11 @@ struct Arguments {
     /// joined.
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = peer_address)]
     join: Vec<String>,
+
+    /// With an empty data directory, found a cluster also beyond loopback without a cluster key, or while nodes without
+    /// a majority dial this address. Pass it once: a node that has lost its disk must not found another.
+    #[arg(long, conflicts_with = "join")]
+    new_cluster: bool,
 
     /// The cluster key file (overrides cluster.key_file).
     #[arg(long, value_name = "FILE")]
@@ -235,7 +240,11 @@ fn serve(arguments: Arguments, mut config: Config, logger: &Logger) -> Result<()
     // outside the checkout lacks `tokio_unstable` and batches less.
     #[cfg(tokio_unstable)]
     runtime.disable_lifo_slot();
-    let options = Options { join: arguments.join.clone(), cluster_key: arguments.cluster_key.clone() };
+    let options = Options {
+        join: arguments.join.clone(),
+        new_cluster: arguments.new_cluster,
+        cluster_key: arguments.cluster_key.clone(),
+    };
     runtime.build().map_err(Fatal::of)?.block_on(async {
         tokio::select! {
             biased;

@@ -12,12 +12,14 @@
 //! stopped.
 
 mod allocator;
+mod claims;
 mod listen;
 pub mod reload;
 mod server;
 pub mod startup;
 pub mod supervised;
 
+use claims::Claims;
 use futures::FutureExt as _;
 use kvorum_consensus::Clock;
 use kvorum_server_core::{
@@ -26,6 +28,7 @@ use kvorum_server_core::{
     config::Config,
     datadir::{
         disk_monitor::DiskMonitor,
+        displaced,
         identity::{DataDirectory, Identity},
     },
     observability::otlp,
@@ -47,7 +50,7 @@ use std::{
 };
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
-    sync::Semaphore,
+    sync::{Semaphore, watch},
     time::timeout,
 };
 use tonic_health::{ServingStatus, server::HealthReporter};
@@ -66,6 +69,9 @@ pub async fn run(
     let mut interrupt = signal(SignalKind::interrupt()).map_err(Fatal::of)?;
     let sinks = Sinks::open(&config.sinks, &config.node.data).map_err(Fatal::of)?;
     let directory = DataDirectory::open(&config.node.data).map_err(Fatal::of)?;
+    if let Some(why) = displaced::reason(directory.path()) {
+        return Err(Fatal::of(why));
+    }
     let listeners = Listeners::bind(&config).await.map_err(Fatal::of)?;
     let gossip_port = listen::bind_gossip(config.node.listen_peer).await.map_err(Fatal::of)?;
     let clock = wall_clock(config.fault.clock_offset_ms);
@@ -102,7 +108,8 @@ pub async fn run(
         client_slots: Arc::new(Semaphore::new(OpenFiles::of_process().clients_total)),
     };
     ports.tasks.spawn(listen::serve_clients(listeners.client, with.clone(), health.clone()));
-    let discovery = DiscoveryService::of_member(&config, &identity, with.context.frontend.node.clone());
+    let (claim_sender, received_claims) = watch::channel(None);
+    let discovery = DiscoveryService::of_member(&config, &identity, with.context.frontend.node.clone(), claim_sender);
     ports.tasks.spawn(listen::serve_peers(listeners.peer, with.clone(), discovery, server.join_handler.clone()));
     let for_adapters = ListenerContext { stop: adapter_ports.stop.subscribe(), ..with.clone() };
     if let Some(listener) = listeners.redis {
@@ -114,6 +121,10 @@ pub async fn run(
     ports.tasks.spawn(listen::serve_admin(listeners.admin, with));
 
     let supervision = supervised::serve(control, server.context(), tls.peer.clone());
+    let claims = Claims { context: server.context(), identity, tls: tls.peer.clone() };
+    if let Some(what) = claims.context.readiness.unfinished_replacement() {
+        tracing::warn!(%what, "this node has taken the address of a lost member");
+    }
 
     // Signals take priority: a requested stop is graceful even if the node has also failed.
     let failure = tokio::select! {
@@ -123,6 +134,7 @@ pub async fn run(
         Some(result) = adapter_ports.tasks.join_next() => Some(listener_exit_reason(result)),
         why = reload::follow_credentials(key_file, tls, hangups) => Some(why),
         why = supervision => Some(why),
+        why = claims.run(received_claims) => Some(why),
         why = server.monitor(&health, &recorder) => Some(why),
     };
     if let Some(why) = failure {

@@ -2,6 +2,7 @@
 
 pub(crate) mod atomic_file;
 pub mod disk_monitor;
+pub mod displaced;
 mod encryption;
 pub mod identity;
 mod keyring;

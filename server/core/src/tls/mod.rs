@@ -12,6 +12,7 @@
 mod client;
 mod credentials;
 mod derived;
+mod dial;
 mod expiry;
 mod files;
 mod handshake;
@@ -19,6 +20,7 @@ mod peer;
 mod sessions;
 
 pub use client::{ClientCertificate, ClientConnection, ClientTls, TlsIdentity, accept_adapter, accept_client};
+pub use dial::{Dial, DialKind};
 pub use expiry::{Expiry, ExpiryWarnings};
 pub use files::{TlsError, now_s};
 pub use peer::{ConnectError, PeerIdentity, PeerInfo, PeerTls, Protocol};

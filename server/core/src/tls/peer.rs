@@ -6,7 +6,7 @@
 //! **Invariant.** A connection is admitted and registered under one lock, so a later change cannot miss it.
 
 use super::{
-    Expiry,
+    Dial, DialKind, Expiry,
     credentials::{Credentials, Source},
     files::TlsError,
     handshake::{self, Buffered, TLS_FIRST_BYTE, refusal},
@@ -30,6 +30,8 @@ use std::{io, net::SocketAddr, sync::Arc};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite},
     net::TcpStream,
+    sync::watch,
+    time::Instant,
 };
 use tokio_rustls::{Connect, StartHandshake, TlsConnector, client::TlsStream};
 
@@ -108,6 +110,7 @@ struct Inner {
     node: Option<NodeId>,
     is_insecure: bool,
     warnings: Throttle,
+    foreign_dials: watch::Sender<Option<Dial>>,
     state: Mutex<State>,
 }
 
@@ -139,12 +142,38 @@ impl PeerTls {
         let credentials = Arc::new(Credentials::new(Source::read(files.as_ref(), &keys)?, node)?);
         let state =
             Mutex::new(State { credentials, map: Arc::default(), sessions: Sessions::new(), is_isolated: false });
-        Ok(PeerTls(Arc::new(Inner { files, keys, node, is_insecure, warnings: Throttle::default(), state })))
+        Ok(PeerTls(Arc::new(Inner {
+            files,
+            keys,
+            node,
+            is_insecure,
+            warnings: Throttle::default(),
+            foreign_dials: watch::Sender::new(None),
+            state,
+        })))
     }
 
     #[must_use]
     pub fn keys(&self) -> &ClusterKeys {
         &self.0.keys
+    }
+
+    /// Follows the dials that cannot be meant for this node: all while it has no id, and then those with another key.
+    #[must_use]
+    pub fn foreign_dials(&self) -> watch::Receiver<Option<Dial>> {
+        self.0.foreign_dials.subscribe()
+    }
+
+    fn note_foreign_dial(&self, kind: Option<DialKind>, remote: SocketAddr) {
+        let Some(kind) = kind else { return };
+        let dial = Dial { kind, from: remote.ip(), at: Instant::now() };
+        self.0.foreign_dials.send_if_modified(|latest| {
+            let is_newer = latest.is_none_or(|earlier| dial.replaces(&earlier));
+            if is_newer {
+                *latest = Some(dial);
+            }
+            is_newer
+        });
     }
 
     /// The cluster map by which connections are admitted.
@@ -225,7 +254,15 @@ impl PeerTls {
 
     pub(super) async fn accept_tls(&self, start: StartHandshake<Buffered>) -> io::Result<Connection<PeerInfo>> {
         let remote = start.io.get_ref().peer_addr()?;
-        let stream = handshake::finish(start, self.credentials().server.clone()).await?;
+        let dial = DialKind::of(&start.client_hello());
+        if self.0.node.is_none() {
+            self.note_foreign_dial(dial, remote);
+        }
+        let stream = handshake::finish(start, self.credentials().server.clone()).await.inspect_err(|error| {
+            if error.kind() == io::ErrorKind::PermissionDenied {
+                self.note_foreign_dial(dial, remote);
+            }
+        })?;
         let session = stream.get_ref().1;
         let is_lane = session.alpn_protocol() == Some(Protocol::Lane.alpn());
         let protocol = if is_lane { Protocol::Lane } else { Protocol::Grpc };
@@ -263,6 +300,24 @@ impl PeerTls {
         let remote = socket.peer_addr()?;
         socket.set_nodelay(true)?;
         self.connect_to(socket, remote, Protocol::Grpc, true).await
+    }
+
+    /// As [`PeerTls::connect_to_any`], for a claim, which even an end with another key can recognise.
+    ///
+    /// # Errors
+    /// The connection failed, or one end refused the other.
+    pub async fn connect_to_claim(
+        &self,
+        socket: TcpStream,
+        kind: DialKind,
+    ) -> Result<Connection<PeerInfo>, ConnectError> {
+        let remote = socket.peer_addr()?;
+        socket.set_nodelay(true)?;
+        let connecting = TlsConnector::from(self.credentials().client.clone())
+            .with_alpn(vec![Protocol::Grpc.alpn().to_vec(), kind.alpn().to_vec()])
+            .connect(remote.ip().into(), socket);
+        let stream = connecting.await.map_err(|error| self.explain(error))?;
+        self.finish_tls(stream, remote, Protocol::Grpc, true).await
     }
 
     /// How the embedded client reaches the client ports of other nodes, as a node.

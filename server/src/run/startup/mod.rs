@@ -9,7 +9,7 @@
 //!   identity (start count incremented) · cluster keys · certificates · map
 //! ```
 //!
-//! With `cluster.peers`, `discovery` runs first and chooses between these paths.
+//! `discovery` runs first. It chooses between these paths by `cluster.peers`, and by what an empty node hears.
 //!
 //! **Invariant.** A failed start persists nothing that would block a retry with corrected settings.
 
@@ -60,6 +60,8 @@ impl Fatal {
 pub struct Options {
     /// Peer addresses from `--join`; empty if the node is not joining.
     pub join: Vec<String>,
+    /// Whether `--new-cluster` was given.
+    pub new_cluster: bool,
     /// Path of the cluster key file.
     pub cluster_key: Option<PathBuf>,
 }

@@ -35,6 +35,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(3);
 /// A disk that takes longer for one sync hangs. Load does not cause that.
 const SYNC_TIME_MAX: Duration = Duration::from_secs(10);
 
+/// Another cluster repeats its claim on this node's address sooner than this.
+const CONTEST_SHOWN_FOR: Duration = Duration::from_secs(10);
+
 const COMPARING: &str = "catching_up: comparing its replicas with the other nodes'";
 const DRAINING: &str = "draining: the process is stopping";
 
@@ -69,6 +72,8 @@ pub struct Readiness {
     /// The result of the last check. Subscribers are notified only when the answer changes between yes and no.
     latest: watch::Sender<Reasons>,
     is_stopping: AtomicBool,
+    /// The last claim of another cluster on this node's address, and when it came.
+    contest: Mutex<Option<(String, Instant)>>,
 }
 
 struct CatchUpState {
@@ -90,6 +95,7 @@ impl Readiness {
             journal,
             tls,
             is_stopping: AtomicBool::new(false),
+            contest: Mutex::new(None),
             latest: watch::Sender::new(Reasons::for_all(lags.clone())),
             state: Mutex::new(CatchUpState { lags, is_first: true, was_disk_full: false, last_tick: Instant::now() }),
         })
@@ -158,6 +164,20 @@ impl Readiness {
         Some(format!(
             "replacing: node {old} had this address, and its replicas are lost: run `kvctl node forget {old}`"
         ))
+    }
+
+    /// Notes that another cluster claims this node's address. The node stays ready, since that one may be stale.
+    pub fn report_contest(&self, what: String) {
+        if self.contest().is_none() {
+            tracing::warn!(%what, "another cluster claims this node's address: see `kvctl doctor`");
+        }
+        *self.contest.lock() = Some((what, Instant::now()));
+    }
+
+    /// What another cluster claims at present.
+    #[must_use]
+    pub fn contest(&self) -> Option<String> {
+        self.contest.lock().clone().filter(|(_, at)| at.elapsed() < CONTEST_SHOWN_FOR).map(|(what, _)| what)
     }
 
     /// What keeps the node from serving any keyspace.

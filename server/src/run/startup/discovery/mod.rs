@@ -1,20 +1,24 @@
 //! Discovery: turns the list `cluster.peers` into the ids and addresses that the rest of startup needs.
 //!
 //! ```text
-//!   no id yet ─▶ probe every listed node ─┬─ one runs a cluster ────────▶ join it, with a new id
-//!                      ▲                  ├─ all answer, without one ───▶ initial member, by position in the list
+//!   no id yet ─▶ probe every listed node ─┬─ one runs a cluster, or a claim comes ──▶ join it, with a new id
+//!                      ▲                  ├─ all answer, and no cluster is heard ───▶ initial member, by position
 //!                      └───── wait ───────┘
 //!   a member ──▶ keeps its id and its name; the list only helps to find the others
 //! ```
 //!
-//! A node finds its own name in the list by answering its own probe.
+//! A node finds its own name in the list by answering its own probe. One without a list only listens (`unlisted`).
 //!
 //! **Invariant.** An empty data directory never gets an id that another directory has had.
 
+mod claim;
 mod decision;
+mod listening;
 mod probe;
+mod unlisted;
 
-pub use probe::DiscoveryService;
+pub use claim::Claim;
+pub use probe::{DiscoveryService, send_claim};
 
 use super::{Fatal, Options, random_number, without_wildcard};
 use decision::{Decision, decide, own_entry, with_port};
@@ -31,12 +35,20 @@ use kvorum_server_core::{
         identity::{DataDirectory, DirectoryState},
         map_file::MapFile,
     },
-    peer::{join::JoinRequest, join_client},
+    peer::{
+        join::JoinRequest,
+        join_client::{self, JoinError},
+    },
     tls::PeerTls,
 };
 use kvorum_storage::cp_shard::FEATURE_VERSION;
+use listening::Listener;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
-use tokio::{net::TcpListener, time::sleep};
+use tokio::{
+    net::TcpListener,
+    sync::watch,
+    time::{Instant, sleep, sleep_until},
+};
 
 /// The delays between rounds of probes.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
@@ -44,8 +56,8 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_
 /// How long a join is tried before the nodes are probed again.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Completes the settings as if `[[cluster.nodes]]` or `--join` had been given. Without `cluster.peers` they stay as
-/// they are. A node without an id waits for the listed nodes without a time limit, and logs why.
+/// Completes the settings as if `[[cluster.nodes]]` or `--join` had been given. A node without an id waits for the
+/// listed nodes, or for a cluster that has its address, without a time limit, and logs why.
 ///
 /// # Errors
 /// A one-line message that states what to correct.
@@ -56,10 +68,18 @@ pub async fn complete(
     listener: &TcpListener,
     clock: &Clock,
 ) -> Result<(Config, Options), Fatal> {
-    if config.peers.is_empty() {
-        return Ok((config, options));
+    let state = directory.state().map_err(Fatal::of)?;
+    let is_member = matches!(state, DirectoryState::Member { .. });
+    if is_member && options.new_cluster {
+        tracing::warn!("--new-cluster has no effect on a member: leave it out, so that a lost disk founds no cluster");
     }
-    if let DirectoryState::Member { cluster, node, initial_member_count } = directory.state().map_err(Fatal::of)? {
+    if config.peers.is_empty() {
+        if is_member || !options.join.is_empty() {
+            return Ok((config, options));
+        }
+        return Box::pin(unlisted::complete(config, options, directory, listener, clock)).await;
+    }
+    if let DirectoryState::Member { cluster, node, initial_member_count } = state {
         match MapFile::new(directory.path(), cluster).load() {
             Some(map) => resume(&mut config, directory, &map, node)?,
             None if initial_member_count > 0 => assume_members(&mut config, node),
@@ -70,24 +90,29 @@ pub async fn complete(
         }
         return Ok((config, options));
     }
-    let tls = probe_tls(&config, &options)?;
+    let tls = discovery_tls(&config, listed_keys(&config, &options)?)?;
     let number = directory.directory_number(random_number()?, clock.now_ms()).map_err(Fatal::of)?;
     let own = probe::own_reply(&config, number);
+    let (claims, received) = watch::channel(None);
+    let listening = Listener::new(&config, options.new_cluster, received, tls.foreign_dials());
     tokio::select! {
         biased;
-        error = Box::pin(probe::serve(listener, tls.clone(), own.clone())) => Err(error),
-        settings = Box::pin(discover(config, options, directory, number, &own, &tls)) => settings,
+        error = Box::pin(probe::serve(listener, tls.clone(), own.clone(), claims)) => Err(error),
+        settings = Box::pin(discover(config, options, directory, number, &own, &tls, &listening)) => settings,
     }
 }
 
-fn probe_tls(config: &Config, options: &Options) -> Result<PeerTls, Fatal> {
+fn listed_keys(config: &Config, options: &Options) -> Result<ClusterKeys, Fatal> {
     let file = options.key_file(config).ok_or_else(|| {
         Fatal::of(
             "cluster.peers needs cluster.key_file (or --cluster-key FILE), the same on all nodes: create it with `kvd \
              --new-cluster-key FILE`",
         )
     })?;
-    let keys = ClusterKeys::read(file).map_err(Fatal::of)?;
+    ClusterKeys::read(file).map_err(Fatal::of)
+}
+
+fn discovery_tls(config: &Config, keys: ClusterKeys) -> Result<PeerTls, Fatal> {
     let tls = PeerTls::new(config.tls.peer.clone(), keys, None, false).map_err(Fatal::of)?;
     // At this feature version neither end falls back to plaintext.
     tls.set_map(Arc::new(ClusterMap { feature_version: ClusterVersion(FEATURE_VERSION), ..ClusterMap::default() }));
@@ -102,6 +127,7 @@ async fn discover(
     number: u128,
     own: &ProbeReply,
     tls: &PeerTls,
+    listener: &Listener,
 ) -> Result<(Config, Options), Fatal> {
     let mut backoff = BACKOFF;
     let mut logged = String::new();
@@ -109,7 +135,7 @@ async fn discover(
         let probes = join_all(own.peers.iter().map(|peer| probe::send(peer, tls))).await;
         let name = own_entry(own, &probes).map(|probe| probe.peer.clone());
         let is_listed = name.is_some();
-        let why = match decide(own, &probes, config.cluster) {
+        let why = match decide(own, &probes, config.cluster, listener.heard()) {
             Decision::Bootstrap { cluster, node, members } => {
                 let ids = members.iter().map(|member| member.id).collect();
                 directory.record_initial_member(cluster, node, ids).map_err(Fatal::of)?;
@@ -122,19 +148,20 @@ async fn discover(
             Decision::Join(members) => {
                 let mut joining = config.clone();
                 advertise(&mut joining, name);
-                let (client, peer) = super::addresses(&joining);
-                let zone = joining.node.zone.clone();
-                let request = JoinRequest { directory: number, client, peer, zone };
-                // A refusal is retried too: the address of a wiped node is free once the cluster considers it down.
-                match join_client::request_join(&members, &request, tls, JOIN_TIMEOUT).await {
-                    Ok(_) => {
+                match try_join(&joining, number, &members, tls).await {
+                    Ok(()) => {
                         options.join = members;
                         return Ok((joining, options));
                     }
-                    Err(error) => error.to_string(),
+                    Err(why) => why,
                 }
             }
             Decision::Wait(why) => why,
+            Decision::Listen => {
+                // Another listed node may have listened long enough before that.
+                sleep_until(listener.complete_at.min(Instant::now() + backoff.next_delay())).await;
+                continue;
+            }
         };
         if why != logged {
             let listen_peer = config.node.listen_peer;
@@ -142,6 +169,21 @@ async fn discover(
             logged = why;
         }
         sleep(backoff.next_delay()).await;
+    }
+}
+
+/// Asks `members` for an id. The caller also repeats a refusal, because the address of a wiped node is free once the
+/// cluster considers it down.
+async fn try_join(config: &Config, directory: u128, members: &[String], tls: &PeerTls) -> Result<(), String> {
+    let (client, peer) = super::addresses(config);
+    let request = JoinRequest { directory, client, peer, zone: config.node.zone.clone() };
+    match join_client::request_join(members, &request, tls, JOIN_TIMEOUT).await {
+        Ok(_) => Ok(()),
+        Err(error @ JoinError::Refused { .. }) => Err(error.to_string()),
+        Err(error @ JoinError::TimedOut { .. }) => Err(format!(
+            "{error}. If that cluster has lost its majority, see `kvctl recover plan`; if it is given up, stop its \
+             nodes, and restart this one"
+        )),
     }
 }
 

@@ -1,8 +1,12 @@
-//! Both ends of `kv.v1.Discovery`, by which a node without an id asks another about its cluster.
+//! Both ends of `kv.v1.Discovery`, by which a node without an id asks another about its cluster, and a
+//! member claims the address of a lost one.
 //!
 //! **Invariant.** Probes are sent and answered only over mutual TLS, whatever `node.insecure` allows.
 
-use super::decision::Probe;
+use super::{
+    claim::{self, Claim},
+    decision::Probe,
+};
 use crate::run::startup::Fatal;
 use anyhow::{Context as _, anyhow, ensure};
 use bytes::Bytes;
@@ -23,6 +27,7 @@ use kvorum_server_core::{
 use std::{io, os::fd::AsFd as _, sync::Arc, time::Duration};
 use tokio::{
     net::{TcpListener, TcpStream, lookup_host},
+    sync::watch,
     time::timeout,
 };
 use tonic::{
@@ -37,14 +42,25 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(8);
 pub struct DiscoveryService {
     reply: ProbeReply,
     node: Option<Arc<Node>>,
+    /// Receives the claims that come with probes.
+    claims: watch::Sender<Option<Claim>>,
 }
 
 impl DiscoveryService {
     /// The service of a node that has an id.
     #[must_use]
-    pub fn of_member(config: &Config, identity: &Identity, node: Arc<Node>) -> Self {
+    pub fn of_member(
+        config: &Config,
+        identity: &Identity,
+        node: Arc<Node>,
+        claims: watch::Sender<Option<Claim>>,
+    ) -> Self {
         let cluster = Bytes::copy_from_slice(&identity.cluster.0);
-        DiscoveryService { reply: ProbeReply { cluster, ..own_reply(config, identity.directory) }, node: Some(node) }
+        DiscoveryService {
+            reply: ProbeReply { cluster, ..own_reply(config, identity.directory) },
+            node: Some(node),
+            claims,
+        }
     }
 }
 
@@ -53,6 +69,9 @@ impl Discovery for DiscoveryService {
     async fn probe(&self, request: Request<ProbeRequest>) -> Result<Response<ProbeReply>, Status> {
         if request.extensions().get::<PeerInfo>().is_none_or(|info| info.identity == PeerIdentity::Plaintext) {
             return Err(Status::unauthenticated("discovery requires TLS"));
+        }
+        if let Some(claim) = request.metadata().get(claim::HEADER).and_then(|text| Claim::decode(text.to_str().ok()?)) {
+            self.claims.send_replace(Some(claim));
         }
         let is_bootstrapped = self.node.as_ref().is_some_and(|node| node.map().is_bootstrapped());
         Ok(Response::new(ProbeReply { is_bootstrapped, ..self.reply.clone() }))
@@ -72,7 +91,12 @@ pub(super) fn own_reply(config: &Config, directory: u128) -> ProbeReply {
 }
 
 /// Answers probes on the peer port until it is dropped, which leaves the port open. Returns only on failure.
-pub(super) async fn serve(listener: &TcpListener, tls: PeerTls, reply: ProbeReply) -> Fatal {
+pub(super) async fn serve(
+    listener: &TcpListener,
+    tls: PeerTls,
+    reply: ProbeReply,
+    claims: watch::Sender<Option<Claim>>,
+) -> Fatal {
     let duplicate = listener.as_fd().try_clone_to_owned().and_then(|socket| TcpListener::from_std(socket.into()));
     let acceptor = match duplicate {
         Ok(listener) => Acceptor::new(listener, "peer", OpenFiles::of_process().peers, HTTP2_PREFACE_BYTES),
@@ -80,7 +104,7 @@ pub(super) async fn serve(listener: &TcpListener, tls: PeerTls, reply: ProbeRepl
     };
     let connections = acceptor.handshakes(move |socket| tls.clone().accept(socket));
     let incoming = connections.filter(|it| ready(it.info.protocol == Protocol::Grpc)).map(io::Result::Ok);
-    let service = DiscoveryServer::new(DiscoveryService { reply, node: None });
+    let service = DiscoveryServer::new(DiscoveryService { reply, node: None, claims });
     let outcome = Server::builder().serve_with_incoming(service, incoming).await;
     Fatal::of(format!("the peer listener has stopped: {outcome:?}"))
 }
@@ -103,4 +127,17 @@ async fn request(peer: &str, tls: &PeerTls) -> anyhow::Result<ProbeReply> {
     })?;
     ensure!(reply.get_ref().directory.len() == 16, "its response has no directory number");
     Ok(reply.into_inner())
+}
+
+/// Sends a claim over `socket`, a new connection to `peer`. The caller sets the time limit.
+///
+/// # Errors
+/// The other end has another key, or is no node.
+pub async fn send_claim(peer: &str, socket: TcpStream, tls: &PeerTls, claim: &Claim) -> anyhow::Result<()> {
+    let endpoint = Endpoint::from_shared(format!("http://{peer}"))?;
+    let channel = tls.connect_to_claim(socket, claim.dial_kind()).await?.into_channel(endpoint).await?;
+    let mut request = Request::new(ProbeRequest {});
+    request.metadata_mut().insert(claim::HEADER, claim.encode().parse()?);
+    DiscoveryClient::new(channel).probe(request).await?;
+    Ok(())
 }

@@ -52,6 +52,9 @@ pub async fn sample(context: &ServerContext, details: bool) -> proto::NodeSample
         let replicas = text::plural(repairing, "AP replica");
         status.degraded.push(format!("repairing: after a crash, {replicas} cannot take writes until repaired"));
     }
+    if let Some(what) = context.readiness.contest() {
+        status.degraded.push(format!("contested: {what}"));
+    }
     proto::NodeSample {
         status: Some(status),
         unready: context.unready_reasons(&node.status()),
