@@ -1,7 +1,7 @@
 # `./dev compat`: the checks of the two compatibility promises that need the releases built. Sourced by ./dev.
 
 # Oldest first.
-readonly RELEASES=(6dbf6f1 b1764067 79f1e03a) SEMVER_CHECKS_VERSION=0.51.0
+readonly RELEASES=(6dbf6f1 b1764067 79f1e03a 91a38849) SEMVER_CHECKS_VERSION=0.51.0
 
 compat() {
   local parts=("$@") part release

@@ -34,13 +34,15 @@ use std::{
 const FIRST: &str = "6dbf6f1";
 pub(crate) const SECOND: &str = "b1764067";
 pub(crate) const THIRD: &str = "79f1e03a";
+pub(crate) const FOURTH: &str = "91a38849";
+/// The releases whose interfaces are recorded too.
 const RELEASES: [&str; 3] = [FIRST, SECOND, THIRD];
 
 fn released(release: &str, extension: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/released/{release}.{extension}"))
 }
 
-fn released_text(release: &str, extension: &str) -> String {
+pub(crate) fn released_text(release: &str, extension: &str) -> String {
     fs::read_to_string(released(release, extension)).unwrap()
 }
 
@@ -237,13 +239,15 @@ pub(crate) fn start_on_released_data(release: &str) -> Cluster {
     let storage_key = cluster.root().join("storage.key");
     for node in &cluster.nodes {
         fs::rename(cluster.root().join(format!("data{}", node.id)), node.data()).unwrap();
-        let is_encrypted = node.id == 2 && storage_key.exists();
+        // The text continues the section `[node]`.
+        let zone = if release == FOURTH { format!("zone = \"z{}\"\n", node.id) } else { String::new() };
+        let is_encrypted = node.data().join("keyring").exists();
         let mut extra =
             if is_encrypted { format!("[encryption]\nkey_file = {storage_key:?}\n") } else { String::new() };
-        if release == THIRD {
+        if [THIRD, FOURTH].contains(&release) {
             extra.push_str("[redis]\ndatabases = [\"jobs\", \"cache\"]\n");
         }
-        node.configure(&cluster.configuration(&extra).replace(CLUSTER, id.trim()));
+        node.configure(&(zone + &cluster.configuration(&extra).replace(CLUSTER, id.trim())));
     }
     cluster.nodes.iter_mut().for_each(Kvd::start);
     cluster
@@ -260,7 +264,7 @@ pub(crate) async fn read_with(cluster: &Cluster, arguments: &[&str]) -> Run {
     wait_until(&arguments.join(" "), succeeded).await
 }
 
-async fn read(cluster: &Cluster, command: &str) -> Run {
+pub(crate) async fn read(cluster: &Cluster, command: &str) -> Run {
     read_with(cluster, &command.split(' ').collect::<Vec<_>>()).await
 }
 
@@ -269,7 +273,7 @@ async fn leaders_of(cluster: &Cluster, keyspace: &str) -> Value {
     described["placement"]["leaders"].clone()
 }
 
-fn sorted(run: Run) -> String {
+pub(crate) fn sorted(run: Run) -> String {
     let mut lines: Vec<&str> = run.out.split_inclusive('\n').collect();
     lines.sort_unstable();
     lines.concat()
