@@ -116,6 +116,14 @@ fn repair_that_meets_a_second_fault_loses_nothing() {
 }
 
 #[test]
+fn default_levels_show_acknowledged_writes_in_every_protocol() {
+    let Some(_kvd) = kvd() else { return };
+    let home = tempfile::tempdir().unwrap();
+    let output = jepsen(home.path(), &["run", "default-levels", "--seed", "1", "--seconds", "8", "--out", "run"]);
+    assert_eq!(output.status.code(), Some(0), "{}\n{}", text(&output.stdout), text(&output.stderr));
+}
+
+#[test]
 fn watches_caches_and_aggregates_hold_under_kills_pauses_and_partitions() {
     let Some(_kvd) = kvd() else { return };
     let home = tempfile::tempdir().unwrap();

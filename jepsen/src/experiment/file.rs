@@ -21,6 +21,8 @@ pub struct File {
     #[serde(default)]
     pub joiners: u64,
     #[serde(default)]
+    pub grown: bool,
+    #[serde(default)]
     pub zones: Vec<String>,
     pub zone_delay: Option<String>,
     pub seconds: u64,

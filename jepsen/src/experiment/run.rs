@@ -271,6 +271,7 @@ fn events(experiment: &Experiment, seed: u64) -> Vec<Event> {
 
 fn features(Request { experiment, seed, is_secure, .. }: &Request) -> Features {
     Features {
+        is_grown: experiment.is_grown,
         has_leases: experiment.has_leases,
         // With the default alone, few transactions and queries would span the leaders of several nodes.
         has_spread_leaders: !seed.is_multiple_of(2),

@@ -82,6 +82,8 @@ pub struct Experiment {
     pub nodes: u64,
     /// Number of machines that can join later.
     pub joiners: u64,
+    /// Whether the first node founds the cluster alone, and the other initial ones join it.
+    pub is_grown: bool,
     /// The zone of each machine; empty if they have none.
     pub zones: Vec<String>,
     /// Added to every message between zones.
@@ -137,6 +139,7 @@ impl Experiment {
             about: file.about.split_whitespace().collect::<Vec<_>>().join(" "),
             nodes: 0,
             joiners: file.joiners,
+            is_grown: file.grown,
             zones: file.zones,
             zone_delay: duration("zone_delay", file.zone_delay.as_deref().unwrap_or("0s"))?,
             length: Duration::ZERO,
@@ -300,6 +303,15 @@ impl Experiment {
     fn check_fault(&self, plan: &FaultPlan) -> Result<()> {
         if ["join", "replace", "grow-and-drain"].contains(&plan.kind.name) && self.joiners == 0 {
             bail!("{} needs spare machines: write joiners: 1 or 2", plan.name());
+        }
+        if plan.kind.name == "empty" {
+            if !self.is_grown {
+                bail!("empty needs nodes without fixed ids: write grown: true");
+            }
+            let names_ids = self.faults.iter().any(|fault| ["drain", "move"].contains(&fault.plan.kind.name));
+            if self.joiners > 0 || names_ids || self.may_overlap {
+                bail!("empty gives a node a new id, and waits for that: remove joiners, overlap, drain and move");
+            }
         }
         if plan.kind.name == "convert" && self.may_overlap {
             bail!(

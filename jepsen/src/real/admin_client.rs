@@ -196,8 +196,9 @@ pub async fn check_lost_nodes_removed(cluster: &Cluster, time_limit: Duration) -
 /// Names a machine that is not listed yet.
 pub async fn check_all_joined(cluster: &Cluster, time_limit: Duration) -> Result<(), AdminFailure> {
     let listed = listed(cluster, time_limit).await?;
-    match cluster.members().into_iter().find(|member| listed.iter().all(|node| node.id != *member)) {
-        Some(node) => Err(AdminFailure::NotJoined(node)),
+    let mut members = cluster.nodes.iter().filter(|node| node.member_state() == MemberState::Member);
+    match members.find(|member| listed.iter().all(|node| node.id != member.id)) {
+        Some(member) => Err(AdminFailure::NotJoined(member.number)),
         None => Ok(()),
     }
 }

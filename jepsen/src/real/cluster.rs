@@ -65,6 +65,8 @@ pub const LIKES: &str = "likes";
 /// What a cluster has switched on.
 #[derive(Clone, Debug, Default)]
 pub struct Features {
+    /// Whether the first node founds the cluster alone, and the other initial ones join it.
+    pub is_grown: bool,
     pub has_leases: bool,
     /// Whether keyspaces have `--leaders spread` instead of the default.
     pub has_spread_leaders: bool,
@@ -138,11 +140,14 @@ impl Cluster {
             node.settings = features.settings.iter().filter(|setting| setting.node == node.number).cloned().collect();
         }
         let leaders = if features.has_spread_leaders { spread_setting(&kvd, directory.path())? } else { "" };
-        let (initial_config, join_config) =
-            configurations(&nodes[..initial_members as usize], &key, &features, leaders);
-        let seeds: Vec<SocketAddr> = nodes[..initial_members as usize].iter().map(|node| node.addresses.peer).collect();
-        for node in nodes[initial_members as usize..].iter_mut() {
+        let founders = if features.is_grown { 1 } else { initial_members as usize };
+        let (initial_config, join_config) = configurations(&nodes[..founders], &key, &features, leaders);
+        let seeds: Vec<SocketAddr> = nodes[..founders].iter().map(|node| node.addresses.peer).collect();
+        for node in nodes[founders..].iter_mut() {
             node.join_via(seeds.clone());
+        }
+        if features.is_grown {
+            nodes[0].found_alone();
         }
         let secure = features.is_secure.then(|| Secure::create(directory.path(), &nodes)).transpose()?;
         let mut webhook = None;
@@ -181,11 +186,19 @@ impl Cluster {
             cluster.launch(number)?;
         }
         for number in 1..=initial_members {
+            // In a grown cluster the nodes join in turn, so that each gets its number as its id.
+            if cluster.node(number).member_state() == MemberState::Waiting {
+                cluster.node(number).set_member_state(MemberState::Member);
+                cluster.launch(number)?;
+            }
             match cluster.node(number).readiness(NODE_TIMEOUT).await {
                 Readiness::Ready => {}
                 Readiness::NotReady(why) => bail!("n{number} did not become ready: {why}"),
                 Readiness::Exited(log_tail) => bail!("n{number} exited before it became ready: {log_tail}"),
             }
+        }
+        if cluster.features.is_grown {
+            admin_client::until_settled(&cluster, ADMIN_TIMEOUT).await.context("the cluster has not grown")?;
         }
         cluster.wait_for_leaders().await?;
         let endpoints = cluster.endpoints();
@@ -463,7 +476,7 @@ fn configurations(nodes: &[Node], key: &Path, features: &Features, leaders: &str
         key.display()
     );
     let join_config = text.clone();
-    for node in nodes {
+    for node in nodes.iter().filter(|_| !features.is_grown) {
         let client = node.addresses.client;
         let peer = node.addresses.peer;
         text.push_str(&format!(
@@ -485,7 +498,7 @@ fn configurations(nodes: &[Node], key: &Path, features: &Features, leaders: &str
 fn adapters_config(node: &Node) -> String {
     let http = node.addresses.listen_http;
     let redis = node.addresses.listen_redis;
-    let databases = format!("databases = [\"{SPREAD}\", \"{BOUNDED_CACHE}\", \"{REDIS_SESSIONS}\", \"{ORDERED}\"]");
+    let databases = format!("databases = {:?}", [SPREAD, BOUNDED_CACHE, REDIS_SESSIONS, ORDERED, CARTS]);
     format!("listen_http = \"{http}\"\nlisten_redis = \"{redis}\"\n\n[redis]\n{databases}\n\n")
 }
 

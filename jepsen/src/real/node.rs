@@ -102,11 +102,15 @@ pub struct Node {
     /// Configuration keys with values that override its file.
     pub settings: Vec<NodeSetting>,
     pub number: u64,
+    /// Its id in the cluster, which is its number until its data directory is emptied.
+    pub id: u64,
     pub addresses: Addresses,
     directory: PathBuf,
     member_state: MemberState,
     /// Peer addresses to join through; empty for an initial member.
     seeds: Vec<SocketAddr>,
+    /// Whether its configuration names its id.
+    has_fixed_id: bool,
     child: Option<Child>,
     is_paused: bool,
     is_held_down: bool,
@@ -138,10 +142,12 @@ impl Node {
             program: None,
             settings: Vec::new(),
             number,
+            id: number,
             addresses,
             directory,
             member_state: MemberState::Member,
             seeds: Vec::new(),
+            has_fixed_id: true,
             child: None,
             is_paused: false,
             is_held_down: false,
@@ -167,6 +173,19 @@ impl Node {
     pub fn join_via(&mut self, seeds: Vec<SocketAddr>) {
         self.member_state = MemberState::Waiting;
         self.seeds = seeds;
+        self.has_fixed_id = false;
+    }
+
+    /// Lets the node found a cluster alone, with no id in its configuration. Call this before [`Node::configure`].
+    pub fn found_alone(&mut self) {
+        self.has_fixed_id = false;
+    }
+
+    /// Removes the data directory of a node that is down. Later starts have only its configuration file, as those of
+    /// a service have.
+    pub fn lose_disk(&mut self) -> Result<()> {
+        self.seeds.clear();
+        Ok(fs::remove_dir_all(self.data())?)
     }
 
     #[must_use]
@@ -244,7 +263,7 @@ impl Node {
             "[node]\n{}data = \"{}\"\nlisten_client = \"{listen_client}\"\nlisten_peer = \"{listen_peer}\"\n\
              listen_admin = \"{listen_admin}\"\ninsecure = {}\n\n{rest}",
             // A joining node is assigned its id and must advertise its addresses itself.
-            match self.seeds.is_empty() {
+            match self.has_fixed_id {
                 true => format!("id = {}\n", self.number),
                 false => format!("advertise_client = \"{client}\"\nadvertise_peer = \"{peer}\"\n"),
             },

@@ -59,12 +59,13 @@ pub struct Observer {
 }
 
 impl Observer {
+    /// Nodes are recorded by their position in `nodes`, from 1, which outlasts the new id of an emptied one.
     #[must_use]
     pub fn start(nodes: Vec<AdminClient<Channel>>) -> Self {
         let seen = Arc::new(Mutex::new(Observations::default()));
         let mut rounds = JoinSet::new();
-        for node in nodes {
-            rounds.spawn(poll(node, seen.clone()));
+        for (number, node) in (1..).zip(nodes) {
+            rounds.spawn(poll(number, node, seen.clone()));
         }
         Observer { seen, _rounds: Arc::new(rounds) }
     }
@@ -111,13 +112,13 @@ impl Observer {
     }
 }
 
-async fn poll(node: AdminClient<Channel>, seen: Arc<Mutex<Observations>>) {
+async fn poll(number: u64, node: AdminClient<Channel>, seen: Arc<Mutex<Observations>>) {
     let mut rounds = interval(POLL_INTERVAL);
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         rounds.tick().await;
         if let Some(status) = status(node.clone(), STATUS_TIMEOUT).await {
-            seen.lock().record(&status, Instant::now());
+            seen.lock().record(&NodeStatusReply { node: number, ..status }, Instant::now());
         }
     }
 }

@@ -6,7 +6,11 @@
 use super::{Call, CallError, Caller, Workload, keys::KeyRing, value_of};
 use crate::{
     history::Value,
-    real::{administrator::Administrator, cluster::SPREAD, webhook::Webhook},
+    real::{
+        administrator::Administrator,
+        cluster::{CARTS, SPREAD},
+        webhook::Webhook,
+    },
 };
 use anyhow::{Result, ensure};
 use futures::future::BoxFuture;
@@ -24,6 +28,9 @@ use tonic::transport::Channel;
 
 const FINAL_READ_ATTEMPTS: usize = 100;
 const FINAL_READ_PAUSE: Duration = Duration::from_millis(100);
+
+/// The Redis database of [`CARTS`].
+const CARTS_DATABASE: u8 = 4;
 
 /// How to reach a cluster other than through the client library.
 #[derive(Clone, Default)]
@@ -63,6 +70,7 @@ pub(super) type Reply = Result<Option<Vec<u8>>, CallError>;
 /// Registers or counters, used through one protocol.
 pub struct ViaAdapter {
     protocol: Protocol,
+    keyspace: &'static str,
     has_counters: bool,
     keys: KeyRing,
     connections: Connections,
@@ -72,13 +80,19 @@ impl ViaAdapter {
     pub fn registers(protocol: Protocol) -> Self {
         let prefix = if protocol == Protocol::Http { "http-register-" } else { "redis-register-" };
         let keys = KeyRing::new(prefix, 8, 300);
-        ViaAdapter { protocol, has_counters: false, keys, connections: Connections::default() }
+        ViaAdapter { protocol, keyspace: SPREAD, has_counters: false, keys, connections: Connections::default() }
+    }
+
+    /// Registers in an AP keyspace with default levels. No request has a token, and they must be linearizable even so.
+    pub fn ap_registers(protocol: Protocol) -> Self {
+        let prefix = if protocol == Protocol::Http { "http-default-" } else { "redis-default-" };
+        ViaAdapter { keyspace: CARTS, keys: KeyRing::new(prefix, 2, 200), ..ViaAdapter::registers(protocol) }
     }
 
     pub fn counters(protocol: Protocol) -> Self {
         let prefix = if protocol == Protocol::Http { "http-counter-" } else { "redis-counter-" };
         let keys = KeyRing::new(prefix, 6, 150);
-        ViaAdapter { protocol, has_counters: true, keys, connections: Connections::default() }
+        ViaAdapter { protocol, keyspace: SPREAD, has_counters: true, keys, connections: Connections::default() }
     }
 
     async fn record(&self, caller: &mut Caller, key: &str, request: Request) -> Option<Value> {
@@ -87,10 +101,14 @@ impl ViaAdapter {
             Request::Put(value) => Call::write("write", key, value),
             Request::Increment(step) => Call::write("increment", key, step),
         };
-        let route = Route::of(caller, self.protocol);
+        let mut route = Route::of(caller, self.protocol);
+        if self.protocol == Protocol::Redis && self.keyspace == CARTS {
+            route = route.in_database(CARTS_DATABASE);
+        }
         let run = async {
             let mut connection = self.connections.take(&route).await?;
-            let reply = within(route.deadline, Effect::Unknown, connection.send(self.protocol, key, request)).await?;
+            let sending = connection.send(self.protocol, self.keyspace, key, request);
+            let reply = within(route.deadline, Effect::Unknown, sending).await?;
             if reply.is_ok() {
                 self.connections.put_back(&route, connection);
             }
@@ -231,8 +249,8 @@ impl Connection {
         Ok(connection)
     }
 
-    async fn send(&mut self, protocol: Protocol, key: &str, request: Request) -> io::Result<Reply> {
-        let path = format!("/v1/keyspaces/{SPREAD}/keys/{key}");
+    async fn send(&mut self, protocol: Protocol, keyspace: &str, key: &str, request: Request) -> io::Result<Reply> {
+        let path = format!("/v1/keyspaces/{keyspace}/keys/{key}");
         match (protocol, request) {
             (Protocol::Redis, Request::Get) => self.redis(&format!("GET {key}")).await,
             (Protocol::Redis, Request::Put(value)) => self.redis(&format!("SET {key} {value}")).await,

@@ -165,6 +165,13 @@ pub const KINDS: &[WorkloadKind] = &[
         make: || Box::new(ap::ApSharedRegisters::default()),
     },
     WorkloadKind {
+        name: "ap-default-register",
+        about: "ap: the same at the default levels, without a session",
+        checks: &["register"],
+        clients: 6,
+        make: || Box::new(ap::ApSharedRegisters::with_default_levels()),
+    },
+    WorkloadKind {
         name: "ap-set",
         about: "ap: adds to sets that one replica acknowledges; in the end every node has them all",
         checks: &["set"],
@@ -333,6 +340,13 @@ pub const KINDS: &[WorkloadKind] = &[
         make: || Box::new(ViaAdapter::registers(Protocol::Http)),
     },
     WorkloadKind {
+        name: "http-ap-register",
+        about: "ap: the same at the default levels, without a session",
+        checks: &["register"],
+        clients: 6,
+        make: || Box::new(ViaAdapter::ap_registers(Protocol::Http)),
+    },
+    WorkloadKind {
         name: "http-sessions",
         about: "sessions that go from node to node with their last HTTP header, and also run transactions",
         checks: &["session-values", "cp-sessions"],
@@ -359,6 +373,13 @@ pub const KINDS: &[WorkloadKind] = &[
         checks: &["register"],
         clients: 6,
         make: || Box::new(ViaAdapter::registers(Protocol::Redis)),
+    },
+    WorkloadKind {
+        name: "redis-ap-register",
+        about: "ap: the same at the default levels, where a read must show other connections' writes",
+        checks: &["register"],
+        clients: 6,
+        make: || Box::new(ViaAdapter::ap_registers(Protocol::Redis)),
     },
     WorkloadKind {
         name: "redis-increment",

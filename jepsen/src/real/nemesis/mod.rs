@@ -14,6 +14,7 @@ mod corrupt_engine;
 mod corrupt_journal;
 mod damage_table;
 mod disk;
+mod empty;
 mod flap;
 mod hold_lane;
 mod idle;
@@ -308,6 +309,14 @@ pub const KINDS: &[FaultKind] = &[
         fields: &[],
         needs: Requirement::Nothing,
         build: |_, _, rng| Ok(Box::new(MembershipChange::new(Action::Replace, rng))),
+    },
+    FaultKind {
+        name: "empty",
+        about: "kills a node, removes its data directory and starts it as before: it must rejoin under a new id",
+        targets: &["first", "one", "leader"],
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, target, rng| Ok(Box::new(empty::EmptyNode::new(target, rng))),
     },
     FaultKind {
         name: "grow-and-drain",

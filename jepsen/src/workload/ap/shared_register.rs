@@ -1,6 +1,7 @@
-//! The `ap-shared-register` workload: a few LWW registers that all clients write and read at quorum.
+//! The `ap-shared-register` and `ap-default-register` workloads: a few LWW registers that all clients write and read,
+//! at quorum or at the keyspace's default levels.
 //!
-//! It deletes nothing, so every value is unique, and the checker explains a violation by a few operations.
+//! They delete nothing, so every value is unique, and the checker explains a violation by a few operations.
 //!
 //! **Invariant.** Such a register is linearizable, so its reads are recorded without a level.
 
@@ -18,11 +19,19 @@ use rand::Rng as _;
 /// Registers with concurrent writers.
 pub struct ApSharedRegisters {
     keys: KeyRing,
+    names_levels: bool,
 }
 
 impl Default for ApSharedRegisters {
     fn default() -> Self {
-        ApSharedRegisters { keys: KeyRing::new("shared/", 2, 200) }
+        ApSharedRegisters { keys: KeyRing::new("shared/", 2, 200), names_levels: true }
+    }
+}
+
+impl ApSharedRegisters {
+    /// Names no level, and sends no token: each request has a new handle.
+    pub fn with_default_levels() -> Self {
+        ApSharedRegisters { keys: KeyRing::new("default/", 2, 200), names_levels: false }
     }
 }
 
@@ -33,12 +42,18 @@ impl Workload for ApSharedRegisters {
             // Each client keeps to its node, so that the others go on while a write through a slow node is under way.
             let keyspace = caller.keyspace(CARTS).leaderless();
             if caller.rng.random_bool(0.7) {
-                let get = keyspace.get(key.as_str()).level(ReadLevel::Quorum);
+                let mut get = keyspace.get(key.as_str());
+                if self.names_levels {
+                    get = get.level(ReadLevel::Quorum);
+                }
                 caller.record(Call::read(key.as_str()), run_get(get)).await;
                 return;
             }
             let value = caller.unique();
-            let put = keyspace.put(key.as_str(), value.to_string()).ack(WriteAck::Quorum);
+            let mut put = keyspace.put(key.as_str(), value.to_string());
+            if self.names_levels {
+                put = put.ack(WriteAck::Quorum);
+            }
             let result = caller.record(Call::write("write", key.as_str(), value), run_write(put)).await;
             self.keys.record_result(&key, result.as_ref());
         })
