@@ -74,3 +74,12 @@ async fn session_that_scanned_a_trimmed_write_does_not_go_back() {
     let found = cluster.read(2, "w", ReadLevel::Session, session_after(rows.receipt())).await.unwrap();
     assert_eq!(text_of(found).as_deref(), Some("v"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn point_read_keeps_the_gaps_of_a_vector_out_of_the_token() {
+    let cluster = start_with_trimmed_write().await;
+    assert!(cluster.replica(3).shard().vector().is_full(RUNS_MAX));
+    let receipt = cluster.read(3, "w", ReadLevel::One, context(1_000)).await.unwrap().receipt;
+    assert!(receipt.seen.has(cluster.entries(3)[&b"w"[..]].dot().unwrap()));
+    assert!(receipt.seen.encoded_bytes() < 100, "{}", receipt.seen);
+}

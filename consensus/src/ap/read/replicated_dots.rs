@@ -8,7 +8,10 @@
 //! Later reads of a session must cover what it has seen. Reporting the whole local version vector would tie the session
 //! to unreplicated writes it never read, and no replica could serve it if this node were lost.
 //!
-//! **Invariant.** A dot is omitted only if it exists solely on this replica and was not returned to the reader.
+//! A replica that is catching up has hundreds of gaps in its vector, which no token has room for. It reports only the
+//! first run of each actor.
+//!
+//! **Invariant.** A dot that was returned to the reader is never omitted.
 
 use crate::ap::replica_core::ReplicaCore;
 use kvorum_api::{Actor, VersionVector};
@@ -19,6 +22,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// With more unreplicated dots than this, none are omitted: the replica has been isolated for long, and its sessions
 /// depend on it.
 const UNREPLICATED_DOTS_MAX: u64 = 256;
+
+/// From this many runs of one actor on, a session gets only the first.
+const SESSION_RUNS_LIMIT: usize = 4;
 
 /// Dots of this boot that another replica also has.
 #[derive(Debug, Default)]
@@ -56,6 +62,9 @@ pub(crate) fn session_vector<'a>(
     let unreplicated = local.last_of(own).saturating_sub(contiguous_max);
     if (1..=UNREPLICATED_DOTS_MAX).contains(&unreplicated) && !core.others().is_empty() {
         seen.cut(own, contiguous_max);
+    }
+    if seen.is_full(SESSION_RUNS_LIMIT) {
+        seen.trim(1);
     }
     for entry in entries {
         entry.add_dots_to(&mut seen);
