@@ -6,6 +6,9 @@
 //! With interval durability, records are applied at once and synced every half interval. Applying stalls while a record
 //! older than the interval is not durable.
 //!
+//! A record from a peer that writes to an unreadable row is refused and left out, so that it holds up no other key. Its
+//! sender keeps a hint. A record that was coordinated here is on its way to the peers, so it waits for the rebuild.
+//!
 //! **Invariant.** Records are applied in log order, and only once durable locally. With interval durability: only while
 //! no record older than the interval is unsynced.
 
@@ -256,9 +259,9 @@ impl ApLog {
             Err(error) => Err(error),
         };
         match applied {
-            Ok(superseded) => {
-                for (done, superseded) in senders.into_iter().zip(superseded) {
-                    drop(done.send(Ok(superseded)));
+            Ok(results) => {
+                for (done, result) in senders.into_iter().zip(results) {
+                    drop(done.send(result));
                 }
                 Ok(())
             }
@@ -271,21 +274,43 @@ impl ApLog {
         }
     }
 
-    /// Merges records. If one of their rows is damaged, it waits until that is restored.
-    async fn merge(&self, records: Arc<Vec<(u64, ApRecord)>>) -> Result<Vec<Vec<SupersededWrite>>, StorageError> {
-        loop {
-            let shard = self.shard.clone();
-            let records = records.clone();
-            let guard = self.merge_lock.lock().await;
-            let merged = self.shared.env.blocking.run(move || shard.merge(&records)).await;
-            drop(guard);
-            if !matches!(merged, Err(StorageError::Damaged(_))) || self.ended.get().is_some() {
-                *self.damage.lock() = None;
-                return merged;
-            }
-            *self.damage.lock() = merged.err();
-            sleep(DAMAGE_RETRY_INTERVAL).await;
+    /// Merges records, one at a time if they meet a damaged row. An error ends the log.
+    async fn merge(&self, records: Arc<Vec<(u64, ApRecord)>>) -> Result<Vec<ApplyResult>, StorageError> {
+        match self.merge_batch(records.clone()).await {
+            Err(StorageError::Damaged(_)) => {}
+            merged => return Ok(merged?.into_iter().map(Ok).collect()),
         }
+        let mut results = Vec::with_capacity(records.len());
+        for (index, record) in records.iter() {
+            let result = Box::pin(self.merge_beside_damage(*index, record)).await;
+            *self.damage.lock() = None;
+            results.push(result?);
+        }
+        Ok(results)
+    }
+
+    async fn merge_beside_damage(&self, index: u64, record: &ApRecord) -> Result<ApplyResult, StorageError> {
+        let is_own = record.first.is_some_and(|first| first.actor.node == self.shared.me());
+        let alone = Arc::new(vec![(index, record.clone())]);
+        loop {
+            match self.merge_batch(alone.clone()).await {
+                Err(damage @ StorageError::Damaged(_)) if !is_own => {
+                    self.merge_batch(Arc::new(vec![(index, ApRecord::default())])).await?;
+                    return Ok(Err(damage));
+                }
+                Err(damage @ StorageError::Damaged(_)) if self.ended.get().is_none() => {
+                    *self.damage.lock() = Some(damage);
+                    sleep(DAMAGE_RETRY_INTERVAL).await;
+                }
+                merged => return Ok(Ok(merged?.concat())),
+            }
+        }
+    }
+
+    async fn merge_batch(&self, records: Arc<Vec<(u64, ApRecord)>>) -> Result<Vec<Vec<SupersededWrite>>, StorageError> {
+        let shard = self.shard.clone();
+        let _no_restore = self.merge_lock.lock().await;
+        self.shared.env.blocking.run(move || shard.merge(&records)).await
     }
 
     /// The damage that holds up this log, if any.

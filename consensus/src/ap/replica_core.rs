@@ -210,7 +210,9 @@ impl ReplicaCore {
 
     /// A stamp above everything seen in this shard, and above the GC fence.
     pub(super) fn next_stamp(&self) -> Stamp {
-        self.node.hlc.now().max(self.allocator.highest().max(self.shard.marks().gc_fence).next())
+        // A rebuild restores rows without passing them through the allocator.
+        let highest = self.allocator.highest().max(self.shard.highest());
+        self.node.hlc.now().max(highest.max(self.shard.marks().gc_fence).next())
     }
 
     /// Runs storage work that may block.

@@ -175,6 +175,67 @@ async fn row_that_all_replicas_have_lost_is_never_reported_absent() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn damaged_ap_replica_is_rebuilt_while_a_member_is_lost() {
+    let mut fixture = Fixture::new(carts(3)).await;
+    fixture.cluster.crash(3).await;
+    fixture.damage(2, "m");
+    fixture.assert_repaired(2).await;
+}
+
+/// Node 3 is lost, and only node 2 has its last write, to `key`. Node 2 then cannot read the keys from `m` on.
+async fn lose_coordinator_and_damage_its_peer(key: &str) -> Fixture {
+    let mut fixture = Fixture::new(carts(3)).await;
+    fixture.cluster.network.cut_pair(3, 1);
+    fixture.write_ap(3, put(key, "v", None), WriteAck::Quorum).await;
+    fixture.cluster.crash(3).await;
+    fixture.damage(2, "m");
+    fixture
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_repair_sends_the_rows_behind_a_hole() {
+    let fixture = lose_coordinator_and_damage_its_peer("z-last").await;
+    wait_until("the write arrives", || fixture.ap(1).shard().entry(b"z-last").unwrap().is_some()).await;
+    wait_until("node 2 is repaired", || !fixture.is_damaged(2)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn hole_that_may_hide_an_acknowledged_write_stays_and_holds_up_no_other_key() {
+    let mut fixture = lose_coordinator_and_damage_its_peer("m-last").await;
+    sleep(3 * REPAIR_TIME).await;
+    assert_eq!(fixture.has(2, "m-last").await, None);
+    for id in [1, 2] {
+        assert!(!fixture.cluster.put_through(id, fixture.shard, "m", WriteAck::Quorum).await);
+        fixture.write_ap(id, put("other", "v", None), WriteAck::Quorum).await;
+    }
+    fixture.cluster.network.heal();
+    fixture.cluster.start(3).await;
+    wait_until("node 2 is repaired", || !fixture.is_damaged(2)).await;
+    assert_eq!(fixture.has(2, "m-last").await, Some(true));
+}
+
+/// Node 2 gets the newer version only with its rebuild, and its write asks only node 3, which lacks it.
+#[tokio::test(start_paused = true)]
+async fn write_wins_over_a_restored_row_that_is_ahead_of_the_clock() {
+    let fixture = Fixture::new(carts(3)).await;
+    let network = &fixture.cluster.network;
+    network.lose_requests(MessageKind::Digest, u32::MAX);
+    let mut entry = fixture.ap(1).shard().entry(b"m").unwrap().unwrap();
+    entry.version.stamp = Stamp::from_ms(entry.version.stamp.ms() + 3_600_000);
+    entry.number += 100;
+    let ahead = entry.version;
+    let mut batch = Batch::new();
+    batch.put(ColumnFamily::Data, data_key(fixture.keyspace, b"m"), entry.encode());
+    fixture.cluster.engines[&1].write(&batch).unwrap();
+    fixture.damage(2, "m");
+    fixture.assert_repaired(2).await;
+    assert_eq!(fixture.ap(2).shard().entry(b"m").unwrap().unwrap().version, ahead);
+    network.cut_pair(2, 1);
+    fixture.write_ap(2, put("m", "later", None), WriteAck::Quorum).await;
+    assert!(fixture.ap(2).shard().entry(b"m").unwrap().unwrap().version > ahead);
+}
+
+#[tokio::test(start_paused = true)]
 async fn late_rows_do_not_undo_a_newer_ap_write() {
     let fixture = Fixture::new(carts(3)).await;
     let network = &fixture.cluster.network;

@@ -51,6 +51,14 @@ pub struct ScanPage {
     pub digest: u64,
 }
 
+/// Readable rows of a damaged replica.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReadablePage {
+    pub versions: Vec<(Bytes, EntryDigest)>,
+    /// Where the next page begins; `None` after the last.
+    pub next: Option<Bytes>,
+}
+
 impl ApShard {
     /// The first rows of a range, or the last with `reverse`, from one view: at most `rows_max`, and at least one if
     /// there is any. May block on disk I/O.
@@ -130,6 +138,38 @@ impl ApShard {
             found.push(row);
         }
         Ok(found)
+    }
+
+    /// As [`ApShard::versions`] from the placement key `start` on, but the page ends at a hole, and the next one begins
+    /// behind that. May block on disk I/O.
+    ///
+    /// # Errors
+    /// `Damaged` until the engine has found where the hole ends; another engine error, or `Installing`.
+    pub fn readable_versions(&self, start: Bytes, rows_max: usize) -> Result<ReadablePage, StorageError> {
+        let mut rest = PlacementRange { start, end: None };
+        let mut cursor = self.digest_cursor(&rest)?;
+        let mut versions: Vec<(Bytes, EntryDigest)> = Vec::new();
+        let damage = loop {
+            match cursor.next() {
+                Ok(None) => return Ok(ReadablePage { versions, next: None }),
+                Ok(Some((key, _))) if versions.len() >= rows_max => {
+                    return Ok(ReadablePage { versions, next: Some(key) });
+                }
+                Ok(Some(row)) => versions.push(row),
+                Err(error @ StorageError::Damaged(_)) => break error,
+                Err(error) => return Err(error),
+            }
+        };
+        if let Some((last, _)) = versions.last() {
+            rest.start = last.clone();
+        }
+        let rest = self.rows(&rest);
+        let shard_end = rest.end.clone();
+        let holes = self.engine.integrity().map(|integrity| integrity.holes_in(&[(ColumnFamily::Data, rest)]));
+        let first =
+            holes.into_iter().flatten().map(|(_, hole)| hole).min_by(|left, right| left.start.cmp(&right.start));
+        let end = first.ok_or(damage)?.end.filter(|end| Some(end) != shard_end.as_ref());
+        Ok(ReadablePage { versions, next: end.as_ref().map(keys::placement_key) })
     }
 
     fn digest_cursor(&self, range: &PlacementRange) -> Result<DigestCursor, StorageError> {

@@ -49,7 +49,7 @@ mod state;
 pub mod suite;
 mod tombstone_gc;
 
-pub use digest::{RangeDigest, ScanPage};
+pub use digest::{RangeDigest, ReadablePage, ScanPage};
 pub use hints::{FullRepair, HINTS_MAX};
 pub use lost_updates::OverwrittenWrite;
 pub use record::{ApRecord, ApWrite, DurableMarks};

@@ -7,7 +7,7 @@
 //!
 //! **Invariant.** No row is given up while this replica has a write that no peer has.
 
-use super::{ApRecord, ApShard, ApWrite, DurableMarks, NEVER};
+use super::{ApRecord, ApShard, ApWrite, DurableMarks, NEVER, PeerHints};
 use crate::{
     engine::{Batch, ColumnFamily},
     entry::Entry,
@@ -15,7 +15,7 @@ use crate::{
     keys,
 };
 use bytes::Bytes;
-use kvorum_api::{MergeRule, PlacementRange, VersionVector};
+use kvorum_api::{MergeRule, PlacementRange, ReplicaId, VersionVector};
 use std::collections::BTreeMap;
 
 /// The most rows in one copy.
@@ -35,13 +35,18 @@ impl ApShard {
         Ok((ApRecord { writes, covered, marks, ..ApRecord::default() }, page.range.end))
     }
 
-    /// Durably replaces the rows of `range` with the `copies` of all peers, each of which spans it. Nothing may have
-    /// been merged since they were requested. The replica adopts their marks, so it must have merged every write below
-    /// their watermarks. May block on disk I/O.
+    /// Durably replaces the rows of `range` with the `copies` of the peers `sources`, each of which spans it. Nothing
+    /// may have been merged since they were requested. The replica adopts their marks, so it must have merged every
+    /// write below their watermarks. May block on disk I/O.
     ///
     /// # Errors
     /// `Refused` if the peers lack a write; an engine error, or `Installing`.
-    pub fn restore_rows(&self, range: &PlacementRange, copies: Vec<ApRecord>) -> Result<(), StorageError> {
+    pub fn restore_rows(
+        &self,
+        range: &PlacementRange,
+        sources: &[ReplicaId],
+        copies: Vec<ApRecord>,
+    ) -> Result<(), StorageError> {
         let range = self.spec.range.intersection(range);
         let mut covered = VersionVector::new();
         let mut newer = ApRecord::default();
@@ -59,11 +64,8 @@ impl ApShard {
         }
         let mut log = self.begin_write()?;
         let vector = self.vector();
-        // A vector that was trimmed does not name every write.
-        let peers = self.state().hints;
-        let has_unnamed_writes = !peers.is_empty() && peers.keys().all(|peer| self.has_overflow_for(*peer));
-        if !covered.covers(&vector) || has_unnamed_writes {
-            let why = "it has writes that no other replica has yet; replacing the node would lose them";
+        if !covered.covers(&vector) || self.has_unnamed_writes_for(sources) {
+            let why = "it has writes that no replica that answers has yet; replacing the node may lose them";
             return Err(StorageError::Refused(why.to_owned()));
         }
         let mut batch = Batch::new();
@@ -83,6 +85,22 @@ impl ApShard {
         self.merge_onto(&mut log, batch, gc_due, &[(self.merged(), newer)])?;
         // The log does not have these rows.
         self.engine.flush()
+    }
+
+    /// Whether all `sources` may lack rows whose dots were trimmed from the vector. A peer that was added after the
+    /// trim has no overflow, and gets those rows only with its full repair.
+    fn has_unnamed_writes_for(&self, sources: &[ReplicaId]) -> bool {
+        let peers = self.state().hints;
+        let has_all_rows = |(peer, hints): (&ReplicaId, &PeerHints)| {
+            sources.contains(peer) && !self.has_overflow_for(*peer) && !hints.needs_full_repair
+        };
+        peers.keys().any(|peer| self.has_overflow_for(*peer)) && !peers.iter().any(has_all_rows)
+    }
+
+    /// Whether the engine has met damage, in this shard or another, that is not repaired yet. No I/O.
+    #[must_use]
+    pub fn may_be_damaged(&self) -> bool {
+        self.engine.integrity().is_some_and(|integrity| integrity.damage().is_some())
     }
 
     /// Writes the replica's state anew without reading it, and deletes its changelog and hints. Every peer gets a full

@@ -23,7 +23,7 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{PlacementRange, ReplicaId, VersionVector};
 use kvorum_storage::{
-    StorageError,
+    EntryDigest, StorageError,
     ap_shard::{ApRecord, ApShardState, ApWrite, DurableMarks, PeerHints},
     planted,
 };
@@ -59,6 +59,9 @@ const BACKOFF_DOUBLINGS_MAX: u32 = 6;
 const RANGE_ROWS: usize = 128;
 const RANGES_PER_MESSAGE: usize = 64;
 
+/// A damaged replica lists all its readable keys to a peer at most this often.
+const READABLE_ROWS_INTERVAL: Duration = Duration::from_secs(60);
+
 /// Repair state for one peer.
 #[derive(Clone, Debug, Default)]
 struct PeerRepair {
@@ -84,6 +87,8 @@ struct PeerRepair {
     unclean_boot: u64,
     /// The boot that the last completed full repair was addressed to.
     repaired_boot: u64,
+    /// When the peer was last sent the rows around the holes of this replica.
+    readable_sent_at: Option<Instant>,
     lag: PeerLag,
 }
 
@@ -413,10 +418,39 @@ impl Repairer {
         let replica = peer.0;
         let full_repair = self.core.blocking(move |shard| shard.begin_full_repair(replica)).await;
         let covered = self.core.shard.vector();
+        self.send_differing_rows(peer).await?;
+        // The peer now has everything below the GC watermark, so it can adopt the watermark.
+        let DurableMarks { gc_watermark, crdt_watermark, .. } = self.core.shard.marks();
+        let marks = DurableMarks { gc_fence: gc_watermark, gc_watermark, crdt_watermark, ..DurableMarks::default() };
+        let handover = ApRecord { covered: VersionVector::clone(&covered), marks, boot, ..ApRecord::default() };
+        self.send_record(peer, handover).await?;
+        self.with_peer(replica, |repair| repair.repaired_boot = boot);
+        Ok(self.core.blocking(move |shard| shard.finish_full_repair(full_repair)).await?)
+    }
+
+    /// Sends every row that the peer lacks. Unreadable rows fail it, but only after the others are sent: this may be
+    /// their only copy, and the hole is not restored before the peers have them.
+    async fn send_differing_rows(&self, peer: Peer) -> Result<(), ApError> {
+        let compared = self.compare_rows(peer).await;
+        let sent_at = self.with_peer(peer.0, |repair| repair.readable_sent_at).flatten();
+        let is_due = sent_at.is_none_or(|sent_at| sent_at.elapsed() >= READABLE_ROWS_INTERVAL);
+        if is_due && matches!(compared, Err(ApError::Storage(StorageError::Damaged(_)))) {
+            let mut next = Some(self.core.shard.spec().range.start.clone());
+            while let Some(start) = next {
+                let page = self.core.background(move |shard| shard.readable_versions(start, REPLAY_KEYS_MAX)).await?;
+                self.offer_rows(peer, &page.versions).await?;
+                next = page.next;
+            }
+            self.with_peer(peer.0, |repair| repair.readable_sent_at = Some(Instant::now()));
+        }
+        compared
+    }
+
+    async fn compare_rows(&self, peer: Peer) -> Result<(), ApError> {
         let mut next = Some(self.core.shard.spec().range.start.clone());
         let mut compared = 0;
         while let Some(start) = next.take() {
-            self.with_peer(replica, |repair| repair.compared_bytes = Some(compared));
+            self.with_peer(peer.0, |repair| repair.compared_bytes = Some(compared));
             let (ranges, bytes, after) = self.next_range_digests(start).await?;
             next = after;
             let differing = self.send_counted(MessageKind::Digest, peer, encode_range_digests(&ranges)).await?;
@@ -426,13 +460,7 @@ impl Repairer {
             }
             compared += bytes;
         }
-        // The peer now has everything below the GC watermark, so it can adopt the watermark.
-        let DurableMarks { gc_watermark, crdt_watermark, .. } = self.core.shard.marks();
-        let marks = DurableMarks { gc_fence: gc_watermark, gc_watermark, crdt_watermark, ..DurableMarks::default() };
-        let handover = ApRecord { covered: VersionVector::clone(&covered), marks, boot, ..ApRecord::default() };
-        self.send_record(peer, handover).await?;
-        self.with_peer(replica, |repair| repair.repaired_boot = boot);
-        Ok(self.core.blocking(move |shard| shard.finish_full_repair(full_repair)).await?)
+        Ok(())
     }
 
     /// The next range digests from `start`, the bytes they cover, and where the following range begins.
@@ -466,7 +494,12 @@ impl Repairer {
         let range = range.clone();
         // No row limit: the range has grown only by the rows written since its digest.
         let versions = self.core.background(move |shard| shard.versions(&range, usize::MAX)).await?;
-        let lacking = self.send_counted(MessageKind::Versions, peer, encode_versions(&versions)).await?;
+        self.offer_rows(peer, &versions).await
+    }
+
+    /// Sends those of these rows that the peer lacks.
+    async fn offer_rows(&self, peer: Peer, versions: &[(Bytes, EntryDigest)]) -> Result<(), ApError> {
+        let lacking = self.send_counted(MessageKind::Versions, peer, encode_versions(versions)).await?;
         let lacking = decode_indexes(lacking, versions.len())?;
         if lacking.is_empty() {
             return Ok(());

@@ -1,6 +1,7 @@
-//! Restores the unreadable ranges of an AP replica from all other members.
+//! Restores the unreadable ranges of an AP replica from the other members that answer.
 //!
-//! A write that this replica has acknowledged may be on any one of them, so all must answer.
+//! A write that this replica has acknowledged may be on any one member, so all live ones are asked. Their rows are used
+//! only if their vectors together cover this replica's. So a member that is lost for good holds up no rebuild.
 //!
 //! They may have collected tombstones that this replica had, so it needs their GC watermark against late writes. But a
 //! replica ignores every write to an absent key below its watermark, also outside the hole.
@@ -14,7 +15,7 @@ use super::{
 };
 use crate::{config::ShardConfig, context::NodeContext, durability::wait_durable, replicas::ReplicaRegistry};
 use bytes::Bytes;
-use futures::future::try_join_all;
+use futures::future::join_all;
 use kvorum_api::{GroupId, PlacementRange, ReplicaId, Version, VersionVector};
 use kvorum_storage::{
     ApShard, ColumnFamily, Entry, Journal, StorageError,
@@ -30,7 +31,7 @@ use std::{
 /// Bytes of the log read at once.
 const READ_BYTES: usize = 4 << 20;
 
-/// What the other members have in a range.
+/// What other members have in a range.
 #[derive(Clone)]
 struct PeerRows {
     range: PlacementRange,
@@ -38,6 +39,8 @@ struct PeerRows {
     copies: Vec<ApRecord>,
     /// The highest of their watermarks.
     marks: DurableMarks,
+    /// Those that answered.
+    sources: Vec<ReplicaId>,
     /// Those that still have every write that they acknowledged.
     intact: Vec<ReplicaId>,
 }
@@ -123,7 +126,7 @@ async fn restore_in(
     } else if is_member {
         rows.copies.push(watermarks);
     }
-    Ok(blocking.run(move || shard.restore_rows(&rows.range, rows.copies)).await?)
+    Ok(blocking.run(move || shard.restore_rows(&rows.range, &rows.sources, rows.copies)).await?)
 }
 
 /// The hints of each peer that has got every write coordinated here, except those to rows that cannot be read. May
@@ -147,10 +150,8 @@ fn unreadable_hints(shard: &ApShard) -> BTreeMap<ReplicaId, Vec<(Bytes, Version)
 
 /// Fetches the first rows of a hole.
 async fn fetch(context: &NodeContext, config: &ShardConfig, hole: &KeyRange) -> Result<PeerRows, RebuildError> {
-    let sources = other_members(context, config)?;
-    if let Some(lost) = sources.iter().find(|row| !context.liveness.is_alive(row.node)) {
-        return Err(RebuildError::Down(lost.node));
-    }
+    let mut live = other_members(context, config)?;
+    live.retain(|row| context.liveness.is_alive(row.node));
     let me = config.replica_on(context.me()).ok_or(RebuildError::UnknownReplica)?;
     // The end of the keyspace lacks its prefix.
     let placement = |key: &[u8]| key.strip_prefix(&config.keyspace.0.to_be_bytes()).map(Bytes::copy_from_slice);
@@ -162,9 +163,18 @@ async fn fetch(context: &NodeContext, config: &ShardConfig, hole: &KeyRange) -> 
     let mut copies = Vec::new();
     let mut marks = DurableMarks::default();
     let mut intact = Vec::new();
-    let replies = try_join_all(sources.iter().map(|source| request.send(context, config.shard, me, source))).await?;
-    for (source, reply) in sources.iter().zip(replies) {
-        let RowsReply { record, end, needs_repair } = RowsReply::decode(reply)?;
+    let mut sources = Vec::new();
+    let mut failure = RebuildError::NoSource;
+    let replies = join_all(live.iter().map(|source| request.send(context, config.shard, me, source))).await;
+    for (source, reply) in live.iter().zip(replies) {
+        let RowsReply { record, end, needs_repair } = match reply {
+            Ok(reply) => RowsReply::decode(reply)?,
+            Err(error) => {
+                failure = RebuildError::Source(source.node, Box::new(error.into()));
+                continue;
+            }
+        };
+        sources.push(source.replica);
         if !needs_repair {
             intact.push(source.replica);
         }
@@ -173,9 +183,12 @@ async fn fetch(context: &NodeContext, config: &ShardConfig, hole: &KeyRange) -> 
         marks.join(std::mem::take(&mut copy.marks));
         copies.push(copy);
     }
+    if sources.is_empty() {
+        return Err(failure);
+    }
     // A replica accepts no new write below the watermark that it adopts.
     marks.gc_fence = marks.gc_watermark;
-    Ok(PeerRows { range, copies, marks, intact })
+    Ok(PeerRows { range, copies, marks, sources, intact })
 }
 
 /// Checks that a replay of the log up to `last` brings back no key that the peers have collected: the tombstone that

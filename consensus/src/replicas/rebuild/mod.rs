@@ -41,8 +41,6 @@ pub(crate) enum RebuildError {
     OnlyReplica,
     #[error("no other replica answers")]
     NoSource,
-    #[error("it needs all other replicas, and node {0} does not answer")]
-    Down(NodeId),
     #[error("its state is unreadable, so the node must be replaced: {0}")]
     State(StorageError),
     #[error("its log would bring back a deleted key, so the node must be replaced")]
@@ -128,7 +126,7 @@ impl Rebuilder {
         };
         match &attempt.failure {
             // These have interrupted nothing.
-            Some(RebuildError::NoSource | RebuildError::Down(_) | RebuildError::NotFinalized(_)) => return,
+            Some(RebuildError::NoSource | RebuildError::NotFinalized(_)) => return,
             Some(_) => {}
             None => tracing::info!(%shard, "rebuilt a damaged replica"),
         }
