@@ -13,11 +13,14 @@
 //! | 0 | the [floor](SessionToken::floor) | 0 |
 //! | 2⁶⁴ − 1 | the shard that the token was cut for; 0 if it is whole | the session's highest shard id |
 //!
+//! An AP shard whose versions are ahead of the clocks has a second entry, under its id plus 2⁶³. Its vector has one run,
+//! from 1 to the [version floor](SessionToken::version_floor), so that merging keeps the higher one.
+//!
 //! **Invariant.** Merging two tokens covers what either covers. A token implies nothing about another keyspace, and a
 //! shard's position means something only in its incarnation.
 
 use crate::{
-    ids::{KeyspaceId, ShardId},
+    ids::{Actor, KeyspaceId, NodeId, ShardId, StartCount},
     level::Mode,
     receipt::Receipt,
     version::{LogPosition, Stamp},
@@ -34,6 +37,15 @@ const SHARD_BYTES: usize = 8 + 4 + 8 + 8;
 
 const FLOOR_ENTRY: ShardId = ShardId(0);
 const SCOPE_ENTRY: ShardId = ShardId(u64::MAX);
+
+const FIRST_VERSION_FLOOR_ENTRY: ShardId = ShardId(1 << 63);
+
+/// Stands in the vector of a version floor. No node has this id.
+const VERSION_FLOOR_ACTOR: Actor = Actor { node: NodeId(0), start: StartCount(1) };
+
+fn version_floor_entry(shard: ShardId) -> ShardId {
+    ShardId(shard.0 | FIRST_VERSION_FLOOR_ENTRY.0)
+}
 
 /// A malformed session token.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -96,7 +108,12 @@ impl SessionToken {
         match receipt.mode {
             Mode::Cp => drop(token.shards.insert(shard, ShardPosition { incarnation, position: receipt.position })),
             Mode::Ap => {
-                drop(token.vectors.insert(shard, ShardVector { incarnation, writes: receipt.seen.clone() }));
+                token.vectors.insert(shard, ShardVector { incarnation, writes: receipt.seen.clone() });
+                if let Some(version) = receipt.version.filter(|version| version.stamp > receipt.stamp) {
+                    let mut writes = VersionVector::new();
+                    writes.add_run(VERSION_FLOOR_ACTOR, 1, version.stamp.0);
+                    token.vectors.insert(version_floor_entry(shard), ShardVector { incarnation, writes });
+                }
             }
         }
         if receipt.is_across_shards() {
@@ -109,12 +126,29 @@ impl SessionToken {
     #[must_use]
     pub fn of_shard(&self, shard: ShardId) -> Self {
         let entry = |id: ShardId| Some((id, *self.shards.get(&id)?));
+        let vector = |id: ShardId| Some((id, self.vectors.get(&id)?.clone()));
         SessionToken {
             keyspace: self.keyspace,
             stamp: self.stamp,
             shards: [FLOOR_ENTRY, shard].into_iter().filter_map(entry).collect(),
-            vectors: self.vectors.get(&shard).map(|seen| (shard, seen.clone())).into_iter().collect(),
+            vectors: [shard, version_floor_entry(shard)].into_iter().filter_map(vector).collect(),
         }
+    }
+
+    /// The highest version that the session has seen in an AP shard, if that is ahead of the stamps of its replies. A
+    /// write must exceed it.
+    #[must_use]
+    pub fn version_floor(&self, shard: ShardId, incarnation: u32) -> Option<Stamp> {
+        let floor = self.vectors.get(&version_floor_entry(shard)).filter(|floor| floor.incarnation == incarnation)?;
+        Some(Stamp(floor.writes.last_of(VERSION_FLOOR_ACTOR)))
+    }
+
+    /// The part of the token that a write needs: its version floors. `None` if it has none, as is usual.
+    #[must_use]
+    pub fn for_write(&self) -> Option<Self> {
+        let floors = self.vectors.range(FIRST_VERSION_FLOOR_ENTRY..);
+        let vectors: BTreeMap<_, _> = floors.map(|(id, floor)| (*id, floor.clone())).collect();
+        (!vectors.is_empty()).then(|| SessionToken { stamp: self.stamp, vectors, ..SessionToken::new(self.keyspace) })
     }
 
     /// As [`SessionToken::of_shard`], for a token that has all that its session has seen. The part names the highest
@@ -182,6 +216,9 @@ impl SessionToken {
         for (shard, seen) in &other.vectors {
             self.vectors.entry(*shard).or_default().merge(seen);
         }
+        let stamp = self.stamp;
+        let is_passed = |_: &ShardId, floor: &mut ShardVector| floor.writes.last_of(VERSION_FLOOR_ACTOR) <= stamp.0;
+        self.vectors.extract_if(FIRST_VERSION_FLOOR_ENTRY.., is_passed).for_each(drop);
         true
     }
 

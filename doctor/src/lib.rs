@@ -310,7 +310,7 @@ impl Findings {
             let (check, fix) = match cause.split(':').next().unwrap_or_default() {
                 "clock_suspect" => ("clock_skew", CLOCK_FIX.to_owned()),
                 "clock_unconfirmed" => ("clock_skew", "start the other nodes, and check this one's clock".to_owned()),
-                "log_ahead" => ("clock_skew", "keep the clock right, and wait that long".to_owned()),
+                "log_ahead" | "versions_ahead" => ("clock_skew", "keep the clock right, and wait that long".into()),
                 "disk_full" => ("disk", disk_fix(id)),
                 "poisoned" | "sync_overdue" => ("disk", "check its disk, then `systemctl restart kvd`".to_owned()),
                 "slow_disk" => ("disk", format!("check its disk, or move its replicas with `kvctl node drain {id}`")),

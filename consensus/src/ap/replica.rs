@@ -49,6 +49,9 @@ use tracing::Instrument as _;
 /// Lets a subscription wait for the first comparison of clocks.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Versions that are further ahead than this, beyond the allowed clock offset, are reported.
+const AHEAD_MS_MAX: u64 = 10_000;
+
 /// One replica of an AP (leaderless) shard on this node.
 pub struct ApReplica {
     pub(super) core: Arc<ReplicaCore>,
@@ -217,6 +220,22 @@ impl ApReplica {
             }
         }
         lags
+    }
+
+    /// Why time does not order the shard's writes, if a fast clock has left its versions in the future.
+    pub(crate) fn ahead_reason(&self) -> Option<String> {
+        let node = &self.core.node;
+        let ahead_ms = self.core.shard.highest().ms().saturating_sub(node.hlc.physical_ms());
+        let allowed_ms = node.timing.clock_offset_max.as_millis() as u64 + AHEAD_MS_MAX;
+        if ahead_ms <= allowed_ms || !node.health.is_clock_confirmed() {
+            return None;
+        }
+        Some(format!(
+            "shard {} was written while a clock was ahead, and its versions cannot go back: for another {} min, only \
+             sessions and writes at quorum are ordered, and deleted keys keep their space",
+            self.shard_id(),
+            ahead_ms.div_ceil(60_000)
+        ))
     }
 
     /// Whether that replica, on that node, belongs to the shard.

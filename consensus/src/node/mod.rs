@@ -537,7 +537,11 @@ impl Node {
         ];
         let mut replicas: Vec<_> = self.replicas.all().iter().map(|replica| replica.status()).collect();
         let log_ahead = self.check_log_ahead(&replicas);
-        replicas.extend(self.replicas.ap_replicas().iter().map(|replica| replica.status()));
+        let ap_replicas = self.replicas.ap_replicas();
+        let newest = ap_replicas.iter().max_by_key(|replica| replica.shard().highest());
+        let versions_ahead = newest.and_then(|replica| Some(format!("versions_ahead: {}", replica.ahead_reason()?)));
+        let log_ahead = log_ahead.into_iter().chain(versions_ahead);
+        replicas.extend(ap_replicas.iter().map(|replica| replica.status()));
         let blocked = replicas.iter().filter_map(|replica| {
             Some(format!("held_up: shard {}: {}", replica.shard, replica.blocked_reason.as_ref()?))
         });

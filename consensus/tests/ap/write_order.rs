@@ -1,9 +1,9 @@
 //! Tests of the order of LWW writes: each takes one stamp, above those of the writes that ended before it.
 
-use super::fixture::{ApCluster, delete, with_ack};
-use crate::support::put;
+use super::fixture::{ApCluster, delete, session_after, with_ack};
+use crate::support::{SHARD, keyspace_of, put};
 use futures::future::join_all;
-use kvorum_api::{Effect, ReadLevel, WriteAck, WriteError, WriteOrder};
+use kvorum_api::{Effect, ReadLevel, SessionToken, Stamp, WriteAck, WriteError, WriteOrder};
 use kvorum_consensus::{Replicator as _, RequestContext, metadata::ClusterVersion, net::peers::MessageKind};
 use std::{sync::atomic::Ordering, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -155,4 +155,49 @@ async fn write_in_clock_order_takes_one_round_trip() {
     let began = Instant::now();
     cluster.put(1, "k", "v", WriteAck::Quorum).await.unwrap();
     assert!((1.0..1.2).contains(&began.elapsed().div_duration_f64(DELAY)), "{:?}", began.elapsed());
+}
+
+/// The shard was written while all clocks were an hour fast, and they are right again.
+async fn start_with_versions_ahead() -> ApCluster {
+    let mut cluster = start(6).await;
+    for ahead_ms in [3_600_000, 0] {
+        for id in 1..=3 {
+            cluster.stop(id).await;
+            cluster.machines[&id].ahead_ms.store(ahead_ms, Ordering::SeqCst);
+        }
+        cluster.start_all().await;
+        sleep(Duration::from_secs(15)).await;
+        cluster.put(1, "another", "v", WriteAck::All).await.expect("all replicas are up");
+    }
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
+async fn session_orders_its_writes_while_versions_are_ahead_of_the_clocks() {
+    let cluster = start_with_versions_ahead().await;
+    let degraded = cluster.nodes[&1].status().degraded;
+    assert!(degraded.iter().any(|why| why.starts_with("versions_ahead")), "{degraded:?}");
+    cluster.network.cut(&[3]);
+    cluster.put(1, "cart", "one apple", WriteAck::Quorum).await.unwrap();
+    let second = cluster.put(1, "cart", "two apples", WriteAck::Quorum).await.unwrap();
+    let token = SessionToken::of(keyspace_of(SHARD), &second.receipt).for_write().expect("the version is ahead");
+    let session = Some(SessionToken::decode(&token.encode()).unwrap());
+    let in_session = RequestContext { session, ..with_ack(WriteAck::One) };
+    cluster.replica(3).write(put("cart", "paid", None), in_session).await.unwrap();
+    cluster.network.heal();
+    cluster.wait_converged().await;
+    assert_eq!(cluster.get(1, "cart", ReadLevel::One).await.unwrap().as_deref(), Some("paid"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn forged_token_does_not_put_versions_ahead() {
+    let cluster = start(6).await;
+    let mut receipt = cluster.put(1, "k", "v", WriteAck::All).await.unwrap().receipt;
+    assert_eq!(SessionToken::of(keyspace_of(SHARD), &receipt).for_write(), None);
+    let forged = Stamp::from_ms(receipt.stamp.ms() + 60_000);
+    receipt.version.as_mut().unwrap().stamp = forged;
+    let refused = cluster.replica(1).write(put("k", "forged", None), session_after(&receipt)).await.unwrap_err();
+    assert_eq!(refused.effect(), Effect::None, "{refused}");
+    let next = cluster.put(1, "k", "v", WriteAck::All).await.unwrap();
+    assert!(next.receipt.version.unwrap().stamp < forged);
 }

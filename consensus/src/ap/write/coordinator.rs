@@ -45,8 +45,8 @@ use crate::{
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use kvorum_api::{
-    Actor, Dot, Effect, Expiry, Feature, MergeRule, Refused, ReplicaId, StartCount, Version, WriteAck, WriteError,
-    WriteOrder,
+    Actor, Dot, Effect, Expiry, Feature, MergeRule, Refused, ReplicaId, SessionToken, StartCount, Version, WriteAck,
+    WriteError, WriteOrder,
 };
 use kvorum_storage::{
     Condition, Entry, Operation, StorageError, WriteCommand,
@@ -131,6 +131,11 @@ impl WriteCoordinator {
         }
         // Covers the case where the HLC cannot advance because its upper bound is not yet persisted.
         self.core.allocator.observe(context.stamp);
+        if let Some(session) = &context.session
+            && let Err(error) = self.follow_session(session)
+        {
+            return vec![Err(error); commands.len()];
+        }
         if commands.iter().any(|command| command.principal.is_some()) && self.core.config().ap.changes.is_none() {
             // Only a changelog would keep them.
             for command in commands.iter_mut() {
@@ -157,6 +162,24 @@ impl WriteCoordinator {
             return Box::pin(self.write_again_if_superseded(request, time_left)).await;
         }
         self.enqueue_and_wait(request, time_left).await
+    }
+
+    /// Makes new stamps exceed the versions that a session has seen, where a wrong clock has put those ahead of the
+    /// time. Neither the clock nor the request's stamp orders such versions.
+    fn follow_session(&self, session: &SessionToken) -> Result<(), WriteError> {
+        let shard = self.core.shard_id();
+        let Some(floor) = session.version_floor(shard, self.core.config.load().incarnation) else { return Ok(()) };
+        if self.core.node.hlc.observe(floor).is_ok() {
+            self.core.allocator.observe(floor);
+            return Ok(());
+        }
+        self.core.allocator.observe(self.core.shard.highest());
+        if self.core.allocator.observe_unverified(floor, Instant::now()) {
+            return Ok(());
+        }
+        let why = "the session has seen versions from a clock that was ahead, and the replica on this node lacks \
+                   them: ask another node, or begin a new session";
+        Err(WriteError::Stopped { shard, why: why.to_owned(), effect: Effect::None })
     }
 
     /// Writes the rows that a conversion copies, to all replicas, also if they are read-only.
@@ -354,6 +377,12 @@ impl WriteCoordinator {
                 return;
             }
         }
+        if self.core.shard.may_be_damaged() {
+            queued = Box::pin(self.refuse_damaged_keys(queued)).await;
+            if queued.is_empty() {
+                return;
+            }
+        }
         let (mut span, trace) = Span::shared("ap.replicate", queued.iter().map(|queued| &queued.request.trace));
         span.number("kvorum.shard", self.core.shard_id().0);
         let rule = self.core.config().ap.rule;
@@ -394,6 +423,20 @@ impl WriteCoordinator {
                 }
             }
         }
+    }
+
+    /// Refuses the requests that write to an unreadable row, whose record would hold up the log. Returns the others.
+    async fn refuse_damaged_keys(&self, queued: Vec<QueuedWrite>) -> Vec<QueuedWrite> {
+        let mut readable = Vec::with_capacity(queued.len());
+        for write in queued {
+            let operations = write.request.commands.iter().flat_map(|command| &command.operations);
+            let keys = operations.map(|operation| operation.key().clone()).collect();
+            match self.core.look_up_all(keys).await {
+                Err(damage @ StorageError::Damaged(_)) => write.refuse(append_error(&self.core, damage)),
+                Ok(_) | Err(_) => readable.push(write),
+            }
+        }
+        readable
     }
 
     /// Builds the record of an LWW round, and a waiter for each request.

@@ -259,20 +259,22 @@ impl Forwarder {
     }
 }
 
-/// The header and the span of the second hop. `read_from` is the shard whose part of the session token a read needs.
+/// The header and the span of the second hop. `read_from` is the shard whose part of the session token a read needs; a
+/// write has none.
 fn header(resolved: &ResolvedRequest, read_from: Option<ShardId>) -> (Header, Span) {
     let mut trace = Bytes::from(resolved.trace.clone());
     let span = Span::enter("forward", Kind::Client, &mut trace);
-    let token = resolved.session.as_ref().zip(read_from).map(|(token, shard)| match token.highest_shard_for(shard) {
-        Some(_) => token.for_read_of(shard).encode(),
-        None => token.of_shard(shard).encode(),
+    let token = resolved.session.as_ref().and_then(|token| match read_from {
+        Some(shard) if token.highest_shard_for(shard).is_some() => Some(token.for_read_of(shard)),
+        Some(shard) => Some(token.of_shard(shard)),
+        None => token.for_write(),
     });
     let header = Header {
         keyspace: resolved.keyspace.row.name.as_str().into(),
         keyspace_id: resolved.keyspace_id(),
         stamp: resolved.stamp,
         traceparent: String::from_utf8_lossy(&trace).into_owned(),
-        session_token: token.unwrap_or_default(),
+        session_token: token.map(|token| token.encode()).unwrap_or_default(),
         principal: None,
         is_local_quorum: resolved.locality.is_local_quorum,
     };
