@@ -42,6 +42,16 @@ pub struct ApConfig {
     pub zones: BTreeMap<ReplicaId, String>,
     /// The images that each replica's changelog stores; `None` = there is no changelog.
     pub changes: Option<ChangeImages>,
+    /// The replicas that were replaced in their absence, and have not handed over their writes.
+    pub departed: Vec<(ReplicaId, NodeId)>,
+}
+
+impl ApConfig {
+    /// Whether `replica` is a departed one.
+    #[must_use]
+    pub fn has_departed(&self, replica: ReplicaId) -> bool {
+        self.departed.iter().any(|(departed, _)| *departed == replica)
+    }
 }
 
 impl ShardConfig {
@@ -49,6 +59,13 @@ impl ShardConfig {
     #[must_use]
     pub fn replica_on(&self, node: NodeId) -> Option<ReplicaId> {
         self.replicas.iter().find(|row| row.node == node).map(|row| row.replica)
+    }
+
+    /// The current or departed replica on a node, which owns the shard's data there.
+    #[must_use]
+    pub fn owner_on(&self, node: NodeId) -> Option<ReplicaId> {
+        let departed = self.ap.departed.iter().find(|(_, holder)| *holder == node);
+        self.replica_on(node).or(departed.map(|(replica, _)| *replica))
     }
 
     /// The node that currently holds `replica`, if any.

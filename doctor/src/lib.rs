@@ -38,6 +38,9 @@ const RESTORE_NAME_BYTES_MAX: usize = 40;
 const SECOND_CLUSTER_FIX: &str = "if the other cluster is given up, stop its nodes; if this node was its member, stop it, \
                                   move its data directory away, and start it with --join and that cluster's key";
 
+/// How the balancer begins its report of a departed replica.
+const DEPARTED: &str = "departed: ";
+
 /// More keyspaces with one replica share a finding.
 const SINGLE_REPLICA_FINDINGS_MAX: usize = 8;
 
@@ -573,7 +576,13 @@ impl Findings {
             let message = format!("operator {id} on {}/{} has run for {age}{waits}", it.keyspace, it.shard);
             self.warn("move", message, format!("if it makes no progress, `kvctl operator cancel {id}`"));
         }
-        if let Some(why) = sample.nodes.iter().flat_map(|node| &node.status).flat_map(|status| &status.held_up).next() {
+        let held_up = sample.nodes.iter().flat_map(|node| &node.status).flat_map(|status| &status.held_up);
+        let (departed, blocked): (Vec<&String>, Vec<&String>) = held_up.partition(|why| why.starts_with(DEPARTED));
+        for why in BTreeSet::from_iter(departed) {
+            let fix = "start that node or reconnect it; if it is lost for good, `kvctl node forget ID` gives them up";
+            self.warn("departed_replica", why.trim_start_matches(DEPARTED), fix);
+        }
+        if let Some(why) = blocked.first() {
             self.warn("move", format!("the balancer is blocked: {why}"), "`kvctl operator list` shows all that waits");
         }
     }

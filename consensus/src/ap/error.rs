@@ -26,6 +26,8 @@ pub(crate) enum ApError {
     ShuttingDown,
     #[error("{0:?} is not for a replica of an ap shard")]
     WrongKind(MessageKind),
+    #[error("replica {0} was replaced, and may only hand over its writes")]
+    Departed(ReplicaId),
     #[error("a written key is outside this shard's range")]
     KeyOutOfRange,
     #[error("write rejected: its stamp is not above the GC fence {0}")]

@@ -37,13 +37,19 @@ pub(super) async fn handle(replica: &ApReplica, message: Incoming) -> Result<Byt
     }
     let from = message.from_replica;
     let payload = message.payload;
+    let is_from_departed = core.config.load().ap.has_departed(from);
+    if is_from_departed && !is_repair(message.kind, &payload) {
+        return Err(ApError::Departed(from));
+    }
     match message.kind {
         MessageKind::Replicate => handle_replicate(replica, from, payload).await,
         MessageKind::Read => handle_read(core, from, payload).await,
         MessageKind::HighestStamp => handle_highest_stamp(core, payload).await,
         MessageKind::GetVector => {
             let own = core.shard.vector();
-            replica.lag.record(from, decode_vector(payload)?, &own, Instant::now());
+            if !is_from_departed {
+                replica.lag.record(from, decode_vector(payload)?, &own, Instant::now());
+            }
             Ok(encode_vector(&own))
         }
         MessageKind::Digest => {
@@ -85,6 +91,14 @@ pub(super) async fn handle(replica: &ApReplica, message: Incoming) -> Result<Byt
         | MessageKind::Recover
         | MessageKind::Heartbeats => Err(ApError::WrongKind(message.kind)),
     }
+}
+
+/// Whether a message belongs to anti-entropy. Any other would count towards a quorum of a replica set that has ended.
+fn is_repair(kind: MessageKind, payload: &Bytes) -> bool {
+    if kind == MessageKind::Replicate {
+        return ApRecord::decode(payload.clone()).is_ok_and(|record| record.first.is_none());
+    }
+    matches!(kind, MessageKind::GetVector | MessageKind::Digest | MessageKind::Versions)
 }
 
 async fn handle_replicate(replica: &ApReplica, from: ReplicaId, payload: Bytes) -> Result<Bytes, ApError> {

@@ -3,7 +3,7 @@
 //! - `write`: logs a write locally, sends it to all replicas and counts acknowledgements.
 //! - `read`: local reads, and quorum reads with read repair.
 //! - `repair`: hinted handoff, anti-entropy and tombstone garbage collection.
-//! - `membership`: bootstrap of new replicas, and joint quorums.
+//! - `membership`: bootstrap of new replicas, joint quorums, and the hand-over of departed replicas.
 //! - `async_durability`: acknowledging before fsync, for keyspaces that enable it.
 //! - `load`: stores the rows that a conversion copies.
 //! - `fence`: makes a replica read-only, or closes it.

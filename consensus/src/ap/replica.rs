@@ -7,7 +7,7 @@ use super::{
     fence::FenceWriter,
     handler,
     load::{LoadError, Loader},
-    membership::bootstrap::Reconfiguration,
+    membership::{bootstrap::Reconfiguration, departure::Departure},
     read::{ReadCoordinator, barrier, multi_get, scan},
     repair::{anti_entropy::Repairer, lag::LagTracker, tombstone_gc::TombstoneGc},
     replica_core::{ReplicaCore, others},
@@ -65,6 +65,7 @@ pub struct ApReplica {
     pub(super) gc: Arc<TombstoneGc>,
     pub(super) reconfig: Reconfiguration,
     pub(super) restart: Arc<RestartRecovery>,
+    departure: Arc<Departure>,
     changelog: Arc<Changelog>,
 }
 
@@ -73,7 +74,7 @@ impl ApReplica {
     pub(crate) async fn open(shared: Arc<NodeContext>, config: ShardConfig) -> Result<Arc<Self>, StartError> {
         let shard_id = config.shard;
         let me = shared.me();
-        let Some(id) = config.replica_on(me) else {
+        let Some(id) = config.owner_on(me) else {
             return Err(StartError::Group { shard: shard_id, why: format!("node {me} holds none of its replicas") });
         };
         let spec =
@@ -92,13 +93,15 @@ impl ApReplica {
         let restart = Arc::new(RestartRecovery::new(core.clone()));
         let writes = Arc::new(WriteCoordinator::new(core.clone()));
         let fence_writer = Arc::new(FenceWriter::new(core.clone()));
+        let repairer = Arc::new(Repairer::new(core.clone()));
         let replica = Arc::new(ApReplica {
             loader: Loader::new(core.clone(), writes.clone(), fence_writer.clone()),
             writes,
             fence_writer,
             zone_reads: ReadCoordinator::zonal(core.clone()),
             reads: ReadCoordinator::new(core.clone()),
-            repairer: Arc::new(Repairer::new(core.clone())),
+            departure: Arc::new(Departure::new(core.clone(), repairer.clone())),
+            repairer,
             lag: LagTracker::default(),
             gc: Arc::new(TombstoneGc::new(core.clone())),
             reconfig: Reconfiguration::new(core.clone(), restart.clone()),
@@ -243,6 +246,23 @@ impl ApReplica {
         self.core.config.load().replicas.iter().any(|row| row.address() == sender)
     }
 
+    /// Whether that replica, on that node, is a departed one of the shard.
+    pub(crate) fn has_departed(&self, sender: (ReplicaId, NodeId)) -> bool {
+        self.core.config.load().ap.departed.contains(&sender)
+    }
+
+    /// Whether this replica was replaced in its absence, and only hands over its writes.
+    pub fn is_departed(&self) -> bool {
+        self.core.is_departed()
+    }
+
+    /// Starts the next step of a departed replica.
+    pub(crate) fn hand_over(&self, metadata: &Arc<MetadataService>) {
+        let departure = self.departure.clone();
+        let metadata = metadata.clone();
+        self.core.node.tasks.spawn(async move { departure.drive(&metadata).await });
+    }
+
     /// Stops the replica.
     pub(crate) fn stop(&self, why: &str) {
         let _ = self.core.stop_reason.set(why.to_owned());
@@ -307,7 +327,9 @@ impl ApReplica {
     }
 
     pub(crate) fn repair_errors(&self) -> Vec<String> {
-        self.repairer.errors()
+        let mut errors = self.repairer.errors();
+        errors.extend(self.departure.error());
+        errors
     }
 
     /// Forces a full repair of every peer. After an engine error, some peers may not be marked.

@@ -180,9 +180,15 @@ impl ReplicaCore {
         self.shard.marks().joint_epoch > self.config.load().settings.epoch
     }
 
-    /// Whether this replica is leaving, or may be, and has stopped coordinating.
+    /// Whether the map has replaced this replica in its absence.
+    pub(super) fn is_departed(&self) -> bool {
+        self.config.load().ap.has_departed(self.id)
+    }
+
+    /// Whether this replica is departed, is leaving, or may be, and has stopped coordinating.
     pub(super) fn has_left(&self) -> bool {
         self.has_outdated_map()
+            || self.is_departed()
             || self.replica_state() == ReplicaState::Leaving && self.is_joint_in(self.config.load().settings.epoch)
     }
 

@@ -25,6 +25,7 @@
 //!            │ stage │ replicas                             format 1: without replicas, which equal initial
 //!            │                                format 3 adds │ flags │ parent (8)? │ flags │ children (16)?
 //!            │                                format 4 is format 3 with a pinned leader
+//!            │                                format 5 is format 3, then the departed replicas, as `initial`
 //!   split    │ 1 │ keyspace (4) │ flags │ start │ end? │ incarnation (4) │ flags │ parent (8)? │ children (16)
 //!            │ sealed ms (8) │ next replica (8)
 //!   metadata │ 2 │ replicas                                 format 1: initial
@@ -122,6 +123,7 @@ record!(ShardRow as Format1 {
 } skip {
     shard: ShardId::default(),
     replicas: Vec::new(),
+    departed: Vec::new(),
     parent: None,
     is_leader_pinned: false,
     children: None,
@@ -205,6 +207,9 @@ impl Row {
                     row.parent.put(&mut writer);
                     Field::<Meta>::put(&row.children, &mut writer);
                 }
+                if format >= 5 {
+                    row.departed.put(&mut writer);
+                }
             }
             Row::Split(row) => row.put(&mut writer),
             Row::Consumer(row) => row.put(&mut writer),
@@ -239,6 +244,8 @@ impl Row {
             Row::Keyspace(row) if row.merge != MergeRule::Lww || row.interval_ms > 0 => 3,
             Row::Keyspace(row) if row.mode == Mode::Ap => 2,
             Row::Recovery(row) if row.torn.is_some() => 2,
+            // Only AP shards have departed replicas, and they have no leader to pin.
+            Row::Shard(row) if !row.departed.is_empty() => 5,
             Row::Shard(row) if row.is_leader_pinned => 4,
             Row::Shard(row) if row.parent.is_some() || row.children.is_some() => 3,
             Row::Split(_) | Row::Consumer(_) => 1,
@@ -266,12 +273,15 @@ impl Row {
             }
             RowKey::Keyspace(id) => Row::Keyspace(keyspace(reader, format, id)?),
             RowKey::Shard(shard) => {
-                let mut row = ShardRow { shard, is_leader_pinned: format >= 4, ..Field::get(reader)? };
+                let mut row = ShardRow { shard, is_leader_pinned: format == 4, ..Field::get(reader)? };
                 row.replicas =
                     if format == 1 { ReplicaRow::members(&row.initial_members) } else { Field::get(reader)? };
                 if format >= 3 {
                     row.parent = Field::get(reader)?;
                     row.children = Field::<Meta>::get(reader)?;
+                }
+                if format >= 5 {
+                    row.departed = Field::get(reader)?;
                 }
                 Row::Shard(row)
             }
@@ -707,6 +717,7 @@ pub(super) mod tests {
                     range: PlacementRange { start, end },
                     epoch,
                     incarnation,
+                    departed: if epoch & 12 == 8 { initial_members.clone() } else { Vec::new() },
                     initial_members,
                     replicas,
                     preferred_leader: NodeId(leader),
@@ -1050,6 +1061,8 @@ pub(super) mod tests {
         }
         let pinned = ShardRow { is_leader_pinned: true, replicas: Vec::new(), ..shard.clone() };
         check(Row::Shard(pinned), golden(&format!("4{} 2 u32:0 0 0", &head[1..])));
+        let departed = ShardRow { departed: vec![(ReplicaId(8), NodeId(9))], replicas: Vec::new(), ..shard.clone() };
+        check(Row::Shard(departed), golden(&format!("5{} 2 u32:0 0 0 u32:1 u64:8 u64:9", &head[1..])));
         let operator = OperatorRow { task: Task::Split { children }, origin: Origin::Split, ..operator_3() };
         let operator = OperatorRow { state: OperatorState::Running, ..operator };
         check(Row::Operator(operator), golden("1 u64:7 3 u64:8 u64:9 5 text:why 1 u64:1 u64:2"));
@@ -1226,6 +1239,7 @@ pub(super) mod tests {
             ],
             preferred_leader: NodeId(6),
             is_leader_pinned: false,
+            departed: Vec::new(),
             stage: ShardStage::Ready,
             parent: None,
             children: None,

@@ -48,7 +48,7 @@ pub use scheduler::dry_run::{DryRun, PlannedMove};
 pub(crate) use service::report_operator_result;
 pub use service::{MetadataError, MetadataService};
 
-use kvorum_api::{EvictionPolicy, GroupId, KeyspaceId, NodeId, OperatorId, ShardId};
+use kvorum_api::{EvictionPolicy, GroupId, KeyspaceId, NodeId, OperatorId, ReplicaId, ShardId};
 use std::collections::BTreeMap;
 
 /// The keyspace of the metadata.
@@ -198,6 +198,15 @@ pub enum MetadataCommand {
         operator: OperatorId,
         /// Its result.
         result: OperatorResult,
+    },
+    /// Reports that a majority of the members has the writes of a departed replica. Needs feature version 7.
+    HandedOver {
+        /// The shard.
+        shard: ShardId,
+        /// The departed replica.
+        replica: ReplicaId,
+        /// The epoch of those members. If the shard has another, nothing happens.
+        epoch: u64,
     },
     /// Drains, recommissions or removes a node.
     SetNodeState {

@@ -228,6 +228,7 @@ tagged!(MetadataCommand {
     32 => ShareHistory { keyspace, changed_ms, shares },
     33 => ConfigureEviction { name, policy },
     34 => Convert { 0: command },
+    35 => HandedOver { shard, replica, epoch },
 } put(writer) {
     Self::CreateKeyspace { name, spec } => put_keyspace_command(writer, &CREATE, name, spec),
     Self::AlterKeyspace { name, spec } => put_keyspace_command(writer, &ALTER, name, spec),
@@ -789,6 +790,8 @@ mod tests {
         };
         assert_command_bytes(announce, "5 u64:1 text:c text:p text:z u32:4 text:b");
         assert_command_bytes(Command::ShardsReady { shards: vec![ShardId(7)] }, "6 u32:1 u64:7");
+        let handed_over = Command::HandedOver { shard: ShardId(7), replica: kvorum_api::ReplicaId(8), epoch: 9 };
+        assert_command_bytes(handed_over, "35 u64:7 u64:8 u64:9");
         for (spec, origin, words) in [
             (OperatorSpec::Move { from: node, to: NodeId(2) }, Origin::User, "1 u64:2 u64:1 1"),
             (OperatorSpec::Add(node), Origin::Drain, "2 u64:1 2"),

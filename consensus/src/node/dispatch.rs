@@ -133,7 +133,8 @@ async fn dispatch_to_ap_replica(node: &Node, request: &VerifiedRequest) -> Resul
     let envelope = &request.envelope;
     wait_for_new_ap_replica(node, envelope.group.into(), envelope.to_replica).await;
     let found = node.replicas.ap_replica(envelope.group.into()).filter(|replica| {
-        envelope.to_replica == replica.id() && replica.has_member((envelope.from_replica, envelope.from))
+        let sender = (envelope.from_replica, envelope.from);
+        envelope.to_replica == replica.id() && (replica.has_member(sender) || replica.has_departed(sender))
     });
     let Some(replica) = found else {
         let why = format!(

@@ -202,22 +202,26 @@ async fn run_retention(node: Arc<Node>) -> StepResult {
     join_all(active.iter().map(|replica| replica.run_if_active(async |group| group.run_retention().await))).await;
     let mut failures = node.replicas.sweep_history().await;
     failures.extend(node.replicas.trim_backlogs().await);
-    for replica in node.replicas.ap_replicas() {
+    for replica in node.replicas.held_ap_replicas() {
         failures.extend(replica.run_retention().await.err().map(|error| error.to_string()));
     }
     join_failures(failures)
 }
 
-/// Runs anti-entropy and tombstone GC for all AP replicas.
+/// Runs anti-entropy and tombstone GC for all AP replicas, and the hand-over of departed ones.
 async fn run_ap_repair(node: Arc<Node>) -> StepResult {
     if node.context.health.is_poisoned() {
         return Ok(());
     }
-    let replicas = node.replicas.ap_replicas();
-    replicas.iter().for_each(|replica| {
-        replica.run_repair_round(&node.metadata);
-        replica.advance_gc_watermark();
-    });
+    let replicas = node.replicas.held_ap_replicas();
+    for replica in &replicas {
+        if replica.is_departed() {
+            replica.hand_over(&node.metadata);
+        } else {
+            replica.run_repair_round(&node.metadata);
+            replica.advance_gc_watermark();
+        }
+    }
     let failures: Vec<String> = replicas.iter().flat_map(|replica| replica.repair_errors()).collect();
     join_failures(failures)
 }

@@ -230,6 +230,7 @@ mod tests {
             initial_members,
             preferred_leader: NodeId(1),
             is_leader_pinned: false,
+            departed: Vec::new(),
             stage: ShardStage::Ready,
             parent: None,
             children: None,

@@ -2,7 +2,8 @@
 //! its rows.
 //!
 //! **Invariant.** Like a CP replica, an AP replica is held from the first map that places it here until a map drops it.
-//! It is then erased at once. Leftovers of an interrupted erase are found in the journal with the other orphans.
+//! It is then erased at once. Leftovers of an interrupted erase are found in the journal with the other orphans. A
+//! departed replica is still held, but no request reaches it.
 
 use super::{Assignment, ReplicaRegistry, assignment_of, gc::erase_error};
 use crate::{ap::ApReplica, cp::storage::destroy, error::StartError, metadata::ClusterMap};
@@ -12,11 +13,21 @@ use std::sync::Arc;
 impl ReplicaRegistry {
     /// This node's replica of an AP shard.
     pub fn ap_replica(&self, shard: ShardId) -> Option<Arc<ApReplica>> {
+        self.held_ap_replica(shard).filter(|replica| !replica.is_departed())
+    }
+
+    /// As [`ReplicaRegistry::ap_replica`], or the departed one.
+    pub(crate) fn held_ap_replica(&self, shard: ShardId) -> Option<Arc<ApReplica>> {
         self.ap.read().get(&GroupId::from(shard)).cloned()
     }
 
     /// All AP replicas on this node.
     pub fn ap_replicas(&self) -> Vec<Arc<ApReplica>> {
+        self.ap.read().values().filter(|replica| !replica.is_departed()).cloned().collect()
+    }
+
+    /// As [`ReplicaRegistry::ap_replicas`], with the departed ones.
+    pub fn held_ap_replicas(&self) -> Vec<Arc<ApReplica>> {
         self.ap.read().values().cloned().collect()
     }
 
@@ -30,10 +41,14 @@ impl ReplicaRegistry {
         map.shards.values().filter(is_wanted).filter_map(|row| assignment_of(map, row, me)).collect()
     }
 
-    /// Opens or updates the AP replicas that the map places here.
+    /// Opens or updates the AP replicas that the map places here, or lists as departed.
     pub(crate) async fn open_ap_replicas(&self, map: &ClusterMap) -> Result<(), StartError> {
         let mut first_failure = Ok(());
-        for assignment in self.assignments(map, Mode::Ap) {
+        let me = self.context.me();
+        let departed = map.shards.values().filter(|row| row.departed_on(me).is_some());
+        let mut assignments = self.assignments(map, Mode::Ap);
+        assignments.extend(departed.filter_map(|row| assignment_of(map, row, me)));
+        for assignment in assignments {
             first_failure = first_failure.and(self.open_ap_replica(assignment, map.counters.serial).await);
         }
         first_failure
@@ -42,7 +57,7 @@ impl ReplicaRegistry {
     async fn open_ap_replica(&self, assignment: Assignment, serial: u64) -> Result<(), StartError> {
         self.check_can_open(&assignment, serial)?;
         let config = assignment.config;
-        if let Some(held) = self.ap_replica(config.shard) {
+        if let Some(held) = self.held_ap_replica(config.shard) {
             held.set_config(config);
             return Ok(());
         }

@@ -79,7 +79,7 @@ impl ReplicaRegistry {
     /// Groups that are in the journal but not held here, and that the map has allocated and since dropped.
     pub(crate) fn orphans(&self, map: &ClusterMap) -> Vec<GroupId> {
         let is_unowned = |group: &GroupId| {
-            let is_held = self.get(*group).is_some() || self.ap_replica((*group).into()).is_some();
+            let is_held = self.get(*group).is_some() || self.held_ap_replica((*group).into()).is_some();
             let is_being_removed = self.leaving.lock().contains_key(group) || self.erased.lock().contains_key(group);
             *group != NODE_GROUP && !is_held && !is_being_removed && !self.is_unrecorded_child((*group).into())
         };
@@ -132,7 +132,7 @@ impl ReplicaRegistry {
     fn existing_keyspaces(&self, map: &ClusterMap) -> BTreeSet<KeyspaceId> {
         let named = map.keyspaces.keys().copied().chain(map.shards.values().map(|row| row.keyspace));
         let held = self.all().into_iter().map(|replica| replica.shard().spec().keyspace);
-        let ap = self.ap_replicas().into_iter().map(|replica| replica.shard().spec().keyspace);
+        let ap = self.held_ap_replicas().into_iter().map(|replica| replica.shard().spec().keyspace);
         named.chain(held).chain(ap).chain([METADATA_KEYSPACE]).collect()
     }
 

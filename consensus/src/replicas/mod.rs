@@ -245,9 +245,9 @@ impl ReplicaRegistry {
     pub(crate) fn check_can_open(&self, assignment: &Assignment, serial: u64) -> Result<(), StartError> {
         let shard = assignment.config.shard;
         let group = GroupId::from(assignment.config.shard);
-        let wanted = assignment.config.replica_on(self.context.me());
+        let wanted = assignment.config.owner_on(self.context.me());
         let held = self.get(group).map(|replica| replica.id());
-        let held = held.or_else(|| self.ap_replica(shard).map(|replica| replica.id()));
+        let held = held.or_else(|| self.held_ap_replica(shard).map(|replica| replica.id()));
         let owner = held.or_else(|| self.recorded_owner(group, &assignment.config.initial_members));
         let is_leaving = self.leaving.lock().contains_key(&group);
         let erased = self.erased_serial.load(Ordering::Acquire);
@@ -342,11 +342,11 @@ impl ReplicaRegistry {
 
     /// Stops every replica.
     pub(crate) async fn stop(&self) {
-        join_all(self.ap_replicas().iter().map(|replica| replica.mark_clean_shutdown())).await;
+        join_all(self.held_ap_replicas().iter().map(|replica| replica.mark_clean_shutdown())).await;
         self.context.tasks.shut_down().await;
         let leaving: Vec<Arc<CpReplica>> = self.leaving.lock().values().cloned().collect();
         join_all(self.all().iter().chain(&leaving).map(|replica| replica.stop())).await;
-        for replica in self.ap_replicas().iter() {
+        for replica in self.held_ap_replicas() {
             replica.stop("the node is stopping");
         }
     }
@@ -358,7 +358,8 @@ fn ap_config_of(map: &ClusterMap, keyspace: &KeyspaceRow, row: &ShardRow) -> ApC
         return ApConfig::default();
     }
     let zone = |node: NodeId| map.nodes.get(&node).map(|node| node.zone.clone()).unwrap_or_default();
-    let zones = row.replicas.iter().map(|row| (row.replica, zone(row.node))).collect();
+    let addresses = row.replicas.iter().map(|row| row.address()).chain(row.departed.iter().copied());
+    let zones = addresses.map(|(replica, node)| (replica, zone(node))).collect();
     let interval = Duration::from_millis(keyspace.interval_ms.into());
     let changes = if keyspace.options.ap_changelog {
         Some(keyspace.images)
@@ -375,6 +376,7 @@ fn ap_config_of(map: &ClusterMap, keyspace: &KeyspaceRow, row: &ShardRow) -> ApC
         interval,
         zones,
         changes,
+        departed: row.departed.clone(),
     }
 }
 

@@ -1,5 +1,6 @@
 //! Integration tests of the metadata service, with whole nodes on an in-memory network in paused time.
 
+mod ap_departure;
 mod ap_membership;
 mod ap_recovery;
 mod ap_zones;

@@ -91,6 +91,7 @@ pub fn map_of(shards: u64) -> ClusterMap {
             initial_members,
             preferred_leader: NodeId(1 + shard % 3),
             is_leader_pinned: false,
+            departed: Vec::new(),
             stage: ShardStage::Creating,
             parent: None,
             children: None,

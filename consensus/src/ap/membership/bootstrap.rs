@@ -14,7 +14,7 @@
 //! coordinating.
 //!
 //! **Invariant.** Before a replica is removed, another one covers everything it ever acknowledged. If its node is
-//! permanently lost, writes acknowledged by a quorum still survive.
+//! lost, writes acknowledged by a quorum still survive, and `departure` brings the others if the node returns.
 //!
 //! The metadata service decides which replicas move; `anti_entropy` transfers the data.
 
@@ -34,7 +34,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::join_all;
-use kvorum_api::{NodeId, ReplicaId, VersionVector, WriteAck};
+use kvorum_api::{Feature, NodeId, ReplicaId, VersionVector, WriteAck};
 use kvorum_storage::{ap_shard::DurableMarks, planted};
 use parking_lot::Mutex;
 use std::{
@@ -235,12 +235,13 @@ impl Reconfiguration {
         }
     }
 
-    /// The replica being removed without handing over its data, because its node is permanently lost.
+    /// The replica being removed without handing over its data first, because its node is lost.
     fn abandoned_replica(&self, map: &ClusterMap, operator: &OperatorRow) -> Option<ReplicaId> {
         let (replica, node) = operator.task.removed()?;
         let is_being_removed = is_being_forgotten(map, node);
-        let is_abandoned =
-            self.core.node.liveness.is_lost(node) && (is_being_removed || operator.origin == Origin::Repair);
+        // Otherwise the map would drop the replica, and its node would erase its writes.
+        let may_depart = operator.origin == Origin::Repair && map.has(Feature::DepartedReplicas);
+        let is_abandoned = self.core.node.liveness.is_lost(node) && (is_being_removed || may_depart);
         is_abandoned.then_some(replica)
     }
 

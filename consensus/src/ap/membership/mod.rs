@@ -1,4 +1,5 @@
-//! Reconfiguration of an AP shard: joint quorums and bootstrap of a new replica.
+//! Reconfiguration of an AP shard: joint quorums, bootstrap of a new replica, and hand-over of a departed one.
 
 pub(crate) mod bootstrap;
+pub(crate) mod departure;
 pub(crate) mod joint_quorum;

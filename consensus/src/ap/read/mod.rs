@@ -204,7 +204,7 @@ impl ReadCoordinator {
         } else {
             level != ReadLevel::Session && self.core.has_outdated_map()
         };
-        if is_moved {
+        if is_moved || self.core.is_departed() {
             let why = "its replica on this node is being moved: ask another node".to_owned();
             return Err(ReadError::Stopped { shard, why });
         }

@@ -7,9 +7,10 @@
 //!   again.
 //! - Each replica then sweeps its rows.
 //!
-//! Rounds run only if there is something to collect, all replicas respond, and none is joining or leaving: an absent
-//! replica may still hold entries that were deleted since. The watermark also removes expired entries, so a majority of
-//! the nodes must confirm the clock that sets it, and no replica accepts a fence that is ahead of its own clock.
+//! Rounds run only if there is something to collect, all replicas respond, and none is joining, leaving or departed: an
+//! absent replica may hold entries that were deleted since, or that no other has. The watermark also removes expired
+//! entries, so a majority of the nodes must confirm the clock that sets it, and no replica accepts a fence that is
+//! ahead of its own clock.
 //!
 //! **CRDT values.** A write that had not seen a removal carries the removed items, whatever its stamp. So a second pass
 //! with the same fence collects the vectors again, which then include all such writes. Once every replica covers those,
@@ -192,6 +193,9 @@ impl TombstoneGc {
         let config = self.core.config();
         if let Some(row) = config.replicas.iter().find(|row| row.state != ReplicaState::Member) {
             return Err(ApError::Reconfiguring(row.replica));
+        }
+        if let Some((replica, _)) = config.ap.departed.first() {
+            return Err(ApError::Departed(*replica));
         }
         let epoch = config.settings.epoch;
         let current = self.round.lock().clone().filter(|round| round.epoch == epoch);

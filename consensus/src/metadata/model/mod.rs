@@ -5,6 +5,7 @@
 
 pub mod consumer;
 pub mod conversion;
+mod departed;
 pub mod drop_state;
 pub mod layout;
 pub mod leaders;
@@ -304,6 +305,8 @@ pub struct ShardRow {
     pub initial_members: Vec<(ReplicaId, NodeId)>,
     /// Its replicas now.
     pub replicas: Vec<ReplicaRow>,
+    /// AP replicas that were replaced in their absence, and may have writes that no member has.
+    pub departed: Vec<(ReplicaId, NodeId)>,
     /// The node that should lead, as the balancer or an administrator chose; [`NO_NODE`] in AP.
     pub preferred_leader: NodeId,
     /// Whether an administrator chose the preferred leader, so that balancing leaves it. Needs feature version 5.
@@ -363,9 +366,11 @@ impl ClusterMap {
     #[must_use]
     pub fn has_dropped(&self, shard: ShardId, replica: ReplicaId) -> bool {
         let is_named = self.replicas_of(shard).iter().any(|row| row.replica == replica);
+        let has_departed = |row: &ShardRow| row.departed.iter().any(|(departed, _)| *departed == replica);
         self.is_bootstrapped()
             && replica < self.counters.next_replica
             && !is_named
+            && !self.shards.get(&shard).is_some_and(has_departed)
             && !self.has_successor(shard, replica)
     }
 

@@ -2,11 +2,13 @@
 
 use super::plan;
 use crate::metadata::{
-    ClusterMap, KeyspaceSpec, MetadataCommand, NO_NODE, OperatorResult, OperatorSpec, Origin, ShardStage,
+    ClusterMap, KeyspaceSpec, MetadataCommand, NO_NODE, NodeState, OperatorResult, OperatorSpec, Origin, ShardRow,
+    ShardStage,
     model::ClusterVersion,
+    preview_conversion,
     scheduler::{
-        BalanceConfig, ClusterStats,
-        tests::{LONG, add_node, apply_command, cluster, run_to_completion},
+        BalanceConfig, ClusterStats, balance,
+        tests::{ENABLED, LONG, add_node, apply_command, cluster, run_to_completion},
     },
 };
 use kvorum_api::{MergeRule, Mode, NodeId, ReadLevel, ShardId, Sharding, WriteAck};
@@ -154,4 +156,52 @@ fn a_dead_node_is_replaced_and_a_new_one_filled_in_both_modes() {
     assert!(holds(&map, NodeId(4)).contains(&Mode::Ap));
     // Only AP shards have no preferred leader.
     assert!(map.shards.values().all(|row| (map.mode_of(row.shard) == Mode::Ap) == (row.preferred_leader == NO_NODE)));
+}
+
+fn with_lost_node_2() -> ClusterStats {
+    ClusterStats { lost: BTreeMap::from([(NodeId(2), LONG)]), ..ClusterStats::default() }
+}
+
+const FORGET_NODE_2: MetadataCommand = MetadataCommand::SetNodeState { node: NodeId(2), state: NodeState::Forgetting };
+
+#[test]
+fn departed_replica_stays_until_it_hands_over_or_is_forgotten() {
+    let mut map = mixed();
+    let none = BTreeSet::new();
+    run_to_completion(&mut map, &with_lost_node_2(), ENABLED);
+    assert!(map.shards.values().all(|row| row.departed.is_empty() == (map.mode_of(row.shard) == Mode::Cp)));
+    let blocked = balance(&map, &with_lost_node_2(), ENABLED).blocked;
+    assert!(matches!(&blocked[..], [why] if why.starts_with("departed: node 2") && why.contains("keyspace carts")));
+
+    let shard = *shards_of_ap(&map).keys().next().unwrap();
+    let replica = map.shards[&shard].departed_on(NodeId(2)).unwrap();
+    let back = operate(shard, OperatorSpec::Move { from: NodeId(4), to: NodeId(2) });
+    assert!(refusal(&map, &back, &none).contains("departed replica"));
+    let spec = KeyspaceSpec { mode: Some(Mode::Cp), ..KeyspaceSpec::default() };
+    let conversion = preview_conversion(&map, map.shards[&shard].keyspace, &spec, 0).unwrap_err();
+    assert!(conversion.to_string().contains("departed replica"), "{conversion}");
+
+    let epoch = map.shards[&shard].epoch;
+    apply_command(&mut map, &MetadataCommand::HandedOver { shard, replica, epoch: epoch - 1 }, &none);
+    assert!(!map.has_dropped(shard, replica), "it handed over to other members");
+    apply_command(&mut map, &MetadataCommand::HandedOver { shard, replica, epoch }, &none);
+    assert!(map.has_dropped(shard, replica));
+
+    assert_eq!(map.departed_nodes(), BTreeSet::from([NodeId(2)]));
+    apply_command(&mut map, &FORGET_NODE_2, &BTreeSet::from([NodeId(2)]));
+    assert_eq!(map.departed_nodes(), none);
+}
+
+#[test]
+fn ap_replica_is_not_replaced_in_its_absence_before_finalizing() {
+    let mut map = mixed();
+    map.feature_version = ClusterVersion(6);
+    run_to_completion(&mut map, &with_lost_node_2(), ENABLED);
+    let is_kept = |row: &ShardRow| map.replica_on(row.shard, NodeId(2)).is_some();
+    assert!(map.shards.values().all(|row| is_kept(row) == (map.mode_of(row.shard) == Mode::Ap)));
+    let blocked = balance(&map, &with_lost_node_2(), ENABLED).blocked;
+    assert!(blocked[0].contains("kvctl node forget 2"), "{blocked:?}");
+    apply_command(&mut map, &FORGET_NODE_2, &BTreeSet::from([NodeId(2)]));
+    run_to_completion(&mut map, &with_lost_node_2(), ENABLED);
+    assert!(map.was_removed(NodeId(2)) && map.departed_nodes().is_empty());
 }

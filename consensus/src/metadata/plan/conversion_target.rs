@@ -4,6 +4,7 @@
 
 use super::{
     NewKeyspace, PlanBuilder, defaults,
+    departed::still_departed,
     keyspace_spec::invalid,
     operator::{check_idle, settled_shard},
 };
@@ -135,6 +136,9 @@ pub(super) fn check(
             check_idle(map, shard.shard)?;
         }
         settled_shard(map, shard.shard)?;
+        if let Some((_, node)) = shard.departed.first() {
+            return Err(still_departed("node", shard.shard, *node));
+        }
     }
     Ok(())
 }

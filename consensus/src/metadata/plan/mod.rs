@@ -20,6 +20,7 @@ mod conversion_target;
 #[cfg(test)]
 mod conversion_tests;
 pub(super) mod defaults;
+mod departed;
 mod history;
 mod index;
 mod keyspace_drop;
@@ -133,6 +134,7 @@ pub fn plan(
         MetadataCommand::Consumer(change) => builder.change_consumer(change, now_ms)?,
         MetadataCommand::CancelOperator { operator } => builder.cancel(*operator)?,
         MetadataCommand::OperatorEnded { operator, result } => builder.finish_operator(*operator, result, now_ms),
+        MetadataCommand::HandedOver { shard, replica, epoch } => builder.release_departed(*shard, *replica, *epoch),
         MetadataCommand::SetNodeState { node, state } => builder.set_node_state(*node, *state, now_ms, lost)?,
         MetadataCommand::RaiseFeatureVersion { feature_version } => {
             builder.raise_feature_version(*feature_version, lost)?
@@ -420,6 +422,7 @@ impl<'a> PlanBuilder<'a> {
             initial_members,
             preferred_leader: placed.preferred_leader(),
             is_leader_pinned: false,
+            departed: Vec::new(),
             stage: ShardStage::Creating,
             parent: None,
             children: None,

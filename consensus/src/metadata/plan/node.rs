@@ -34,6 +34,7 @@ impl PlanBuilder<'_> {
                     );
                     return Err(invalid("node", problem));
                 }
+                self.give_up_departed(node);
                 if !holds_replicas {
                     self.edits.push(RowEdit::Remove(RowKey::Node(node)));
                     return Ok(());

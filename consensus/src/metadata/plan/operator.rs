@@ -7,7 +7,12 @@
 //! its replacement) has reported it removed, and the last one never does.
 
 use super::{
-    PlanBuilder, conversion::check_shard_not_converting, keyspace_spec::invalid, metadata_replicas, node::unknown_node,
+    PlanBuilder,
+    conversion::check_shard_not_converting,
+    departed::{check_may_depart, leaves_writes_behind, still_departed},
+    keyspace_spec::invalid,
+    metadata_replicas,
+    node::unknown_node,
     split::already_split,
 };
 use crate::{
@@ -75,7 +80,7 @@ impl PlanBuilder<'_> {
             replicas.retain(|row| row.state != ReplicaState::Leaving);
         }
         self.start_operator(shard, task, origin, cause, now_ms);
-        self.put_replicas(shard, replicas, None, false);
+        self.put_replicas(shard, replicas, None, None, false);
         self.prune_finished();
         Ok(())
     }
@@ -143,7 +148,11 @@ impl PlanBuilder<'_> {
         self.put(Row::Operator(OperatorRow { state, ended_ms: now_ms, ..row.clone() }));
         let is_users_choice = row.origin == Origin::User && matches!(row.task, Task::Lead(_));
         let is_pinned = is_users_choice && self.map.has(Feature::Layout);
-        self.put_replicas(row.shard, replicas, preferred_leader, is_pinned);
+        let departed = gone.filter(|(_, node)| {
+            let is_recorded = self.map.has(Feature::DepartedReplicas) && !planted!("departed-replica-erased");
+            is_done && is_recorded && leaves_writes_behind(self.map, row.shard, *node, row.origin)
+        });
+        self.put_replicas(row.shard, replicas, departed, preferred_leader, is_pinned);
     }
 
     /// Fails the open operators of a dropped keyspace.
@@ -161,6 +170,7 @@ impl PlanBuilder<'_> {
         &mut self,
         shard: ShardId,
         replicas: Vec<ReplicaRow>,
+        departed: Option<(ReplicaId, NodeId)>,
         preferred_leader: Option<NodeId>,
         is_pinned: bool,
     ) {
@@ -176,7 +186,8 @@ impl PlanBuilder<'_> {
         let epoch = row.epoch + u64::from(is_new_epoch);
         let is_leader_pinned = if preferred_leader.is_some() { is_pinned } else { row.is_leader_pinned };
         let preferred_leader = preferred_leader.unwrap_or(row.preferred_leader);
-        let changed = ShardRow { replicas, epoch, preferred_leader, is_leader_pinned, ..row.clone() };
+        let mut changed = ShardRow { replicas, epoch, preferred_leader, is_leader_pinned, ..row.clone() };
+        changed.departed.extend(departed);
         if changed != *row {
             self.put(Row::Shard(changed));
         }
@@ -267,6 +278,9 @@ impl<'a> OperatorCheck<'a> {
         let shard = self.shard;
         let count = self.replicas.len();
         let may_shrink = origin == Origin::Drain && count > 1 && self.map.drop_of(shard).is_some();
+        if let OperatorSpec::Move { from, .. } | OperatorSpec::Remove(from) = spec {
+            check_may_depart(self.map, shard, from, origin)?;
+        }
         match spec {
             OperatorSpec::Move { from, to } => {
                 self.check_holds("from", from)?;
@@ -328,6 +342,9 @@ impl<'a> OperatorCheck<'a> {
             return Err(invalid("to", problem));
         }
         self.check_available("to", node)?;
+        if self.map.shards.get(&self.shard).is_some_and(|row| row.departed_on(node).is_some()) {
+            return Err(still_departed("to", self.shard, node));
+        }
         let zone = self.map.zone_of(node);
         if let Some(zones) = self.map.zone_counts_of(self.shard)
             && !self.map.has_room_in_zone(self.shard, from, node)

@@ -237,8 +237,9 @@ fn assign_successor(
             place(&live, 1, 1)[0].preferred_leader()
         }
     };
-    let successor = map.counters.next_replica;
-    map.counters.next_replica = ReplicaId(successor.0 + 1);
+    // A node has room for one replica of a shard, so a departed one becomes the member again.
+    let successor = row.departed_on(node).unwrap_or(map.counters.next_replica);
+    map.counters.next_replica = ReplicaId(map.counters.next_replica.0 + 1);
     recovered_shard.successor = successor;
     let (initial_members, stage) = match recovered_shard.source {
         Some(_) if row.stage == ShardStage::Creating => (row.initial_members.clone(), ShardStage::Ready),
@@ -250,7 +251,8 @@ fn assign_successor(
     let incarnation = row.incarnation.saturating_add(step);
     let replicas = vec![ReplicaRow::member((successor, node))];
     let row = if is_ap {
-        ShardRow { epoch: row.epoch + 1, ..row }
+        let departed = row.departed.iter().copied().filter(|(replica, _)| *replica != successor).collect();
+        ShardRow { epoch: row.epoch + 1, departed, ..row }
     } else {
         ShardRow { preferred_leader: node, is_leader_pinned: false, ..row }
     };
@@ -310,6 +312,9 @@ fn remaining_ap_replicas(replicas: &[ReplicaRow], lost: &BTreeSet<NodeId>) -> Ve
 fn remove_lost_nodes(map: &mut ClusterMap, lost: &BTreeSet<NodeId>) {
     let holders: BTreeSet<NodeId> =
         map.shards.values().flat_map(|row| &row.replicas).chain(&map.metadata).map(|replica| replica.node).collect();
+    for row in map.shards.values_mut() {
+        row.departed.retain(|(_, node)| !lost.contains(node));
+    }
     map.nodes.retain(|node, _| !lost.contains(node) || holders.contains(node));
     for row in map.nodes.values_mut().filter(|row| lost.contains(&row.node)) {
         *row = NodeRow { state: NodeState::Forgetting, ..row.clone() };

@@ -124,6 +124,7 @@ pub fn balance(map: &ClusterMap, stats: &ClusterStats, config: BalanceConfig) ->
             balancer.spread_leaders();
         }
     }
+    balancer.report_departed_replicas();
     balancer.output
 }
 
@@ -272,6 +273,18 @@ impl<'a> BalanceState<'a> {
                 }
                 Err(why) => self.output.blocked.push(format!("shard {shard}: {cause}, and {why}")),
             }
+        }
+    }
+
+    /// `kvctl doctor` knows these reasons by their first word.
+    fn report_departed_replicas(&mut self) {
+        for node in self.map.departed_nodes() {
+            let Some(shards) = self.map.describe_departed(node) else { continue };
+            self.output.blocked.push(format!(
+                "departed: node {node} was replaced while it did not answer, and may have writes to {shards} that no \
+                 other node has; until it hands them over or is forgotten, deleted and expired keys there keep their \
+                 space"
+            ));
         }
     }
 
@@ -487,7 +500,8 @@ impl<'a> BalanceState<'a> {
         let free = self.map.nodes.values().filter(|row| {
             let is_available = row.state == NodeState::Active && !self.lost.contains(&row.node);
             let is_in_region = region.is_none_or(|region| region.has_zone(&row.zone));
-            is_available && is_in_region && replicas.iter().all(|replica| replica.node != row.node)
+            let has_departed = self.map.shards.get(&shard).is_some_and(|it| it.departed_on(row.node).is_some());
+            is_available && is_in_region && !has_departed && replicas.iter().all(|replica| replica.node != row.node)
         });
         let mut free: Vec<NodeId> = free.map(|row| row.node).collect();
         if self.map.zone_counts_of(shard).is_some() {

@@ -551,6 +551,7 @@ fn is_idempotent(command: &MetadataCommand) -> bool {
         | MetadataCommand::RecordBackup(_)
         | MetadataCommand::Leaders(_)
         | MetadataCommand::FinishRestore(..)
+        | MetadataCommand::HandedOver { .. }
         | MetadataCommand::ShardsReady { .. } => true,
         MetadataCommand::CreateKeyspace { .. }
         | MetadataCommand::AlterKeyspace { .. }

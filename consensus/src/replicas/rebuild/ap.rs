@@ -67,7 +67,7 @@ pub(super) async fn restore(
     // The replay of its log has met the damage. The lock keeps it from being opened or erased meanwhile.
     let _revision = registry.revision.lock().await;
     let owner = registry.recorded_owner(config.shard.into(), &config.initial_members);
-    if registry.ap_replica(config.shard).is_some() || owner != config.replica_on(context.me()) {
+    if registry.held_ap_replica(config.shard).is_some() || owner != config.replica_on(context.me()) {
         return Err(RebuildError::UnknownReplica);
     }
     let range = config.settings.range.clone();

@@ -45,6 +45,9 @@ pub async fn forget(admin: &Admin, output: &Output, args: Drain) -> anyhow::Resu
     if args.dry_run {
         return dry_run::show(output, &reply);
     }
+    for given_up in &reply.held_up {
+        print_stderr(&format!("warning: {given_up}"));
+    }
     match args.waiting.wait {
         Some(timeout) if reply.node.is_some() => {
             wait(admin, output, args.id, timeout, |node| node.is_none()).await?;

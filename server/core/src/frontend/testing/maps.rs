@@ -89,6 +89,7 @@ pub fn add(map: &mut ClusterMap, name: &str, sharding: Sharding, shards: Vec<(Pl
             incarnation: 0,
             preferred_leader: initial_members[0].1,
             is_leader_pinned: false,
+            departed: Vec::new(),
             replicas: ReplicaRow::members(&initial_members),
             initial_members,
             stage: ShardStage::Ready,

@@ -80,7 +80,11 @@ pub async fn cancel_operator(
 
 pub async fn change_node(call: &AdminCall, request: proto::ChangeNodeRequest) -> Result<proto::ChangeReply, Error> {
     call.authorize(&request, "").await?;
-    change_or_dry_run(call, operator::change_node(&request)?, request.dry_run).await
+    let command = operator::change_node(&request)?;
+    let given_up = operator::given_up_writes(&call.frontend().router.table(), &command);
+    let mut reply = change_or_dry_run(call, command, request.dry_run).await?;
+    reply.held_up.extend(given_up);
+    Ok(reply)
 }
 
 /// Applies a change to shards or nodes, or returns its dry run.

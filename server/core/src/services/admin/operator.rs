@@ -161,6 +161,14 @@ pub fn change_node(request: &proto::ChangeNodeRequest) -> Result<MetadataCommand
     Ok(MetadataCommand::SetNodeState { node: NodeId(request.node), state })
 }
 
+/// Says which writes a command gives up, if it forgets a node with departed replicas.
+#[must_use]
+pub fn given_up_writes(table: &RoutingTable, command: &MetadataCommand) -> Option<String> {
+    let MetadataCommand::SetNodeState { node, state: NodeState::Forgetting } = command else { return None };
+    let shards = table.map.describe_departed(*node)?;
+    Some(format!("node {node} has not handed over {shards}: forgetting it gives up the AP writes that only it has"))
+}
+
 fn user_operator(shard: ShardId, spec: OperatorSpec) -> MetadataCommand {
     MetadataCommand::Operate { shard, spec, origin: Origin::User, cause: USER_CAUSE.to_owned() }
 }
