@@ -311,7 +311,7 @@ impl Participant {
         let level = if attempt.source.options.convert.is_read_only { FenceLevel::ReadOnly } else { FenceLevel::Open };
         let sealing = async {
             self.raise_fences(&shards, step.fence.next(level), loaded.stamp, deadline).await?;
-            if attempt.target.mode == Mode::Cp {
+            if attempt.target.mode == Mode::Cp && !shards.is_empty() {
                 // A restarted replica serves weak reads before it learns what is committed. Without the last copied
                 // rows it would show older values than the source did.
                 self.context.flush().await?;

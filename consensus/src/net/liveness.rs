@@ -107,6 +107,13 @@ impl Liveness {
         since.elapsed() >= UPTIMES_MIN[losses.clamp(1, UPTIMES_MIN.len()) - 1]
     }
 
+    /// Whether another node has failed repeatedly, and is not stable yet.
+    #[must_use]
+    pub fn is_flapping(&self, node: NodeId) -> bool {
+        let has_failed_again = self.known.lock().get(&node).is_some_and(|known| known.losses > 1);
+        has_failed_again && !self.is_stable(node)
+    }
+
     /// How many other nodes respond, apart from `excluded`.
     #[must_use]
     pub fn alive_count(&self, excluded: &[NodeId]) -> usize {
@@ -129,8 +136,9 @@ impl Liveness {
             let is_responsive = responded_at.is_some_and(|responded_at| responded_at.elapsed() <= SILENCE_MAX);
             (*node, seen.boot.map(|boot| boot.start), is_responsive, is_poisoned)
         });
-        // If all of several peers are silent, the fault is probably this node's, and is not held against them.
-        let is_isolated = seen.len() > 1 && !observations.clone().any(|(_, _, is_responsive, _)| is_responsive);
+        // If all of several peers fall silent together, the fault is probably this node's, and is not held against them.
+        let is_heard = |peer: &PeerState| peer.hello.as_ref().is_some_and(|(_, at)| at.elapsed() <= SILENCE_MAX / 2);
+        let is_isolated = seen.len() > 1 && !seen.values().any(is_heard);
         let mut changes = LivenessChanges::default();
         let mut known = self.known.lock();
         known.retain(|node, _| seen.contains_key(node));
@@ -240,9 +248,12 @@ mod tests {
             liveness.observe(&seen(1, None));
             liveness.observe(&seen(1, Some(Instant::now())));
             let returned_at = Instant::now();
+            let is_flapping = liveness.is_flapping(NODE);
             while !liveness.is_stable(NODE) {
                 tokio::time::advance(Duration::from_secs(1)).await;
             }
+            assert_eq!(is_flapping, returned_at.elapsed() > UPTIMES_MIN[0]);
+            assert!(!liveness.is_flapping(NODE));
             returned_at.elapsed().as_secs()
         };
         for expected in [5, 20, 80, 240, 240] {

@@ -277,7 +277,9 @@ impl ReplicaRegistry {
 
 /// Whether a hibernated replica has work that only a leader can do.
 fn has_work_for_leader(replica: &CpReplica, now_ms: u64) -> bool {
-    replica.hibernation.next_due_ms().is_some_and(|due_ms| due_ms <= now_ms)
+    let is_due = replica.hibernation.next_due_ms().is_some_and(|due_ms| due_ms <= now_ms);
+    // A node whose clock is ahead would wake the group again and again for keys that have not expired.
+    is_due && replica.context.health.time_doubt().is_none()
         || replica.shard.needs_leader()
         || replica.has_unapplied_entries()
         || replica.settings.may_differ() && replica.settings.to_propose(replica).is_some()

@@ -208,7 +208,7 @@ async fn key_expires_after_a_restart_whichever_replica_has_resigned() {
         wait_until("the leader resigns", || cluster.leader(SHARD).is_none()).await;
         cluster.stop(leader).await;
         cluster.start_all().await;
-        sleep_until(due_at + Duration::from_secs(4)).await;
+        sleep_until(due_at + Duration::from_secs(5)).await;
         for id in 1..=3 {
             assert_eq!(cluster.get(id, SHARD, "k", ReadLevel::Local).await.unwrap(), None, "{leader} led, {id} reads");
         }

@@ -49,6 +49,8 @@ impl SyncState {
 pub(super) struct Slot {
     pub(super) term: u64,
     pub(super) sync_state: SyncState,
+    /// Whether it was queued again to free its segment. The first copy stays durable while the new one is pending.
+    pub(super) is_copy: bool,
     pub(super) payload_bytes: u32,
     /// Always present while pending; afterwards until the cache evicts it.
     pub(super) payload: Option<Bytes>,
@@ -232,7 +234,13 @@ mod tests {
     use super::*;
 
     fn pending(ticket: u64) -> Slot {
-        Slot { term: 1, sync_state: SyncState::Pending(Ticket(ticket)), payload_bytes: 0, payload: Some(Bytes::new()) }
+        Slot {
+            term: 1,
+            sync_state: SyncState::Pending(Ticket(ticket)),
+            is_copy: false,
+            payload_bytes: 0,
+            payload: Some(Bytes::new()),
+        }
     }
 
     fn group(first: u64, last: u64) -> GroupLog {

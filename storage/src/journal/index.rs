@@ -102,6 +102,7 @@ impl Index {
         let slot = Slot {
             term: record.term,
             sync_state: SyncState::Pending(ticket),
+            is_copy: false,
             payload_bytes: record.payload.len() as u32,
             payload: Some(record.payload.clone()),
         };
@@ -298,6 +299,7 @@ impl Index {
         let Some(slot) = slot.filter(|slot| slot.sync_state == SyncState::Synced(location)) else { return false };
         self.cache.remove(slot);
         slot.sync_state = SyncState::Pending(ticket);
+        slot.is_copy = true;
         slot.payload = Some(record.payload.clone());
         self.release_entry(group, location, ticket);
         true

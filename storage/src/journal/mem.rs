@@ -89,7 +89,7 @@ impl MemJournal {
     pub fn unsynced_term(&self, group: GroupId, index: u64) -> Option<u64> {
         let state = self.shared.state.lock();
         let slot = state.index.group(group)?.slot(index)?;
-        slot.sync_state.location().is_none().then_some(slot.term)
+        (slot.sync_state.location().is_none() && !slot.is_copy).then_some(slot.term)
     }
 
     /// Writes the queue as one batch, or syncs the written batch and runs its completions. A stalled disk does not

@@ -67,7 +67,7 @@ pub struct ClusterStats {
     pub busy: BTreeSet<ShardId>,
     /// Nodes whose disks are full, and which therefore refuse to lead.
     pub full: BTreeSet<NodeId>,
-    /// Nodes with a slow disk or a broken link, which decline leaderships.
+    /// Nodes with a slow disk or a broken link, which decline leaderships, and nodes that keep failing.
     pub degraded: BTreeSet<NodeId>,
     /// Nodes that came up a short time ago, and may fail again.
     pub returned: BTreeSet<NodeId>,

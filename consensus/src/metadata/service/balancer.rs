@@ -88,6 +88,8 @@ impl MetadataService {
             degraded.insert(self.me);
         }
         let now_ms = self.env.clock.now_ms();
+        let flapping = self.map().nodes.keys().copied().filter(|node| self.liveness.is_flapping(*node)).collect();
+        let degraded = &degraded | &flapping;
         let stats = ClusterStats { busy, full, degraded, returned: self.returned(), now_ms, ..self.stats() };
         let mut output = self.env.blocking.run(move || balance(&map, &stats, config)).await;
         output.blocked.extend(unconfirmed);

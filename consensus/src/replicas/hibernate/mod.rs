@@ -55,7 +55,7 @@ impl CpReplica {
         let Some(delay) = wake_delay(self.last_known_leader(), &self.members(), self.context.me()) else {
             return false;
         };
-        if self.hibernation.record_redirect() < delay {
+        if self.hibernation.record_pending_work() < delay {
             return false;
         }
         match self.waker() {

@@ -10,8 +10,9 @@ use crate::{
 use kvorum_api::{LogPosition, NodeId, ReplicaId};
 use std::time::Duration;
 
-/// How much longer each member waits than the one before it, to wake a group that has work to do.
-const WAKE_STEP: Duration = Duration::from_secs(1);
+/// How much longer each member waits than the one before it, to wake a group that has work to do. It covers the
+/// second between two checks, and the difference between two clocks.
+const WAKE_STEP: Duration = Duration::from_secs(2);
 
 /// What a replica remembers of its group while hibernated.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -258,10 +259,10 @@ mod tests {
     async fn last_leader_wakes_first_and_then_each_live_member() {
         let members = [(OTHER, NodeLiveness::Lost), (ME, alive()), (NodeId(3), alive())];
         let delays = |leader| [ME, NodeId(3)].map(|node| wake_delay(leader, &members, node).unwrap().as_secs());
-        assert_eq!(delays(Some((ME, alive()))), [0, 1]);
-        assert_eq!(delays(Some((NodeId(3), alive()))), [1, 0]);
-        assert_eq!(delays(Some((OTHER, NodeLiveness::Lost))), [0, 1]);
-        assert_eq!(delays(None), [0, 1]);
+        assert_eq!(delays(Some((ME, alive()))), [0, 2]);
+        assert_eq!(delays(Some((NodeId(3), alive()))), [2, 0]);
+        assert_eq!(delays(Some((OTHER, NodeLiveness::Lost))), [0, 2]);
+        assert_eq!(delays(None), [0, 2]);
         assert_eq!(wake_delay(None, &members, NodeId(4)), None);
     }
 }

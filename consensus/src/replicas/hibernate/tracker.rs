@@ -17,14 +17,27 @@ use tokio::time::Instant;
 /// hibernated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A longer gap between redirects starts a new series.
-const REDIRECT_WINDOW: Duration = Duration::from_secs(10);
+/// A longer gap between two events starts a new series.
+const SERIES_GAP_MAX: Duration = Duration::from_secs(10);
 
-/// A series of requests, votes or pending work that the hibernated replica has left to another.
+/// A series of occasions on which the hibernated replica has left the wake to another.
 #[derive(Clone, Copy)]
-struct Redirects {
+struct Series {
     first: Instant,
     latest: Instant,
+}
+
+impl Series {
+    /// Records an occasion, and returns how long its series has lasted.
+    fn extend(series: &mut Option<Series>) -> Duration {
+        let now = Instant::now();
+        let first = match *series {
+            Some(series) if series.latest.elapsed() < SERIES_GAP_MAX => series.first,
+            Some(_) | None => now,
+        };
+        *series = Some(Series { first, latest: now });
+        first.elapsed()
+    }
 }
 
 pub(crate) struct HibernationTracker {
@@ -34,7 +47,11 @@ pub(crate) struct HibernationTracker {
     last_used: Mutex<Instant>,
     /// Whether it was woken to lead, and no leader is known yet.
     is_awaiting_leader: AtomicBool,
-    redirects: Mutex<Option<Redirects>>,
+    /// Requests that were redirected, and votes that were refused.
+    redirects: Mutex<Option<Series>>,
+    /// Rounds that found work for a leader. These do not show that the last leader fails to answer, so they are no
+    /// reason to vote against it.
+    pending_work: Mutex<Option<Series>>,
     /// When its last hibernate request was refused.
     refused_at: Mutex<Option<Instant>>,
     /// The latest series of terms in which each after the first began with this replica's wake as the leader.
@@ -48,6 +65,7 @@ impl HibernationTracker {
             last_used: Mutex::new(Instant::now()),
             is_awaiting_leader: AtomicBool::new(false),
             redirects: Mutex::default(),
+            pending_work: Mutex::default(),
             refused_at: Mutex::default(),
             tenure: Mutex::new(0..=0),
         }
@@ -84,6 +102,7 @@ impl HibernationTracker {
     pub(crate) fn record_wake(&self, mode: WakeMode) {
         self.touch();
         *self.redirects.lock() = None;
+        *self.pending_work.lock() = None;
         self.is_awaiting_leader.store(matches!(mode, WakeMode::ResumeLeading | WakeMode::Campaign), Ordering::Release);
         if mode == WakeMode::ResumeLeading {
             let (term, _) = self.term_and_leader();
@@ -114,14 +133,12 @@ impl HibernationTracker {
 
     /// Records a redirect, and returns how long its series has lasted.
     pub(crate) fn record_redirect(&self) -> Duration {
-        let now = Instant::now();
-        let mut redirects = self.redirects.lock();
-        let first = match *redirects {
-            Some(series) if series.latest.elapsed() < REDIRECT_WINDOW => series.first,
-            Some(_) | None => now,
-        };
-        *redirects = Some(Redirects { first, latest: now });
-        first.elapsed()
+        Series::extend(&mut self.redirects.lock())
+    }
+
+    /// Records that the group has work for a leader, and returns how long that has been so.
+    pub(crate) fn record_pending_work(&self) -> Duration {
+        Series::extend(&mut self.pending_work.lock())
     }
 
     /// Records that the followers did not agree to hibernate.

@@ -91,7 +91,11 @@ async fn wait_for_repair(cluster: &mut Cluster, node: u64, file: &Path) -> Resul
     let until = Instant::now() + REPAIR_TIMEOUT;
     let admin = Administrator::of(cluster)?.client.admin();
     while file.exists() && cluster.node(node).counter("kv_storage_salvages_total").await.unwrap_or(0) == 0 {
-        admin.start_scrub().await;
+        // Starting a scrub replaces one that is running.
+        let mut scrubs = admin.scrub_status().await.into_iter().filter_map(|report| report.progress.ok());
+        if !scrubs.any(|scrub| scrub.node == node && scrub.state == "running") {
+            admin.start_scrub().await;
+        }
         ensure!(Instant::now() < until, "n{node} has not repaired its engine: {}", cluster.node(node).last_message());
         sleep(Duration::from_millis(500)).await;
     }

@@ -96,5 +96,5 @@ impl ReplayedLog {
 
 fn on_disk(record: &LogRecord, location: RecordLocation) -> Slot {
     let payload_bytes = record.payload.len() as u32;
-    Slot { term: record.term, sync_state: SyncState::Synced(location), payload_bytes, payload: None }
+    Slot { term: record.term, sync_state: SyncState::Synced(location), is_copy: false, payload_bytes, payload: None }
 }
