@@ -57,6 +57,13 @@ impl SessionState {
         }
     }
 
+    /// The token to send with a write to `route`'s shard. It is empty unless a wrong clock has put versions ahead.
+    pub(crate) fn token_for_write(&self, route: Option<&ShardRoute>) -> Bytes {
+        let token = self.token.lock();
+        let token = token.as_ref().filter(|token| route.is_none_or(|route| route.keyspace == token.keyspace));
+        token.and_then(SessionToken::for_write).map(|token| token.encode()).unwrap_or_default()
+    }
+
     pub(crate) fn reset(&self) {
         *self.token.lock() = None;
     }

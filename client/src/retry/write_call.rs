@@ -173,7 +173,7 @@ impl WriteCall {
 
     async fn send_one(&self, inner: &Inner, attempt: &Attempt) -> Result<proto::WriteReply, Status> {
         let write_ack = self.context.ack.map(|ack| ack.to_string()).unwrap_or_default();
-        let header = inner.header(&self.context.keyspace, attempt.epoch(), bytes::Bytes::new());
+        let header = inner.header(&self.context.keyspace, attempt.epoch(), self.session_token(attempt));
         let header = Some(proto::RequestHeader { write_ack, ..header });
         let request_id = self.id_on_wire(inner, attempt);
         let mut client = attempt.node.kv();
@@ -231,6 +231,11 @@ impl Call for WriteCall {
         let context = &self.context;
         let is_local = context.ack.map_or(defaults.writes, |ack| ack == WriteAck::LocalQuorum);
         is_local && (context.reads_locally || defaults.reads || context.inner.pool.names_zone())
+    }
+
+    fn session_token(&self, attempt: &Attempt) -> bytes::Bytes {
+        let session = self.context.session.as_ref().unwrap_or(&self.context.implicit_session);
+        session.token_for_write(attempt.shard_route.as_ref())
     }
 
     fn preferred_node(&self) -> Option<&Address> {

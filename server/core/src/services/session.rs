@@ -153,6 +153,7 @@ impl Session {
             let mut request = WriteRequest::new(RequestHeader::of(&keyspace.row.name), vec![operation]);
             if is_ordered_by_stamp(keyspace, None) {
                 request.header.stamp = self.stamp;
+                request.header.session = self.header(keyspace).session.and_then(|it| it.for_write()).map(Arc::new);
             }
             writes.push(self.frontend.write(caller, request));
         }
