@@ -241,14 +241,10 @@ impl ApReplica {
         ))
     }
 
-    /// Whether that replica, on that node, belongs to the shard.
-    pub(crate) fn has_member(&self, sender: (ReplicaId, NodeId)) -> bool {
-        self.core.config.load().replicas.iter().any(|row| row.address() == sender)
-    }
-
-    /// Whether that replica, on that node, is a departed one of the shard.
-    pub(crate) fn has_departed(&self, sender: (ReplicaId, NodeId)) -> bool {
-        self.core.config.load().ap.departed.contains(&sender)
+    /// Whether that replica, on that node, is a current or departed one of the shard.
+    pub(crate) fn has_peer(&self, sender: (ReplicaId, NodeId)) -> bool {
+        let config = self.core.config.load();
+        config.replicas.iter().any(|row| row.address() == sender) || config.ap.departed.contains(&sender)
     }
 
     /// Whether this replica was replaced in its absence, and only hands over its writes.

@@ -133,8 +133,7 @@ async fn dispatch_to_ap_replica(node: &Node, request: &VerifiedRequest) -> Resul
     let envelope = &request.envelope;
     wait_for_new_ap_replica(node, envelope.group.into(), envelope.to_replica).await;
     let found = node.replicas.ap_replica(envelope.group.into()).filter(|replica| {
-        let sender = (envelope.from_replica, envelope.from);
-        envelope.to_replica == replica.id() && (replica.has_member(sender) || replica.has_departed(sender))
+        envelope.to_replica == replica.id() && replica.has_peer((envelope.from_replica, envelope.from))
     });
     let Some(replica) = found else {
         let why = format!(

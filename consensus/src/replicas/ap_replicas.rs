@@ -31,12 +31,12 @@ impl ReplicaRegistry {
         self.ap.read().values().cloned().collect()
     }
 
-    /// The map's assignments to this node for shards of `mode`.
+    /// The map's assignments to this node for shards of `mode`, including departed replicas.
     pub(crate) fn assignments(&self, map: &ClusterMap, mode: Mode) -> Vec<Assignment> {
         let me = self.context.me();
         let is_wanted = |row: &&crate::metadata::ShardRow| {
             let is_of_mode = map.keyspaces.get(&row.keyspace).is_some_and(|keyspace| keyspace.mode == mode);
-            is_of_mode && row.replicas.iter().any(|replica| replica.node == me)
+            is_of_mode && (row.replicas.iter().any(|replica| replica.node == me) || row.departed_on(me).is_some())
         };
         map.shards.values().filter(is_wanted).filter_map(|row| assignment_of(map, row, me)).collect()
     }
@@ -44,11 +44,7 @@ impl ReplicaRegistry {
     /// Opens or updates the AP replicas that the map places here, or lists as departed.
     pub(crate) async fn open_ap_replicas(&self, map: &ClusterMap) -> Result<(), StartError> {
         let mut first_failure = Ok(());
-        let me = self.context.me();
-        let departed = map.shards.values().filter(|row| row.departed_on(me).is_some());
-        let mut assignments = self.assignments(map, Mode::Ap);
-        assignments.extend(departed.filter_map(|row| assignment_of(map, row, me)));
-        for assignment in assignments {
+        for assignment in self.assignments(map, Mode::Ap) {
             first_failure = first_failure.and(self.open_ap_replica(assignment, map.counters.serial).await);
         }
         first_failure

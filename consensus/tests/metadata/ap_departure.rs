@@ -8,7 +8,7 @@ use bytes::Bytes;
 use kvorum_api::{NodeId, ReadLevel, ShardId, Stamp, WriteAck};
 use kvorum_consensus::{
     Replicator as _, RequestContext,
-    metadata::{KeyspaceSpec, MetadataCommand, NodeState, OperatorSpec, OperatorState, Origin},
+    metadata::{ClusterMap, KeyspaceSpec, MetadataCommand, NodeState, OperatorSpec, OperatorState, Origin},
     net::peers::MessageKind,
 };
 use kvorum_storage::{Condition, Operation, WriteCommand};
@@ -82,7 +82,7 @@ async fn replaced_replica_hands_over_its_writes_when_it_returns() {
 async fn departed_replica_serves_nothing_and_resumes_its_hand_over_after_a_crash() {
     for interval_ms in [None, Some(10)] {
         let (mut cluster, shard) = replace_node_3(KeyspaceSpec { interval_ms, ..carts(3) }).await;
-        let old_map = cluster.nodes[&3].map();
+        let old_map = ClusterMap::clone(&cluster.nodes[&3].map());
         let departed = cluster.ap_replica(3, shard).unwrap();
         cluster.network.lose_requests(MessageKind::Replicate, u32::MAX);
         cluster.network.heal();
@@ -94,7 +94,8 @@ async fn departed_replica_serves_nothing_and_resumes_its_hand_over_after_a_crash
 
         cluster.crash(3).await;
         cluster.network.cut(&[3]);
-        cluster.start_from(3, &old_map).await;
+        cluster.saved_maps.insert(3, old_map);
+        cluster.start(3).await;
         sleep(SILENCE).await;
         assert!(!cluster.put_through(3, shard, "refused", WriteAck::One).await);
         cluster.network.lose_requests(MessageKind::Replicate, 0);

@@ -60,14 +60,14 @@ pub(super) async fn restore(
     hole: &ColumnRange,
 ) -> Result<(), RebuildError> {
     let context = &registry.context;
-    if let Some(replica) = registry.ap_replica(config.shard) {
+    if let Some(replica) = registry.held_ap_replica(config.shard) {
         let _paused = replica.pause_merges().await;
         return restore_in(context, &replica.config(), replica.shard().clone(), hole, None).await;
     }
     // The replay of its log has met the damage. The lock keeps it from being opened or erased meanwhile.
     let _revision = registry.revision.lock().await;
     let owner = registry.recorded_owner(config.shard.into(), &config.initial_members);
-    if registry.held_ap_replica(config.shard).is_some() || owner != config.replica_on(context.me()) {
+    if registry.held_ap_replica(config.shard).is_some() || owner != config.owner_on(context.me()) {
         return Err(RebuildError::UnknownReplica);
     }
     let range = config.settings.range.clone();
@@ -152,7 +152,7 @@ fn unreadable_hints(shard: &ApShard) -> BTreeMap<ReplicaId, Vec<(Bytes, Version)
 async fn fetch(context: &NodeContext, config: &ShardConfig, hole: &KeyRange) -> Result<PeerRows, RebuildError> {
     let mut live = other_members(context, config)?;
     live.retain(|row| context.liveness.is_alive(row.node));
-    let me = config.replica_on(context.me()).ok_or(RebuildError::UnknownReplica)?;
+    let me = config.owner_on(context.me()).ok_or(RebuildError::UnknownReplica)?;
     // The end of the keyspace lacks its prefix.
     let placement = |key: &[u8]| key.strip_prefix(&config.keyspace.0.to_be_bytes()).map(Bytes::copy_from_slice);
     let mut range = PlacementRange {

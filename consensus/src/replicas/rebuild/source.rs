@@ -56,7 +56,7 @@ impl RowSource {
             }
             FetchRequest::Rows { start, end } => {
                 let replica = replicas.ap_replica(envelope.group.into());
-                let replica = replica.filter(|it| it.id() == envelope.to_replica && it.has_member(sender));
+                let replica = replica.filter(|it| it.id() == envelope.to_replica && it.has_peer(sender));
                 let replica = replica.ok_or(RebuildError::UnknownReplica)?;
                 // Before the rows are read, since the repair may end meanwhile.
                 let needs_repair = replica.needs_repair();
