@@ -46,6 +46,7 @@ pub const LIBRARY: &[(&str, &str)] = &[
     ("power-loss", include_str!("../../experiments/power-loss.yaml")),
     ("protocols", include_str!("../../experiments/protocols.yaml")),
     ("redis", include_str!("../../experiments/redis.yaml")),
+    ("replaced-node-returns", include_str!("../../experiments/replaced-node-returns.yaml")),
     ("restart-storm", include_str!("../../experiments/restart-storm.yaml")),
     ("retries", include_str!("../../experiments/retries.yaml")),
     ("rolling-upgrade", include_str!("../../experiments/rolling-upgrade.yaml")),

@@ -274,7 +274,9 @@ fn health_problem(node: u64, status: Option<&NodeStatusReply>) -> Option<String>
     let installing = status.replicas.iter().find(|replica| replica.installing);
     let installing = installing.map(|replica| format!("shard {} is being installed", replica.shard));
     let not_ready = (!status.ready).then(|| "it is not ready".to_owned());
-    let why = not_ready.or(installing).or_else(|| status.degraded.iter().chain(&status.short).next().cloned());
+    let departed = status.held_up.iter().filter(|why| why.starts_with("departed"));
+    let reported = status.degraded.iter().chain(&status.short).chain(departed).next().cloned();
+    let why = not_ready.or(installing).or(reported);
     why.map(|why| format!("n{node}: {why}"))
 }
 

@@ -46,6 +46,8 @@ pub enum RareState {
     InterruptedRecovery,
     /// Rows of a replica became unreadable.
     DamagedRows,
+    /// An AP replica was replaced while its node did not answer.
+    DepartedReplica,
     /// A conversion changed only the shards of a keyspace.
     Resharding,
     /// A CP keyspace became AP.

@@ -29,6 +29,7 @@ mod orderly_stop;
 mod partition;
 mod pause;
 mod power;
+mod replace_alive;
 mod split;
 mod storm;
 mod upgrade;
@@ -224,6 +225,14 @@ pub const KINDS: &[FaultKind] = &[
         fields: &[],
         needs: Requirement::Nothing,
         build: |_, target, rng| Ok(Box::new(flap::Flap::new(target, rng))),
+    },
+    FaultKind {
+        name: "replace-alive",
+        about: "cuts a node with an AP replica off until that is replaced, and lets it return: it must lose no write",
+        targets: &["one"],
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, _, rng| Ok(Box::new(replace_alive::ReplaceAlive::new(rng))),
     },
     FaultKind {
         name: "orderly-stop",

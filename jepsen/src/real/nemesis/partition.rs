@@ -113,7 +113,7 @@ impl Partition {
     }
 }
 
-fn both_ways(some: &[u64], others: &[u64]) -> Vec<Link> {
+pub(super) fn both_ways(some: &[u64], others: &[u64]) -> Vec<Link> {
     let pairs = some.iter().flat_map(|one| others.iter().map(|other| (*one, *other)));
     pairs.flat_map(|(one, other)| [Link::between(one, other), Link::between(other, one)]).collect()
 }

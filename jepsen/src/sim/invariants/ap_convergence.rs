@@ -67,7 +67,7 @@ impl World {
                     self.relax_for_power_loss(record, ctx);
                 }
                 // Only writes on a majority are guaranteed, as after the loss of a replica.
-                ReplicaHistory { have_changed: true, had_replica_loss: true, ..replicas }
+                ReplicaHistory { have_changed: true, had_replica_loss: true, had_data_loss: true, ..replicas }
             }
             false => replicas,
         };
@@ -78,10 +78,16 @@ impl World {
             self.report_violation(violation);
         }
         let rule = crdt::rule_of(self.seed);
-        let had_replica_loss = self.replica_history(crdt::NAME).had_replica_loss;
+        let replicas = self.replica_history(crdt::NAME);
         let elements =
             self.ap_replicas(crdt::NAME).next().map(|(_, replica)| crdt_elements(&replica, rule)).unwrap_or_default();
-        for violation in crdt_history::violations(rule, &ctx.crdt_history.lock(), &elements, had_replica_loss) {
+        for violation in crdt_history::violations(
+            rule,
+            &ctx.crdt_history.lock(),
+            &elements,
+            replicas.had_replica_loss,
+            replicas.had_data_loss,
+        ) {
             self.report_violation(violation);
         }
     }
@@ -129,7 +135,14 @@ impl World {
         let is_lost = self.scenario.membership.as_ref().is_some_and(|membership| membership.loss.is_some());
         let had_replica_loss = is_lost || origins.any(|origin| origin != Origin::Balance);
         let has_zones = self.scenario.leaderless.as_ref().is_some_and(|scenario| scenario.zones.len() > 1);
-        ReplicaHistory { count: 0, have_changed, had_replica_loss, has_zones, gc_watermark: Stamp(0) }
+        ReplicaHistory {
+            count: 0,
+            have_changed,
+            had_replica_loss,
+            had_data_loss: is_lost,
+            has_zones,
+            gc_watermark: Stamp(0),
+        }
     }
 
     fn ap_replicas(&self, name: &'static str) -> impl Iterator<Item = (NodeId, Arc<ApReplica>)> {

@@ -43,8 +43,10 @@ pub struct ReplicaHistory {
     pub count: usize,
     /// Whether a replica was added or removed.
     pub have_changed: bool,
-    /// Whether a replica on an unresponsive node was replaced.
+    /// Whether a replica on an unresponsive node was replaced, so that reads may have missed its writes.
     pub had_replica_loss: bool,
+    /// Whether a node lost its data or never returned. Otherwise every acknowledged write is there in the end.
+    pub had_data_loss: bool,
     /// Whether the replicas span several zones.
     pub has_zones: bool,
     /// The GC watermark: tombstones below it may be gone.
@@ -141,7 +143,7 @@ pub fn violations(records: &[ApOpRecord], replicas: ReplicaHistory, held: &BTree
     for (name, records) in names {
         let end = held.get(name).copied();
         let must_survive =
-            |record: &&&ApOpRecord| !replicas.had_replica_loss || record.held_by(replicas) > replicas.count / 2;
+            |record: &&&ApOpRecord| !replicas.had_data_loss || record.held_by(replicas) > replicas.count / 2;
         let is_collected = |record: &&&ApOpRecord| {
             let hides = |version: Version| records.iter().any(|other| other.may_hide(version));
             end.is_none()
@@ -258,6 +260,7 @@ mod tests {
         count: 3,
         have_changed: false,
         had_replica_loss: false,
+        had_data_loss: false,
         has_zones: false,
         gc_watermark: Stamp(0),
     };
@@ -287,11 +290,13 @@ mod tests {
 
     #[test]
     fn minority_write_may_vanish_with_lost_replica() {
-        let after_loss = ReplicaHistory { have_changed: true, had_replica_loss: true, ..STABLE };
+        let after_loss = ReplicaHistory { have_changed: true, had_replica_loss: true, had_data_loss: true, ..STABLE };
         let at =
             |ack, durable| record(1, ApInvocation::Put("a".into(), ack), ApCompletion::Written(version(5), durable));
         assert_eq!(run_check_with(after_loss, &[at(WriteAck::One, 2)], 4), "");
         assert!(run_check_with(after_loss, &[at(WriteAck::Quorum, 2)], 4).contains("missing at the end"));
+        let returned = ReplicaHistory { had_data_loss: false, ..after_loss };
+        assert!(run_check_with(returned, &[at(WriteAck::One, 1)], 4).contains("missing at the end"));
         let moved = ReplicaHistory { have_changed: true, ..STABLE };
         assert!(run_check_with(moved, &[at(WriteAck::One, 1)], 4).contains("missing at the end"));
         let seen = [at(WriteAck::One, 3), read(5, ReadLevel::One, None)];

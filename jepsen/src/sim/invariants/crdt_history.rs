@@ -97,13 +97,14 @@ impl CrdtOpRecord {
 }
 
 /// Checks a history. `held` is the final value of each key. `had_replica_loss` means that a replica on an unresponsive
-/// node was replaced, so writes that only it had may be gone.
+/// node was replaced, so reads may have missed the writes that only it had. With `had_data_loss` those may be gone.
 #[must_use]
 pub fn violations(
     rule: MergeRule,
     records: &[CrdtOpRecord],
     held: &BTreeMap<Bytes, BTreeSet<Bytes>>,
     had_replica_loss: bool,
+    had_data_loss: bool,
 ) -> Vec<String> {
     let mut names: BTreeMap<&Bytes, Vec<&CrdtOpRecord>> = BTreeMap::new();
     for record in records.iter() {
@@ -114,7 +115,7 @@ pub fn violations(
     for (name, records) in names {
         let key = String::from_utf8_lossy(name);
         let end = held.get(name).unwrap_or(&none);
-        let wrong = check_value(rule, &records, end, &|record| record.must_survive(had_replica_loss));
+        let wrong = check_value(rule, &records, end, &|record| record.must_survive(had_data_loss));
         found.extend(wrong.into_iter().map(|what| format!("{key}: {what} at the end")));
         for read in &records {
             let (CrdtInvocation::Read(level @ (ReadLevel::Quorum | ReadLevel::All)), CrdtCompletion::Found(shown)) =
@@ -213,7 +214,7 @@ mod tests {
     }
 
     fn violation_count(rule: MergeRule, records: &[CrdtOpRecord], end: &[&'static str]) -> usize {
-        violations(rule, records, &BTreeMap::from([("k".into(), set(end))]), false).len()
+        violations(rule, records, &BTreeMap::from([("k".into(), set(end))]), false, false).len()
     }
 
     #[test]
@@ -302,7 +303,7 @@ mod tests {
             record(1, CrdtInvocation::Add("a".into(), set(&[]), WriteAck::One), CrdtCompletion::Written),
             read(3, ReadLevel::All, &[]),
         ];
-        let found = |had_replica_loss| violations(MergeRule::Set, &alone, &BTreeMap::new(), had_replica_loss).len();
-        assert_eq!([found(false), found(true)], [2, 0]);
+        let found = |was_replaced, is_lost| violations(MergeRule::Set, &alone, &BTreeMap::new(), was_replaced, is_lost);
+        assert_eq!([found(false, false).len(), found(true, false).len(), found(true, true).len()], [2, 1, 0]);
     }
 }

@@ -73,6 +73,8 @@ pub struct Observer {
     /// The LWW shards among them, where a version identifies one write. The checks of dots know only one shard, so
     /// those of the converted keyspace are left out.
     lww: BTreeSet<ShardId>,
+    /// The AP replicas that have learnt of their replacement.
+    departed: BTreeSet<ReplicaId>,
     /// The rolling hash at each position.
     hashes: BTreeMap<(ShardId, LogPosition), (u128, NodeId)>,
     /// The map at each revision.
@@ -107,6 +109,7 @@ impl Default for Observer {
             splits: SplitChecker::default(),
             leaderless: BTreeSet::new(),
             lww: BTreeSet::new(),
+            departed: BTreeSet::new(),
             hashes: BTreeMap::new(),
             maps: BTreeMap::new(),
             revisions: BTreeMap::new(),
@@ -147,6 +150,11 @@ impl Observer {
                 })
             }));
             found.extend(self.logs.check(observed.id, observed.journal));
+            for replica in observed.node.replicas().held_ap_replicas() {
+                if replica.is_departed() && self.departed.insert(replica.id()) {
+                    trace.reach(RareState::DepartedReplica);
+                }
+            }
             let has_interval = |replica: &ApReplica| !replica.config().ap.interval.is_zero();
             for replica in observed.node.replicas().ap_replicas() {
                 if !self.lww.contains(&replica.shard_id()) {

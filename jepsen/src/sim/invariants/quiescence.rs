@@ -79,6 +79,7 @@ impl World {
         for row in map.shards.values().filter(|row| matches!(row.stage, ShardStage::Pending | ShardStage::Starting)) {
             found.push(format!("shard {} is {:?}", row.shard, row.stage));
         }
+        found.extend(map.departed_nodes().iter().map(|node| format!("node {node} has a departed replica")));
         for row in map.keyspaces.values().filter(|row| row.is_converting()) {
             found.push(format!("keyspace {} is in a conversion: {:?}", row.id, row.options.convert));
         }

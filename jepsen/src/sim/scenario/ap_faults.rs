@@ -1,7 +1,12 @@
 //! Faults aimed at the AP shard. Random faults hit whole links, and rarely leave a replica that answers but misses
-//! writes, or one that serves with an old map: the states in which hinted handoff and moves can go wrong.
+//! writes, or one that serves with an old map: the states in which hinted handoff and moves can go wrong. Nor do
+//! they often last until a node that still takes writes is replaced.
 
-use super::ap::NAME;
+use super::{
+    ap::NAME,
+    crdt,
+    faults::{CutId, between},
+};
 use crate::sim::{
     actors::{bootstrap::shard_in, cp_client::WorkloadContext},
     env::{network::Filter, rng::SimRng},
@@ -9,13 +14,22 @@ use crate::sim::{
 use kvorum_api::NodeId;
 use kvorum_consensus::metadata::{MetadataCommand, OperatorSpec, Origin};
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Share of the moves that replace a node which is cut off.
+const REPLACEMENT_PER_MILLE: u32 = 400;
+
+/// Long enough for the node to count as lost, and for its replacement to catch up.
+const REPLACEMENT_TIME: Duration = Duration::from_secs(7);
+
+const REPLACEMENT_CUT: CutId = 9_000_000;
 
 /// Runs until the clients stop. In worlds whose members change, it moves a replica under these faults.
 pub async fn run(seed: u64, workload: WorkloadContext) {
     let mut rng = SimRng::new(seed, "ap nemesis");
+    let mut replacements = SimRng::new(seed, "ap replacements");
     while Instant::now() < workload.until {
         sleep(rng.millis(200..1_500)).await;
         let nodes = workload.nodes();
@@ -27,6 +41,14 @@ pub async fn run(seed: u64, workload: WorkloadContext) {
         let from = *rng.pick(&holders);
         let other = *rng.pick(&holders);
         let to = (workload.scenario.membership.is_some() && !free.is_empty()).then(|| *rng.pick(&free));
+        if let Some(to) = to
+            && Instant::now() + REPLACEMENT_TIME < workload.until
+            && replacements.hits(REPLACEMENT_PER_MILLE)
+        {
+            drop(node);
+            replace_while_cut_off(&workload, from, to).await;
+            continue;
+        }
         let misses_map = to.is_some() && rng.hits(600);
         let filter = Filter { misses_writes: Some(to.unwrap_or(from)), misses_map: misses_map.then_some(other) };
         workload.trace.event(format_args!("now: {filter:?}"));
@@ -42,4 +64,22 @@ pub async fn run(seed: u64, workload: WorkloadContext) {
         sleep(rng.millis(1_000..3_000)).await;
         workload.network.set_filter(Filter::default());
     }
+}
+
+/// Replaces the AP replicas on `from` as the balancer does after `replace_after`, while its clients go on writing.
+async fn replace_while_cut_off(workload: &WorkloadContext, from: NodeId, to: NodeId) {
+    let until = Instant::now() + REPLACEMENT_TIME;
+    workload.trace.event(format_args!("now: node {from} is cut off, and is replaced by node {to}"));
+    workload.network.cut(REPLACEMENT_CUT, between(&[from], &workload.nodes()));
+    for name in [NAME, crdt::NAME] {
+        let Some((node, _)) = workload.network.node(to) else { break };
+        let Some(shard) = shard_in(&node.map(), name).map(|row| row.shard) else { continue };
+        let spec = OperatorSpec::Move { from, to };
+        let cause = "the nemesis replaces it".to_owned();
+        let command = MetadataCommand::Operate { shard, spec, origin: Origin::Repair, cause };
+        let reply = timeout(COMMAND_TIMEOUT, node.change_metadata(command, COMMAND_TIMEOUT)).await;
+        workload.trace.event(format_args!("the replacement in shard {shard}: {reply:?}"));
+    }
+    sleep_until(until).await;
+    workload.network.heal(REPLACEMENT_CUT);
 }

@@ -2,13 +2,13 @@
 //!
 //! **Invariant.** Only rows that other replicas have are destroyed, so the node must heal and nothing may be lost.
 
-use super::faults::Fault;
+use super::{faults::Fault, membership::Loss};
 use crate::sim::{
     env::rng::SimRng,
     rare_states::RareState,
     world::{CONVERGE_TIMEOUT, World},
 };
-use kvorum_api::{NodeId, ShardId, VersionVector};
+use kvorum_api::{Mode, NodeId, ShardId, VersionVector};
 use kvorum_consensus::metadata::METADATA_KEYSPACE;
 use kvorum_storage::{ColumnFamily, keys};
 use std::time::Duration;
@@ -41,25 +41,32 @@ pub(super) fn steps(seed: u64, nodes: &[NodeId], length: Duration) -> Vec<(Durat
 impl World {
     pub(in crate::sim) fn damage_rows(&mut self, id: NodeId, draw: u64) {
         let Some(map) = self.observer.newest_map() else { return };
-        // The loss of another node would be the second copy of three.
-        if self.scenario.membership.as_ref().is_some_and(|membership| membership.loss.is_some()) {
+        // The loss of another node would be the second copy of three, unless it has happened and the third is known to
+        // have every row. Only the vectors of an AP shard show that.
+        let loss = self.scenario.membership.as_ref().and_then(|membership| membership.loss);
+        let is_lost = |node: NodeId| self.members.has_lost_data(node) || !self.machines.contains_key(&node);
+        if loss == Some(Loss::Restored) || is_lost(id) {
             return;
         }
         let mut ranges = Vec::new();
-        if map.metadata.iter().filter(|row| row.is_member()).count() >= 3 {
+        if loss.is_none() && map.metadata.iter().filter(|row| row.is_member()).count() >= 3 {
             ranges.push(keys::keyspace_range(METADATA_KEYSPACE));
         }
         for row in map.serving_shards() {
             let keyspace = &map.keyspaces[&row.keyspace];
             let is_redundant =
                 keyspace.replicas >= 3 && keyspace.interval_ms == 0 && !self.has_only_copy(id, row.shard);
-            if is_redundant && map.replica_on(row.shard, id).is_some() {
+            let has_lost_replica = keyspace.mode == Mode::Ap && row.replicas.iter().any(|it| is_lost(it.node));
+            if is_redundant && (loss.is_none() || has_lost_replica) && map.replica_on(row.shard, id).is_some() {
                 ranges.push(keys::data_range(row.keyspace, &row.range));
             }
         }
         let Some(range) = ranges.get(draw as usize % ranges.len().max(1)) else { return };
         self.trace.event(format_args!("node {id} cannot read {range:?}"));
         self.trace.reach(RareState::DamagedRows);
+        if loss.is_some() {
+            self.trace.event(format_args!("another replica of those rows is lost for good"));
+        }
         let end = range.end.as_ref().expect("the last keyspace is reserved");
         self.machine(id).disk.engine().damage(ColumnFamily::Data, &range.start, end);
     }
@@ -69,7 +76,7 @@ impl World {
         let Some(running) = &self.machines[&id].running else { return true };
         let Some(own) = running.node.replicas().ap_replica(shard) else { return running.node.replica(shard).is_none() };
         let mut elsewhere = VersionVector::new();
-        for (_, node) in self.running().filter(|(other, _)| *other != id) {
+        for (_, node) in self.running().filter(|(other, _)| *other != id && !self.members.has_lost_data(*other)) {
             if let Some(replica) = node.replicas().ap_replica(shard) {
                 elsewhere.join(&replica.shard().vector());
             }
