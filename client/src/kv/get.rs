@@ -18,6 +18,7 @@ use crate::{
         hedge::{GetResponse, StartedGet},
     },
     routing::{
+        refresh::follow_defaults,
         selector::Route,
         shard_map::{Address, Target},
         zones::{LocalDefaults, confirm_local, mark_local},
@@ -215,6 +216,9 @@ impl Get {
         let response = response.map_err(|error| Failure { effect: Effect::None, ..error.failure })?;
         let served_at = if response.may_be_forwarded { None } else { Some(&*response.node) };
         let (mut delivered, entry, context) = response.reply;
+        if self.context.level.is_none() {
+            follow_defaults(&self.context.inner, &self.context.keyspace, &delivered.receipt);
+        }
         self.context.on_response(&self.target, &mut delivered, served_at);
         Ok(GetReply { entry, receipt: delivered.receipt, context })
     }

@@ -14,7 +14,7 @@ use super::{
     zones::LocalDefaults,
 };
 use crate::retry::inflight::{InflightWrites, Ticket, WindowFull};
-use kvorum_api::{KeyspaceId, Mode, ReadLevel, ShardId, Sharding, proto};
+use kvorum_api::{KeyspaceId, Mode, ReadLevel, Receipt, ShardId, Sharding, proto};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -101,6 +101,11 @@ impl RoutingCache {
             self.inflight.unassign(keyspace);
         }
         !is_older
+    }
+
+    /// As [`KeyspaceMap::check_defaults`].
+    pub(crate) fn check_defaults(&self, keyspace: &str, receipt: &Receipt) -> bool {
+        self.known.lock().get_mut(keyspace).is_none_or(|map| map.check_defaults(receipt))
     }
 
     /// Records `address` as the shard's leader; does nothing for AP keyspaces. Returns `false` if the map has no

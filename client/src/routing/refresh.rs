@@ -1,10 +1,12 @@
 //! Periodic refresh of the shard map and the list of nodes, for watches, kept leases and Arrow Flight.
 //!
 //! Gets and writes learn of a move from a redirect. A watch or a lease can stay with one node while all others are
-//! replaced, and would know no live address when that one stops.
+//! replaced, and would know no live address when that one stops. Nothing redirects a call after a change of its
+//! keyspace's default levels either, so the receipts of calls that use them are checked.
 
 use super::shard_map::{Address, KeyspaceMap};
 use crate::client::Inner;
+use kvorum_api::Receipt;
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -106,6 +108,24 @@ pub(crate) async fn keep_map_fresh(inner: Arc<Inner>, keyspace: Arc<str>) {
 pub(crate) async fn refresh_briefly(inner: &Inner, keyspace: &Arc<str>) {
     if let Some(addresses) = inner.refreshes.try_begin(keyspace, INTERVAL_MIN, inner.pool.routable_addresses()) {
         let _ = timeout(BRIEF_WAIT, Box::pin(refresh(inner, keyspace, addresses))).await;
+    }
+}
+
+/// Takes the receipt of a get or write that named no level, before a session observes it. Refreshes the map in the
+/// background if its default levels may be outdated.
+#[inline]
+pub(crate) fn follow_defaults(inner: &Arc<Inner>, keyspace: &Arc<str>, receipt: &Receipt) {
+    if !inner.pool.cache.check_defaults(keyspace, receipt) {
+        spawn_refresh(inner, keyspace);
+    }
+}
+
+#[cold]
+fn spawn_refresh(inner: &Arc<Inner>, keyspace: &Arc<str>) {
+    if let Some(addresses) = inner.refreshes.try_begin(keyspace, INTERVAL_MIN, inner.pool.routable_addresses()) {
+        let owner = inner.clone();
+        let keyspace = keyspace.clone();
+        inner.pool.spawn(async move { refresh(&owner, &keyspace, addresses).await });
     }
 }
 

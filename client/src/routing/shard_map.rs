@@ -10,9 +10,12 @@
 use super::zones::LocalDefaults;
 use bytes::Bytes;
 use kvorum_api::{
-    KeyspaceId, Mode, PlacementRange, ReadLevel, ShardId, Sharding, WriteAck, proto, zone::LOCAL_QUORUM_LEVEL,
+    KeyspaceId, Mode, PlacementRange, ReadLevel, Receipt, ShardId, Sharding, WriteAck, proto, zone::LOCAL_QUORUM_LEVEL,
 };
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, mem::discriminant, sync::Arc, time::Duration};
+
+/// How long the default levels of an AP keyspace in use are believed.
+const LOCAL_DEFAULTS_AGE_MS_MAX: u64 = 10_000;
 
 /// An address, `host:port`.
 pub(crate) type Address = Arc<str>;
@@ -29,6 +32,8 @@ pub(crate) struct KeyspaceMap {
     /// The default read level.
     pub(crate) read_level: Option<ReadLevel>,
     pub(crate) local_defaults: LocalDefaults,
+    /// The cluster's time, in milliseconds, at which `local_defaults` are due to be fetched again; 0 if not yet set.
+    defaults_due_ms: u64,
     pub(crate) revision: u64,
     /// The revision that the shards are from. A handshake for another keyspace raises only `revision`.
     pub(crate) shards_revision: u64,
@@ -80,6 +85,7 @@ impl KeyspaceMap {
                 reads: keyspace.read_level == LOCAL_QUORUM_LEVEL,
                 writes: WriteAck::parse(&keyspace.write_ack) == Some(WriteAck::LocalQuorum),
             },
+            defaults_due_ms: 0,
             revision: known.map_or(revision, |known| known.revision.max(revision)),
             shards_revision: match known {
                 Some(known) if keeps => known.shards_revision,
@@ -103,6 +109,32 @@ impl KeyspaceMap {
             }
         }
         kept
+    }
+
+    /// Adopts the level of a read that named none, so that a handle keeps a token as soon as the default is `session`.
+    /// Returns `false` if the map should be fetched again. In a frame `local_quorum` reads as `quorum`, so the map of an
+    /// AP keyspace also ages.
+    pub(crate) fn check_defaults(&mut self, receipt: &Receipt) -> bool {
+        if receipt.mode != self.mode {
+            return true;
+        }
+        if let Some(level) = receipt.level
+            && self.read_level.is_none_or(|cached| discriminant(&cached) != discriminant(&level))
+        {
+            self.read_level = Some(level);
+            return false;
+        }
+        if self.mode == Mode::Cp {
+            return true;
+        }
+        if receipt.ack.is_some_and(|ack| (ack == WriteAck::LocalQuorum) != self.local_defaults.writes) {
+            return false;
+        }
+        let now_ms = receipt.stamp.ms();
+        if now_ms < self.defaults_due_ms {
+            return true;
+        }
+        std::mem::replace(&mut self.defaults_due_ms, now_ms + LOCAL_DEFAULTS_AGE_MS_MAX) == 0
     }
 
     /// Whether `other` sends every key to the same shard.
