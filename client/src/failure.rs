@@ -211,16 +211,6 @@ impl Failure {
         Failure { kind: FailureKind::Request, retry: Retry::Never, ..Self::not_sent(MALFORMED, message, None) }
     }
 
-    /// The session belongs to a different keyspace; nothing was sent.
-    pub(crate) fn foreign_session(message: String, node: &str) -> Self {
-        Failure {
-            kind: FailureKind::Request,
-            retry: Retry::Never,
-            foreign: Some(ForeignPart::Token),
-            ..Self::not_sent(MALFORMED, message, Some(node))
-        }
-    }
-
     /// TLS failed with this node. Another one may have a good certificate.
     pub(crate) fn tls(message: String, node: Option<&str>) -> Self {
         let retry = if node.is_some() { Retry::Elsewhere } else { Retry::Never };

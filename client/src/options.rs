@@ -47,7 +47,8 @@ pub struct Options {
     /// keeps its id). Each MiB of request size adds two seconds. It starts anew, without that addition, while large
     /// replies, or large requests on the stream, are moving. Scans, queries and the upload of a unary request (such as
     /// a commit, a collection write or a forwarded write) get no more time. An attempt that may be repeated ends
-    /// earlier if its leader is silent and another replica has been elected.
+    /// earlier if its leader is silent and another replica has been elected. A write that cannot be repeated, such as
+    /// one to an AP keyspace, gets all the time of its call instead.
     pub attempt_timeout: Duration,
     /// Timeout for connecting and the handshake.
     pub connect_timeout: Duration,

@@ -105,6 +105,7 @@ impl<M> Session<M> {
     ///
     /// # Errors
     /// The bytes are not a token. A token of another or a dropped keyspace is rejected later, by reads and writes.
+    /// One from before a conversion of this keyspace stays valid.
     pub fn from_token(keyspace: &Keyspace<M>, token: &[u8]) -> Result<Self, ClientError> {
         let token = SessionToken::decode(token)
             .map_err(|error| Refused::Malformed { field: "session_token", problem: error.to_string() })?;

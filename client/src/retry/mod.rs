@@ -94,25 +94,49 @@ impl Attempt {
         if let Ok(response) = timeout_at(sent_at + self.budget.min(SILENCE_MIN), &mut response).await {
             return Ok(Some(response));
         }
-        let waiting = Box::pin(self.wait_until_timeout(sent_at, response));
-        // A write that cannot be resent can learn its outcome only from this node.
         if call.retry_policy() == RetryPolicy::Never {
-            return Ok(waiting.await);
+            return Ok(Box::pin(self.wait_until_deadline(inner, sent_at, response)).await);
         }
+        let waiting = Box::pin(self.wait_until_timeout(sent_at, self.budget, response));
         let failover =
             Failover { inner, node: &self.node.address, shard_route: self.shard_route.as_ref(), since: sent_at };
         Box::pin(failover.race(call, waiting)).await
     }
 
-    /// Waits for `response` for the budget, and then while the connection makes progress, at most until the deadline.
+    /// Waits for the response to a write that cannot be resent, and so can learn its outcome only from this node. If
+    /// the node stays silent for the usual timeout of an attempt, other calls avoid it from then on.
+    async fn wait_until_deadline<F: Future + Unpin>(
+        &self,
+        inner: &Inner,
+        sent_at: Instant,
+        mut response: F,
+    ) -> Option<F::Output> {
+        if self.silence_max < self.budget {
+            if let Some(response) = self.wait_until_timeout(sent_at, self.silence_max, &mut response).await {
+                return Some(response);
+            }
+            if self.node.last_heard().is_none_or(|heard| heard <= sent_at) {
+                let address = &self.node.address;
+                inner.pool.record_failure(address, &Failure::no_answer(address, self.silence_max), sent_at);
+            }
+        }
+        self.wait_until_timeout(sent_at, self.budget, response).await
+    }
+
+    /// Waits for `response` for `budget`, and then while the connection makes progress, at most until the deadline.
     /// The node counts the budget from the arrival of the request, so a shard that is stuck gains no time.
-    async fn wait_until_timeout<F: Future + Unpin>(&self, sent_at: Instant, mut response: F) -> Option<F::Output> {
-        let mut expires_at = sent_at + self.budget;
+    async fn wait_until_timeout<F: Future + Unpin>(
+        &self,
+        sent_at: Instant,
+        budget: Duration,
+        mut response: F,
+    ) -> Option<F::Output> {
+        let mut expires_at = sent_at + budget;
         loop {
             if let Ok(response) = timeout_at(expires_at, &mut response).await {
                 return Some(response);
             }
-            let extended = self.deadline.min(self.node.progress.last()? + self.silence_max.min(self.budget));
+            let extended = self.deadline.min(self.node.progress.last()? + self.silence_max.min(budget));
             if extended <= expires_at {
                 return None;
             }
@@ -350,7 +374,7 @@ async fn run_rounds<C: Call>(
             return Err(state.into_failure(time_limit, true));
         }
         let started_at = if failed.is_some() { started_at } else { Instant::now() };
-        let failure = match failed.take() {
+        let mut failure = match failed.take() {
             Some(failed) => failed.failure,
             None => match try_node(inner, call, &address, deadline, &mut state).await {
                 Ok(Some(response)) => return Ok(response),
@@ -361,6 +385,10 @@ async fn run_rounds<C: Call>(
                 Err(failure) => failure,
             },
         };
+        if failure.effect == Effect::Unknown && call.retry_policy() == RetryPolicy::Never {
+            // The write has no request id under which its caller could repeat it.
+            failure.retry = Retry::Never;
+        }
         tracing::debug!(node = &*address, reason = failure.reason, "attempt failed");
         state.record_failure(&inner.pool, &address, started_at, &failure, call.retry_policy());
         // A write whose outcome is unknown goes on, because only this call can resolve it.
@@ -490,8 +518,12 @@ async fn try_node<C: Call>(
     Ok(Some(attempt.succeed(reply, Some(now))))
 }
 
-/// The timeout of the next attempt, with `left` until the call's deadline.
+/// The timeout of the next attempt, with `left` until the call's deadline. A write that cannot be resent gets all of
+/// it, because an earlier end would only leave its outcome unknown.
 fn attempt_budget<C: Call>(inner: &Inner, call: &C, left: Duration) -> Duration {
+    if call.retry_policy() == RetryPolicy::Never {
+        return left;
+    }
     left.min(attempt_timeout(inner, call).saturating_add(kvorum_api::limits::transfer_time(call.bytes())))
 }
 

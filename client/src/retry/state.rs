@@ -237,7 +237,7 @@ impl RetryState {
             _ => self.last.unwrap_or_else(no_nodes),
         };
         // Detected locally, so independent of the node.
-        let is_local = last.is(CLIENT_OVERLOADED) || last.is_foreign_token();
+        let is_local = last.is(CLIENT_OVERLOADED);
         let is_unsent = self.sent == 0 && !is_tls && !is_local && !last.is_access_refusal();
         let mut failure = match self.indeterminate {
             Some(first_unknown) if first_unknown != last => {

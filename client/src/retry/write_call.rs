@@ -24,6 +24,7 @@ use crate::{
     retry::{Attempt, Call, RetryPolicy, run},
     routing::{
         cache::ShardRoute,
+        refresh::follow_defaults,
         selector::Route,
         shard_map::{Address, Target},
         zones::LocalDefaults,
@@ -89,22 +90,6 @@ impl WriteCall {
         *self.id.lock() = None;
     }
 
-    /// Rejects a session that belongs to another keyspace id, which would silently lose its guarantees.
-    fn check_session(&self, inner: &Inner, node: &str) -> Result<(), Failure> {
-        let maps = &inner.pool.cache;
-        let name = &self.context.keyspace;
-        let seen = self.context.session.as_ref().and_then(|session| session.keyspace());
-        let with_own = |seen| Some((seen, maps.route(name, &self.target)?.keyspace));
-        let Some((seen, own)) = seen.and_then(with_own).filter(|(seen, own)| seen != own) else { return Ok(()) };
-        Err(Failure::foreign_session(
-            format!(
-                "session_token is of the keyspace with number {seen}, this request is for {name} (number {own}): \
-                 begin a new session"
-            ),
-            node,
-        ))
-    }
-
     /// The request id. A fresh id is stamped once, at the first send.
     pub(crate) fn id(&self) -> Option<RequestId> {
         let mut id = self.id.lock();
@@ -123,6 +108,9 @@ impl WriteCall {
         let served_at = response.served_at();
         let WriteResponse { meta: delivered, applied, repeated, results } = response.reply;
         let WriteContext { keyspace, session, implicit_session: own, .. } = &self.context;
+        if self.context.ack.is_none() && delivered.receipt.mode == Mode::Ap {
+            follow_defaults(inner, keyspace, &delivered.receipt);
+        }
         if inner.pool.observe_response(keyspace, &delivered, inner.pool.session_state(keyspace, session.as_ref(), own))
         {
             inner.pool.update_leader(keyspace, &self.target, served_at.as_deref(), delivered.receipt.node);
@@ -250,6 +238,17 @@ impl Call for WriteCall {
         self.context.ack
     }
 
+    /// A write needs no token. One of another keyspace id is sent all the same, because only the node can tell a
+    /// conversion, after which the session goes on, from another keyspace, where it would silently lose its guarantees.
+    fn session_token(&self, attempt: &Attempt) -> bytes::Bytes {
+        match (&self.context.session, &attempt.shard_route) {
+            (Some(session), Some(route)) if session.keyspace().is_some_and(|seen| seen != route.keyspace) => {
+                session.token_for(None)
+            }
+            _ => bytes::Bytes::new(),
+        }
+    }
+
     fn bytes(&self) -> usize {
         self.body.bytes()
     }
@@ -264,7 +263,6 @@ impl Call for WriteCall {
     /// Waits for room in the shard's window, so that the shard keeps the outcome of every write that may be retried. AP
     /// keyspaces keep no outcomes.
     async fn admit(&self, inner: &Inner, node: &str, deadline: Instant) -> Result<(), Failure> {
-        self.check_session(inner, node)?;
         if self.is_repeat {
             inner.pool.check_same_credentials(self.credential_changes, node)?;
         }

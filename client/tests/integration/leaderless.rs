@@ -1,7 +1,7 @@
 //! The client against an AP keyspace of the fake cluster: any replica serves, and no write is applied twice.
 
 use crate::fake::{Fake, Fault, ScriptedError};
-use kvorum_api::SessionToken;
+use kvorum_api::{Retry, SessionToken};
 use kvorum_client::{Ap, Client, ClientError, Effect, Keyspace, Options, Transport, WriteAck};
 use std::{collections::BTreeSet, time::Duration};
 use tonic::Code;
@@ -64,6 +64,22 @@ async fn ap_write_with_unknown_outcome_is_not_retried() {
         assert!(matches!(&error, ClientError::Failed(failure) if failure.effect == Effect::Unknown), "{error:?}");
         assert_eq!((fake.applied(), fake.seen("put").len(), error.request_id()), (1, 1, None), "{transport:?}");
     }
+}
+
+#[tokio::test]
+async fn ap_write_gets_all_the_time_of_its_call_and_is_not_to_be_repeated() {
+    let fake = fake();
+    let options = Options { timeout: LONG_TIMEOUT, attempt_timeout: Duration::from_millis(50), ..Options::default() };
+    let carts = Client::connect(fake.endpoints(), options).await.unwrap().keyspace("carts").leaderless();
+    let metadata = [("effect", "unknown"), ("retry", "same_request_id")];
+    for node in 0..3 {
+        let late = ScriptedError::new(Code::Unavailable, "STOPPED", &metadata);
+        fake.fault(node, Fault::RefuseLate(Duration::from_millis(600), late));
+    }
+    let error = carts.put("k", "v").await.unwrap_err();
+    let failure = error.failure().unwrap();
+    assert_eq!((failure.reason.as_str(), failure.retry), ("STOPPED", Retry::Never), "{error}");
+    assert!(fake.seen("put")[0].deadline_ms > 1_000);
 }
 
 #[tokio::test]

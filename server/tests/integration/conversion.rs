@@ -55,6 +55,18 @@ async fn until_printed(cluster: &Cluster, line: &str, part: &str) {
 }
 
 #[tokio::test]
+async fn session_of_the_library_goes_on_across_conversions() {
+    let cluster = Cluster::start(1).await;
+    let session = connect(&cluster).keyspace("default").session();
+    session.put("cart", "kettle").await.unwrap();
+    convert_now(&cluster, "default --shard-by hash:2").await;
+    assert_eq!(session.get("cart").await.unwrap().entry.unwrap().value, "kettle");
+    convert_now(&cluster, "default --mode ap").await;
+    session.put("cart", "toaster").await.unwrap();
+    assert_eq!(session.get("cart").await.unwrap().entry.unwrap().value, "toaster");
+}
+
+#[tokio::test]
 async fn carts_go_to_ap_and_back_with_every_acknowledged_write() {
     let cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
     run(&cluster, "keyspace create carts --protect").await.ok();

@@ -4,13 +4,13 @@ use super::{call, kv, stream::tests as stream};
 use crate::rpc;
 use bytes::Bytes;
 use kvorum_api::{
-    PlacementRange, Sharding, WriteAck,
-    frame::{Body, Call, Condition, Operation, Outcome, RequestIdSuffix},
+    KeyspaceId, PlacementRange, SessionToken, Sharding, Stamp, WriteAck,
+    frame::{Body, Call, Condition, Operation, Outcome, Request, RequestIdSuffix},
     live::{self as proto, read_level::Kind},
 };
 use kvorum_server_core::frontend::{
-    testing::Fixture,
     testing::maps::{add, add_leaderless, map},
+    testing::{Fixture, NOW_MS},
 };
 use tonic::Status;
 use tonic_types::StatusExt as _;
@@ -71,6 +71,33 @@ async fn write_uses_requested_ack_or_keyspace_default() {
     assert!(message.contains("is \"two\", which is unknown: use one, local_quorum, quorum or all"), "{message}");
     let (_, message) = refused(kv::get(&call, get("ap", "one", Kind::Default)).await);
     assert!(message.contains("this is a read"), "{message}");
+}
+
+#[tokio::test]
+async fn write_follows_the_stamp_of_its_session_token() {
+    let fixture = fixture();
+    let stamp = Stamp::from_ms(NOW_MS + 400);
+    let session_token = SessionToken { stamp, ..SessionToken::new(KeyspaceId(2)) }.encode();
+    let mut unary = put("ap", "", proto::Put::default());
+    unary.header.as_mut().unwrap().session_token = session_token.clone();
+    kv::put(&call(&fixture), unary).await.unwrap();
+    let mut client = stream::open(&fixture);
+    client.send(Request { session_token, ..stream::request_frame("ap", vec![stream::put(1, "k")]) }).await;
+    client.responses(1).await;
+    let stamps: Vec<Stamp> = fixture.shard(2).write_calls.lock().iter().map(|(_, context)| context.stamp).collect();
+    assert_eq!(stamps, [stamp, stamp]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_with_an_unknown_effect_is_not_to_be_repeated() {
+    let fixture = fixture();
+    fixture.shard(2).block_writes();
+    let error = kv::put(&call(&fixture), put("ap", "", proto::Put::default())).await.unwrap_err();
+    assert_eq!(Status::from(error).get_details_error_info().unwrap().metadata["retry"], "never");
+    let mut client = stream::open(&fixture);
+    client.send(stream::request_frame("ap", vec![stream::put(1, "k")])).await;
+    let (responses, _) = client.responses(1).await;
+    assert_eq!(stream::failure(&responses[&1]).metadata["retry"], "never");
 }
 
 #[tokio::test]

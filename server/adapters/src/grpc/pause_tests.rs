@@ -19,6 +19,7 @@ use kvorum_storage::fence::{Fence, FenceLevel};
 
 const SOURCE: KeyspaceId = KeyspaceId(1);
 const TARGET: KeyspaceId = KeyspaceId(2);
+const OTHER: KeyspaceId = KeyspaceId(3);
 
 /// `carts` of shard 1 is being converted into shard 2. `other` has shard 3.
 fn converting(level: FenceLevel) -> ClusterMap {
@@ -142,10 +143,13 @@ async fn framed_write_is_repeated_while_only_its_shard_is_closed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn session_token_is_malformed_only_if_neither_map_is_behind() {
-    for (has_swapped, token, epoch, reason) in
-        [(false, TARGET, 3, "STOPPED"), (true, SOURCE, 2, "STALE_EPOCH"), (true, SOURCE, 3, "MALFORMED")]
-    {
+async fn session_goes_on_after_the_swap_unless_a_map_is_behind() {
+    for (has_swapped, token, epoch, reason) in [
+        (false, TARGET, 3, "STOPPED"),
+        (true, SOURCE, 2, "STALE_EPOCH"),
+        (true, SOURCE, 3, ""),
+        (true, OTHER, 3, "MALFORMED"),
+    ] {
         let fixture = before_swap(FenceLevel::Closed);
         if has_swapped {
             fixture.frontend.refresh_routes();
@@ -155,7 +159,10 @@ async fn session_token_is_malformed_only_if_neither_map_is_behind() {
         let mut client = stream::open(&fixture);
         client.send(Request { session_token, ..stream::request_frame("carts", vec![get]) }).await;
         let (responses, _) = client.responses(1).await;
-        assert_eq!(stream::failure(&responses[&1]).reason, reason);
+        match &responses[&1] {
+            Outcome::Found { delivered, .. } => assert_eq!((delivered.keyspace, ""), (TARGET, reason)),
+            failed => assert_eq!(stream::failure(failed).reason, reason),
+        }
     }
 }
 

@@ -15,7 +15,7 @@ use hyper::{
     header,
     http::request::Parts,
 };
-use kvorum_api::{Feature, ReadAt, ReadLevel, Stamp, WriteAck, limits, zone::LOCAL_QUORUM_LEVEL};
+use kvorum_api::{Feature, ReadAt, ReadLevel, WriteAck, limits, zone::LOCAL_QUORUM_LEVEL};
 use kvorum_server_core::{
     access::{Caller, Denial},
     frontend::{Frontend, Locality, ReadOptions, RequestHeader, RequestId},
@@ -238,13 +238,18 @@ impl<'a> Request<'a> {
     /// The level of a read in the request's session; `None` is the keyspace's default.
     pub fn level(&self) -> Result<Option<ReadLevel>, Problem> {
         let requested = self.parse("level", parse_level)?;
-        let covering = self.sessions.lock().sent().first().and_then(Session::covering_level);
-        let Some(covering) = covering else { return Ok(requested) };
+        let covering = self.sessions.lock().sent().first().and_then(|it| it.keyspace().zip(it.covering_level()));
+        let Some((summarized, covering)) = covering else { return Ok(requested) };
         if self.parameter("at")?.is_some() {
             return Ok(requested);
         }
         let table = self.frontend().router.table();
-        let default = table.keyspace(&self.keyspace()?).map_or(ReadLevel::Session, |keyspace| keyspace.row.read_level);
+        let default = match table.keyspace(&self.keyspace()?) {
+            // The summary's level may be of another mode. The frontend judges a token from before a conversion.
+            Ok(keyspace) if keyspace.row.id > summarized => return Ok(requested),
+            Ok(keyspace) => keyspace.row.read_level,
+            Err(_) => ReadLevel::Session,
+        };
         Ok(if requested.unwrap_or(default) == ReadLevel::Session { Some(covering) } else { requested })
     }
 
@@ -287,8 +292,6 @@ impl<'a> Request<'a> {
     pub fn header(&self) -> Result<RequestHeader, Problem> {
         let token = self.sessions.lock().sent().first().and_then(Session::whole_token);
         Ok(RequestHeader {
-            // So that a write gets a higher version than anything that the session has seen.
-            stamp: token.as_ref().map_or(Stamp::default(), |token| token.stamp),
             trace: self.trace().to_owned(),
             session: token.map(Arc::new),
             timeout: self.timeout()?,

@@ -83,7 +83,7 @@ impl Session {
         Ok(Session { token: Some(token), summary })
     }
 
-    fn keyspace(&self) -> Option<KeyspaceId> {
+    pub fn keyspace(&self) -> Option<KeyspaceId> {
         self.token.as_ref().map(|token| token.keyspace)
     }
 

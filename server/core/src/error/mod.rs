@@ -151,6 +151,15 @@ impl Error {
         self.with_effect(Effect::Unknown)
     }
 
+    /// For a write that no request id protects, such as one to an AP keyspace: a retry would be a second write.
+    #[must_use]
+    pub fn without_deduplication(mut self) -> Self {
+        if self.0.retry == Retry::SameRequestId {
+            self.0.retry = if self.0.effect == Effect::None { Retry::Elsewhere } else { Retry::Never };
+        }
+        self
+    }
+
     /// Takes the details of another node's metadata. The effect and the retry advice are typed fields instead.
     fn with_metadata(mut self, metadata: impl IntoIterator<Item = (String, String)>) -> Self {
         let is_detail = |name: &str| !["effect", "retry", "retry_after_ms"].contains(&name);

@@ -23,7 +23,7 @@ use crate::{
 use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture};
 use kvorum_api::{
-    MergeRule, ReadLevel, Refused, ShardId, Stamp, WriteAck, WriteError,
+    MergeRule, Mode, ReadLevel, Refused, ShardId, Stamp, WriteAck, WriteError,
     frame::{Body, Call, Operation, Outcome, Request, RequestIdSuffix, Response, WireReceipt},
 };
 use kvorum_consensus::{Replicator, RequestContext, WriteResult, replicator::MultiGetResult, span::Span};
@@ -178,7 +178,7 @@ pub fn start_calls(
         let authorizer = caller.authorizer()?;
         // Otherwise the lookup would tell which keyspaces exist.
         authorizer.require_visible(&request.keyspace)?;
-        let header = RequestHeader {
+        let mut header = RequestHeader {
             keyspace: request.keyspace,
             stamp: request.stamp,
             epoch: request.calls.first().map_or(0, |call| call.epoch),
@@ -187,6 +187,9 @@ pub fn start_calls(
             locality: Locality { zone, is_local_quorum: false },
             ..RequestHeader::default()
         };
+        if header.session.is_some() && request.calls.iter().any(|call| !matches!(call.body, Body::Get { .. })) {
+            header.include_session_stamp();
+        }
         Ok((authorizer, frontend.resolve_in(table, &header)?))
     };
     let (authorizer, mut resolved) = match open() {
@@ -682,7 +685,11 @@ impl Completion {
                     }
                     match outcome {
                         Ok(outcome) => respond(call, Ok(&Response { id: call.id, outcome })),
-                        Err(error) => {
+                        Err(mut error) => {
+                            // Only a held call can have a request id there, from before a conversion.
+                            if keyspace.row.mode == Mode::Ap && !call.is_held {
+                                error = error.without_deduplication();
+                            }
                             record_failure(call, &error);
                             respond(call, Err(error));
                         }

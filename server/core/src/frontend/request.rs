@@ -32,6 +32,14 @@ impl RequestHeader {
         RequestHeader { keyspace: keyspace.into(), ..RequestHeader::default() }
     }
 
+    /// Raises the stamp to that of the session, so that a write gets a higher version than anything that the session
+    /// has seen. A read does without, so a token from a time of wrong clocks still serves it.
+    pub(super) fn include_session_stamp(&mut self) {
+        if let Some(token) = &self.session {
+            self.stamp = self.stamp.max(token.stamp);
+        }
+    }
+
     /// Its size, for admission.
     pub fn bytes(&self) -> usize {
         self.keyspace.len() + self.trace.len() + self.session.as_ref().map_or(0, |token| token.encode().len())

@@ -134,15 +134,18 @@ impl Frontend {
             Err(error) => return Err(error),
         };
         let keyspace = table.keyspace(&header.keyspace)?.clone();
-        if let Some(token) = &header.session {
-            check_session(token, header.epoch, &table, &keyspace)?;
-        }
+        let session = match &header.session {
+            Some(token) if token.keyspace != keyspace.row.id => {
+                Some(converted_session(token, header.epoch, &table, &keyspace)?)
+            }
+            session => session.clone(),
+        };
         Ok(ResolvedRequest {
             table,
             keyspace,
             stamp,
             trace: header.trace.clone(),
-            session: header.session.clone(),
+            session,
             locality: header.locality.clone(),
         })
     }
@@ -155,7 +158,7 @@ impl Frontend {
             return false;
         }
         match &header.session {
-            Some(token) => token.keyspace == keyspace.row.id && self.node.observe(token.stamp).is_ok(),
+            Some(token) => self.node.observe(token.stamp).is_ok(),
             None => true,
         }
     }
@@ -230,22 +233,40 @@ impl ResolvedRequest {
     }
 }
 
-/// Checks that a session token belongs to this keyspace. A client retries only one refusal of its token, and can meet
-/// several nodes on the other side of a swap. So if its map or this node's is merely behind, the error says that.
-fn check_session(token: &SessionToken, epoch: u64, table: &RoutingTable, keyspace: &Keyspace) -> Result<(), ReadError> {
+/// Replaces a token from before a conversion of this keyspace, and refuses that of any other keyspace. The conversion
+/// has copied every write that the old token names to all new replicas, so the new token needs no entries. In CP its
+/// floor still makes a replica catch up with its leader, since a follower may not have applied the copies.
+///
+/// A client retries only one refusal of its token, and can meet several nodes on the other side of a swap. So if its
+/// map or this node's is merely behind, the error says that.
+#[cold]
+fn converted_session(
+    token: &SessionToken,
+    epoch: u64,
+    table: &RoutingTable,
+    keyspace: &Keyspace,
+) -> Result<Arc<SessionToken>, ReadError> {
     let requested = &keyspace.row;
-    if token.keyspace == requested.id {
-        return Ok(());
-    }
     let fix = "begin a new session, or pass a token from a response of this keyspace";
-    let origin = table.map.keyspaces.get(&token.keyspace).map_or(token.keyspace, |row| row.origin());
+    let is_predecessor = match table.map.keyspaces.get(&token.keyspace) {
+        Some(row) => row.is_dropped() && row.origin() == requested.origin() && row.id < requested.id,
+        // Of a keyspace that was purged, only the id tells whether it lay between two conversions.
+        None => (requested.origin()..requested.id).contains(&token.keyspace),
+    };
     let first = &keyspace.shards()[0].row;
     if requested.options.convert.conversion.as_ref().is_some_and(|conversion| conversion.target == token.keyspace) {
         return Err(ReadError::paused(first.shard));
     }
-    if origin == requested.origin() && epoch > 0 && keyspace.shards().iter().all(|route| epoch < route.row.epoch) {
+    if is_predecessor && epoch > 0 && keyspace.shards().iter().all(|route| epoch < route.row.epoch) {
         let why = "its keyspace was converted: a handshake lists the new shards".to_owned();
         return Err(ReadError::StaleEpoch { shard: first.shard, epoch: first.epoch, why });
+    }
+    if is_predecessor {
+        let mut successor = SessionToken { stamp: token.stamp, ..SessionToken::new(requested.id) };
+        if requested.mode == Mode::Cp {
+            successor.raise_floor(Stamp(u64::MAX));
+        }
+        return Ok(Arc::new(successor));
     }
     let problem = match table.map.keyspaces.get(&token.keyspace).filter(|row| !row.is_dropped()) {
         // With access control, not every caller may see every name.
@@ -254,9 +275,6 @@ fn check_session(token: &SessionToken, epoch: u64, table: &RoutingTable, keyspac
             "is of keyspace {} (number {}), this request is for {} (number {}): {fix}",
             other.name, other.id, requested.name, requested.id
         ),
-        None if origin == requested.origin() => {
-            format!("is from before keyspace {} was converted: {fix}", requested.name)
-        }
         None => format!(
             "is of a keyspace that was dropped (number {}), this request is for {} (number {}): {fix}",
             token.keyspace, requested.name, requested.id

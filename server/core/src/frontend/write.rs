@@ -12,6 +12,7 @@ use super::{
 use crate::{access::Caller, error::Error};
 use futures::future::BoxFuture;
 use kvorum_api::{
+    Mode,
     frame::{Operation, Outcome},
     proto,
 };
@@ -41,6 +42,7 @@ impl Frontend {
             // The first attempt's stamp is checked too: one from the future would outlive the deduplication window.
             header.stamp = header.stamp.max(id.first_sent);
         }
+        header.include_session_stamp();
         let intent = Intent::Write { keyspace: &header.keyspace, operations: &operations };
         let OpenRequest { mut pass, mut resolved, mut deadline, mut observation } =
             self.open(&authorizer, op, &header, intent, Cost::request(bytes)).await?;
@@ -79,6 +81,7 @@ impl Frontend {
             };
             let error = match reply {
                 Ok(reply) => break Ok(reply),
+                Err(error) if id.is_none() && resolved.keyspace.row.mode == Mode::Ap => error.without_deduplication(),
                 Err(error) => error,
             };
             if let Err(error) = self.resolve_after_pause(&header, &mut resolved, &mut deadline, error).await {

@@ -59,12 +59,17 @@ async fn idempotency_key_outlasts_conversions_and_cursors_and_watchers_are_told(
     assert_eq!(once.send("POST", &increment).json()["number"], 5);
     curl.get(&old_page).refuses("continuation");
     assert_eq!(curl.get(&second_page()).json()["entries"].as_array().unwrap().len(), 1);
-    assert!(session.get(&format!("{KEYS}/a")).fails(400, "MALFORMED").to_string().contains("converted"));
+    let in_session = format!("{KEYS}/a?level=session");
+    let read = session.get(&in_session).is(200);
+    assert_ne!(read.header("kvorum-session"), written.header("kvorum-session"));
+    assert_eq!(read.text(), "v");
     assert!(events.any(|event| event.name == "failure"));
 
     convert_now(&cluster, "default --mode ap").await;
     assert_eq!(once.send("POST", &increment).json()["number"], 5);
     once.put(&format!("{KEYS}/n"), "new").fails(400, "REQUEST_ID_EXPIRED");
+    assert_eq!(session.get(&in_session).text(), "v");
+    session.put(&format!("{KEYS}/a"), "w").is(204);
     kvctl(&cluster, &["keyspace", "alter", "default", "--read-only"]).await.ok();
     curl.put(&format!("{KEYS}/n"), "new").fails(409, "READ_ONLY");
     assert_eq!(curl.get(&format!("{KEYS}/n")).text(), "5");

@@ -238,7 +238,7 @@ fn changes(source: &KeyspaceRow, shards_before: usize, target: &KeyspaceRow, sha
     if source.merge == MergeRule::Counter && target.mode == Mode::Cp {
         lines.push("counters become integers".to_owned());
     }
-    lines.push("watches, caches and sessions start again, and the next backup is a full one".to_owned());
+    lines.push("watches and caches start again, and the next backup is a full one".to_owned());
     lines
 }
 
