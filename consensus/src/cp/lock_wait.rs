@@ -24,11 +24,11 @@ use bytes::Bytes;
 use kvorum_api::{Effect, ReadError, ReadLevel, Refused, Stamp, WriteError};
 use kvorum_storage::{
     Command, CpShard, Outcome, StorageError, WriteCommand,
-    txn::{Footprint, Hold, Release, TxnCommand, TxnId, TxnOutcome},
+    txn::{Footprint, Hold, Key, Release, TxnCommand, TxnId, TxnOutcome},
 };
 use parking_lot::Mutex;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -46,9 +46,12 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Commands with ranges that a shard has in flight. Each is small in the log, but may read many rows on every replica.
 const RANGE_COMMANDS_MAX: usize = 4;
 
+/// A waiter with more keys is not indexed by them.
+const INDEXED_KEYS_MAX: u32 = 64;
+
 /// The requests that wait for locks or are taking them.
 pub(crate) struct LockQueue {
-    waiters: Mutex<BTreeMap<Ticket, Waiter>>,
+    waiters: Mutex<Waiters>,
     range_permits: Semaphore,
     pub(crate) reservations: Reservations,
     /// Batches of plain writes that are proposed and not applied yet.
@@ -95,6 +98,58 @@ impl Waiter {
     }
 }
 
+/// The waiters, indexed by key, so that a request of a few keys looks only at those that it may conflict with.
+#[derive(Default)]
+struct Waiters {
+    all: BTreeMap<Ticket, Waiter>,
+    by_key: BTreeSet<(Key, Ticket)>,
+    /// Those with ranges or many keys.
+    unindexed: BTreeSet<Ticket>,
+}
+
+fn is_indexed(footprint: &Footprint) -> bool {
+    !footprint.has_spans() && footprint.lock_count() <= INDEXED_KEYS_MAX
+}
+
+impl Waiters {
+    fn insert(&mut self, footprint: Footprint, began: Stamp) -> Ticket {
+        let same_age = self.all.range((began, 0)..=(began, u64::MAX)).next_back();
+        let ticket = (began, same_age.map_or(0, |((_, last), _)| last + 1));
+        if is_indexed(&footprint) {
+            self.by_key.extend(footprint.keys().map(|key| (key.clone(), ticket)));
+        } else {
+            self.unindexed.insert(ticket);
+        }
+        let signal = watch::Sender::new(());
+        self.all.insert(ticket, Waiter { footprint, signal, stalled_on: None, is_proposed: false });
+        ticket
+    }
+
+    fn remove(&mut self, ticket: Ticket) {
+        if let Some(waiter) = self.all.remove(&ticket)
+            && !self.unindexed.remove(&ticket)
+        {
+            for key in waiter.footprint.keys() {
+                self.by_key.remove(&(key.clone(), ticket));
+            }
+        }
+    }
+
+    /// The youngest waiter before `end` that `blocks`, which must imply a conflict with `own`.
+    fn youngest(&self, own: &Footprint, end: Ticket, blocks: impl Fn(&Waiter) -> bool) -> Option<&Waiter> {
+        if !is_indexed(own) {
+            return self.all.range(..end).rev().map(|(_, waiter)| waiter).find(|waiter| blocks(waiter));
+        }
+        let is_blocker = |ticket: &Ticket| blocks(&self.all[ticket]);
+        let mut youngest = self.unindexed.range(..end).rev().copied().find(is_blocker);
+        for key in own.keys() {
+            let same_key = self.by_key.range((key.clone(), Ticket::default())..(key.clone(), end));
+            youngest = youngest.max(same_key.rev().map(|(_, ticket)| *ticket).find(is_blocker));
+        }
+        youngest.map(|ticket| &self.all[&ticket])
+    }
+}
+
 /// What a request takes when its turn comes.
 #[derive(Clone, Copy)]
 enum Claim {
@@ -120,18 +175,13 @@ struct Place<'a> {
 
 impl Drop for Place<'_> {
     fn drop(&mut self) {
-        self.queue.waiters.lock().remove(&self.ticket);
+        self.queue.waiters.lock().remove(self.ticket);
     }
 }
 
 impl LockQueue {
     fn join(&self, footprint: Footprint, began: Stamp) -> Place<'_> {
-        let mut waiters = self.waiters.lock();
-        let same_age = waiters.range((began, 0)..=(began, u64::MAX)).next_back();
-        let ticket = (began, same_age.map_or(0, |((_, last), _)| last + 1));
-        waiters
-            .insert(ticket, Waiter { footprint, signal: watch::Sender::new(()), stalled_on: None, is_proposed: false });
-        Place { queue: self, ticket }
+        Place { queue: self, ticket: self.waiters.lock().insert(footprint, began) }
     }
 
     fn count_in_flight(&self) -> InFlight<'_> {
@@ -147,11 +197,11 @@ impl Place<'_> {
         let mut waiters = self.queue.waiters.lock();
         if let Some(blocker) = self.blocker(&waiters, shard, reservation) {
             if let Some(own) = reservation {
-                self.queue.reservations.yield_to_older(own, &waiters[&self.ticket].footprint);
+                self.queue.reservations.yield_to_older(own, &waiters.all[&self.ticket].footprint);
             }
             return Some(blocker);
         }
-        let waiter = waiters.get_mut(&self.ticket).expect("a place is in the queue until it is dropped");
+        let waiter = waiters.all.get_mut(&self.ticket).expect("a place is in the queue until it is dropped");
         match claim {
             Claim::Nothing => {}
             Claim::Proposal => waiter.mark_proposed(),
@@ -161,21 +211,17 @@ impl Place<'_> {
     }
 
     /// The holder of a reservation skips the queue, which may be waiting for it.
-    fn blocker(
-        &self,
-        waiters: &BTreeMap<Ticket, Waiter>,
-        shard: &CpShard,
-        reservation: Option<TxnId>,
-    ) -> Option<Release> {
-        let own = &waiters[&self.ticket].footprint;
+    fn blocker(&self, waiters: &Waiters, shard: &CpShard, reservation: Option<TxnId>) -> Option<Release> {
+        let own = &waiters.all[&self.ticket].footprint;
         if reservation.is_none()
-            && let Some((_, ahead)) = waiters.range(..self.ticket).rev().find(|(_, other)| other.holds_up(own))
+            && let Some(ahead) = waiters.youngest(own, self.ticket, |other| other.holds_up(own))
         {
             return Some(Release::of(&ahead.signal));
         }
         // A reservation is not in the log, so a command that is would change its keys after the holder has read them.
         if own.hold == Hold::Reservation
-            && let Some(proposed) = waiters.values().find(|it| it.is_proposed && it.footprint.conflicts_with(own))
+            && let Some(proposed) = waiters
+                .youngest(own, (Stamp(u64::MAX), u64::MAX), |it| it.is_proposed && it.footprint.conflicts_with(own))
         {
             return Some(Release::of(&proposed.signal));
         }
@@ -205,19 +251,19 @@ impl Place<'_> {
     /// The oldest lock in its way, or else a reservation.
     fn lock_ahead(&self, shard: &CpShard, reservation: Option<TxnId>) -> Option<Release> {
         let waiters = self.queue.waiters.lock();
-        let own = &waiters[&self.ticket].footprint;
+        let own = &waiters.all[&self.ticket].footprint;
         let lock = shard.blockers(own, reservation).into_iter().next();
         lock.or_else(|| self.queue.reservations.blocker(own, reservation))
     }
 
     fn mark_proposed(&self) {
-        if let Some(waiter) = self.queue.waiters.lock().get_mut(&self.ticket) {
+        if let Some(waiter) = self.queue.waiters.lock().all.get_mut(&self.ticket) {
             waiter.mark_proposed();
         }
     }
 
     fn stall(&self, lock: Release) {
-        if let Some(waiter) = self.queue.waiters.lock().get_mut(&self.ticket) {
+        if let Some(waiter) = self.queue.waiters.lock().all.get_mut(&self.ticket) {
             waiter.stalled_on = Some(lock);
             waiter.signal.send_replace(());
         }
@@ -468,6 +514,28 @@ mod tests {
         let mut footprint = Footprint::of_get(Bytes::from_static(b"key"));
         footprint.hold = hold;
         footprint
+    }
+
+    #[test]
+    fn request_looks_only_at_waiters_that_may_conflict() {
+        let mut waiters = Waiters::default();
+        let same_key = waiters.insert(footprint(Hold::Locks), Stamp(1));
+        let whole_shard = waiters.insert(Footprint::whole_shard(), Stamp(2));
+        for number in 3..1_000 {
+            waiters.insert(Footprint::of_get(number.to_string().into()), Stamp(number));
+        }
+        let looks = |waiters: &Waiters| {
+            let count = std::cell::Cell::new(0);
+            waiters.youngest(&footprint(Hold::Locks), (Stamp(1_000), 0), |_| {
+                count.set(count.get() + 1);
+                false
+            });
+            count.get()
+        };
+        assert_eq!(looks(&waiters), 2);
+        waiters.remove(same_key);
+        waiters.remove(whole_shard);
+        assert_eq!(looks(&waiters), 0);
     }
 
     /// The second request is older, so the order of the queue does not stop it. Only the claim of the first does.

@@ -5,6 +5,7 @@
 
 use super::{
     TxnError,
+    admission::Priority,
     coordinator::{Coordinator, Outcome},
     parts::Parts,
     plan::{Shards, check_failure, is_converted, plan_error, with_version},
@@ -40,7 +41,7 @@ pub(super) async fn write(
     if let Some(result) = Box::pin(recall(coordinator, keyspace, &command, deadline)).await? {
         return Ok(result);
     }
-    let mut run = Run::new(coordinator, command.request, deadline);
+    let mut run = Run::new(coordinator, command.request, Priority::New, deadline);
     let mut home = ShardId(0);
     loop {
         let map = coordinator.router.map();

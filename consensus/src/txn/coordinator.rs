@@ -13,9 +13,11 @@
 
 use super::{
     Reservation, TxnError,
+    admission::{Admission, Priority, Slot},
     parts::Parts,
     plan::is_converted,
     recall::{Recall, stored_of},
+    renewals::{RENEWAL_TIMEOUT, Renewals},
     residency::{PinnedOperations, request_id_of},
     router::{Delivery, Router},
     wire::{Answer, Call, ShardError, Wait},
@@ -37,7 +39,6 @@ use kvorum_storage::{
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    convert::Infallible,
     sync::Arc,
     time::Duration,
 };
@@ -45,9 +46,6 @@ use tokio::{
     sync::oneshot,
     time::{Instant, sleep, timeout},
 };
-
-/// How often locks are shown to be in use.
-const RENEW_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The first limit of a wait for locks.
 const WAIT_MS_MIN: u64 = 1_000;
@@ -170,6 +168,8 @@ struct Attempt<'a> {
 
 pub(crate) struct Coordinator {
     pub(crate) router: Router,
+    pub(super) admission: Arc<Admission>,
+    pub(super) renewals: Renewals,
     last_stamp: Mutex<Stamp>,
     /// Request ids for transactions that come without one. Each client id serves one transaction at a time, so that a
     /// slow one never falls below its watermark.
@@ -180,7 +180,14 @@ pub(crate) struct Coordinator {
 
 impl Coordinator {
     pub(super) fn new(router: Router) -> Self {
-        Coordinator { router, last_stamp: Mutex::default(), idle_ids: Mutex::default(), forgettable: Mutex::default() }
+        Coordinator {
+            router,
+            admission: Arc::default(),
+            renewals: Renewals::default(),
+            last_stamp: Mutex::default(),
+            idle_ids: Mutex::default(),
+            forgettable: Mutex::default(),
+        }
     }
 
     pub(crate) fn new_id(&self) -> TxnId {
@@ -215,15 +222,16 @@ impl Coordinator {
         self: &Arc<Self>,
         parts: Parts,
         request: Option<RequestId>,
+        slot: Option<Slot>,
         deadline: Instant,
     ) -> Result<Outcome, Unfinished> {
         if parts.len() == 1 {
-            return Box::pin(self.retry(&parts, request, deadline)).await;
+            return run_in(slot, Box::pin(self.retry(&parts, request, deadline))).await;
         }
         // A task of its own, so that a caller that goes away leaves no locks behind.
         let (sender, receiver) = oneshot::channel();
         let me = self.clone();
-        self.spawn(async move { drop(sender.send(me.retry(&parts, request, deadline).await)) });
+        self.spawn(async move { drop(sender.send(run_in(slot, Box::pin(me.retry(&parts, request, deadline))).await)) });
         receiver.await.map_err(|_| stopping(Effect::Unknown))?
     }
 
@@ -632,10 +640,11 @@ impl Coordinator {
 
     /// Takes a reservation in every shard, in order.
     pub(super) async fn reserve(self: &Arc<Self>, parts: Parts, deadline: Instant) -> Result<Reservation, Unfinished> {
+        let slot = self.admission.admit(Priority::Continuation, deadline).await?;
         let (sender, receiver) = oneshot::channel();
         let me = self.clone();
         self.spawn(async move {
-            let result = me.take_reservation(&parts, deadline).await;
+            let result = run_in(slot, me.take_reservation(&parts, deadline)).await;
             // The caller has gone, so it will never release the reservation.
             if let Err(Ok(Reservation { id, shards })) = sender.send(result) {
                 me.spawn_broadcast(shards, TxnCommand::Release { id });
@@ -676,22 +685,13 @@ impl Coordinator {
     }
 
     async fn while_renewing<T>(&self, id: TxnId, shards: &[ShardId], work: impl Future<Output = T>) -> T {
-        let renewals = async {
-            loop {
-                sleep(RENEW_INTERVAL).await;
-                Box::pin(self.renew(id, shards, false)).await;
-            }
-        };
-        tokio::select! {
-            biased;
-            result = work => result,
-            never = renewals => match std::convert::identity::<Infallible>(never) {},
-        }
+        let _registration = self.renewals.register(id, shards);
+        work.await
     }
 
-    pub(super) async fn renew(&self, id: TxnId, shards: &[ShardId], only_reservation: bool) {
-        let call = Call::Renew(id, only_reservation);
-        let deadline = Instant::now() + RENEW_INTERVAL;
+    pub(super) async fn renew_reservation(&self, Reservation { id, shards }: &Reservation) {
+        let call = Call::Renew(*id, true);
+        let deadline = Instant::now() + RENEWAL_TIMEOUT;
         join_all(shards.iter().map(|shard| self.router.call(*shard, &call, deadline))).await;
     }
 
@@ -710,6 +710,15 @@ impl Coordinator {
             self.spawn(async move { drop(me.broadcast(&shards, &command, deadline).await) });
         }
     }
+}
+
+/// Holds `slot` until `work` has ended. Only an outcome raises the coordinator's limit.
+async fn run_in<T>(slot: Option<Slot>, work: impl Future<Output = Result<T, Unfinished>>) -> Result<T, Unfinished> {
+    let outcome = work.await?;
+    if let Some(slot) = slot {
+        slot.finish();
+    }
+    Ok(outcome)
 }
 
 /// Decodes the outcome that the primary has stored for a plain write with the request id.

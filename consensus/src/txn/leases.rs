@@ -9,6 +9,7 @@
 
 use super::{
     TxnError,
+    admission::Priority,
     coordinator::Coordinator,
     parts::Parts,
     plan::{Shards, check_failure, plan_error, put},
@@ -127,7 +128,7 @@ impl Leases {
         let id = LeaseId((stamp.0 ^ actor.node.0.reverse_bits()).max(1));
         let is_new = Step::Check(id.live_row(), Condition::Absent);
         let steps = vec![is_new, put(id.live_row(), lease.encode()), put(id.open_row(), Bytes::new())];
-        Ok(LeaseInfo { id, lease, renewed: self.run(steps).await?.0 })
+        Ok(LeaseInfo { id, lease, renewed: self.run_with(Priority::New, steps).await?.0 })
     }
 
     pub async fn get(&self, id: LeaseId) -> Result<LeaseInfo, TxnError> {
@@ -372,9 +373,14 @@ impl Leases {
         }
     }
 
-    /// Runs steps as one transaction, and returns its version and results.
+    /// Overload refuses only new leases. Refusing the work of the others would end them, or keep their locks held.
     async fn run(&self, steps: Vec<Step>) -> Result<(Version, Vec<StepResult>), TxnError> {
-        let mut run = Run::new(&self.coordinator, None, self.deadline);
+        self.run_with(Priority::Exempt, steps).await
+    }
+
+    /// Runs steps as one transaction, and returns its version and results.
+    async fn run_with(&self, priority: Priority, steps: Vec<Step>) -> Result<(Version, Vec<StepResult>), TxnError> {
+        let mut run = Run::new(&self.coordinator, None, priority, self.deadline);
         loop {
             let map = self.coordinator.router.map();
             let shards = self.shards(&map).map_err(|error| run.fail(error))?;

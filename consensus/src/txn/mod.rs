@@ -7,6 +7,7 @@
 //!
 //! **Invariant.** Transactions are strictly serializable. Clocks and timeouts decide only how long something waits.
 
+mod admission;
 mod batch;
 mod client_lists;
 pub(crate) mod coordinator;
@@ -17,6 +18,7 @@ pub(crate) mod parts;
 pub(crate) mod plan;
 mod reaper;
 mod recall;
+mod renewals;
 mod residency;
 mod resolver;
 pub(crate) mod router;
@@ -41,6 +43,7 @@ use crate::{
     replicator::{RequestContext, WriteResult},
     worker::StepResult,
 };
+use admission::Priority;
 use bytes::Bytes;
 use client_lists::ClientLists;
 use coordinator::Coordinator;
@@ -121,6 +124,15 @@ pub struct Request {
 }
 
 impl Request {
+    fn priority(&self) -> Priority {
+        // Those that wait for its keys may have taken every slot.
+        if self.reservation.is_some() {
+            return Priority::Exempt;
+        }
+        let has_lease = self.actions.iter().any(|(_, action)| matches!(action, Action::Write(_, Some(_))));
+        if has_lease { Priority::Continuation } else { Priority::New }
+    }
+
     fn plan<'a>(&self, map: &'a ClusterMap) -> Result<Plan<'a>, TxnError> {
         let keyspaces = self.actions.iter().map(|(keyspace, _)| *keyspace);
         Plan::of_request(map, self).map_err(|refused| plan_error(map, keyspaces, refused))
@@ -251,7 +263,7 @@ impl Transactions {
     /// It is invalid or had no outcome in time; see [`TxnError::effect`].
     pub async fn transact(&self, request: Request, time_limit: Duration) -> Result<Reply, TxnError> {
         let deadline = Instant::now() + time_limit;
-        let mut run = Run::new(&self.coordinator, request.id, deadline);
+        let mut run = Run::new(&self.coordinator, request.id, request.priority(), deadline);
         let outcome = async {
             loop {
                 let map = self.router().map();
@@ -348,7 +360,7 @@ impl Transactions {
     /// Extends a reservation, if it still exists.
     pub async fn renew(&self, reservation: &Reservation) {
         if self.router().map().has(Feature::Transactions) {
-            self.coordinator.renew(reservation.id, &reservation.shards, true).await;
+            self.coordinator.renew_reservation(reservation).await;
         }
     }
 
@@ -478,8 +490,11 @@ impl Transactions {
         Ok(wire::encode_answer(self.router().participant.serve(shard, &call, timeout).await))
     }
 
-    /// Resolves abandoned transactions and ends expired leases in the shards led here. Called every 250 ms.
+    /// Renews this node's transactions. Resolves abandoned ones and ends expired leases in the shards led here. Called
+    /// every 250 ms.
     pub(crate) fn maintain(&self) -> StepResult {
+        self.coordinator.admission.maintain();
+        renewals::run_round(&self.coordinator);
         let mut led = self.router().participant.led_shards();
         resolver::run_round(&self.coordinator, &led);
         // A dropped keyspace takes no transaction, so its leases end only after an undrop.

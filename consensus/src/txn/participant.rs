@@ -103,18 +103,14 @@ impl Participant {
         match call {
             Call::List if replica.is_hibernated() || is_leading() => return Ok(Answer::Pending(self.list(replica))),
             Call::Renew(id, only_reservation) if is_leading() => {
-                if let Some(timer) = self.timers.lock().get_mut(&(shard, *id))
-                    && (timer.is_reservation || !only_reservation)
-                {
-                    timer.renewed = now;
-                }
-                // Hibernation would drop the reservation with the group.
-                if replica.group().is_some_and(|group| group.lock_queue.reservations.renew(*id)) {
-                    replica.hibernation.touch();
-                }
+                self.renew(replica, &[*id], *only_reservation);
                 return Ok(done());
             }
-            Call::List | Call::Renew(..) => return Err(ShardError::NotLeader(None)),
+            Call::RenewAll(ids) if is_leading() => {
+                self.renew(replica, ids, false);
+                return Ok(done());
+            }
+            Call::List | Call::Renew(..) | Call::RenewAll(_) => return Err(ShardError::NotLeader(None)),
             Call::Snapshot(call) => {
                 let map = self.metadata.map();
                 let answer = Box::pin(snapshot_replica::serve(replica, &map, call, now + timeout)).await?;
@@ -196,7 +192,25 @@ impl Participant {
                     Err(error) => Err(ShardError::of_read(error)),
                 }
             }
-            Call::List | Call::Renew(..) | Call::Snapshot(_) | Call::Recall(..) => unreachable!("answered above"),
+            Call::List | Call::Renew(..) | Call::RenewAll(_) | Call::Snapshot(_) | Call::Recall(..) => {
+                unreachable!("answered above")
+            }
+        }
+    }
+
+    fn renew(&self, replica: &CpReplica, ids: &[TxnId], only_reservations: bool) {
+        let now = Instant::now();
+        let group = replica.group();
+        for id in ids {
+            if let Some(timer) = self.timers.lock().get_mut(&(replica.shard_id(), *id))
+                && (timer.is_reservation || !only_reservations)
+            {
+                timer.renewed = now;
+            }
+            // Hibernation would drop the reservation with the group.
+            if group.as_ref().is_some_and(|group| group.lock_queue.reservations.renew(*id)) {
+                replica.hibernation.touch();
+            }
         }
     }
 

@@ -29,7 +29,7 @@ use tokio::time::{Instant, timeout_at};
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Larger calls travel with snapshots, so that one that waits for a lock cannot hold up Raft's messages.
-const DATA_LANE_BYTES_MAX: usize = 2 << 10;
+pub(super) const DATA_LANE_BYTES_MAX: usize = 2 << 10;
 
 /// The result of a call with all its tries.
 pub(crate) struct Delivery {
@@ -143,7 +143,9 @@ impl Router {
             Call::Backup(_, wait) => (wait.limit(), 0),
             Call::Read(part) => (CALL_TIMEOUT, timed_bytes(part)),
             Call::Snapshot(call) if let SnapshotCall::Read(_, part) = &**call => (CALL_TIMEOUT, timed_bytes(part)),
-            Call::Renew(..) | Call::List | Call::Snapshot(_) | Call::Recall(..) => (Duration::ZERO, 0),
+            Call::Renew(..) | Call::RenewAll(_) | Call::List | Call::Snapshot(_) | Call::Recall(..) => {
+                (Duration::ZERO, 0)
+            }
         };
         let timeout = deadline.saturating_duration_since(Instant::now()).min(wait + allowance + transfer_time(bytes));
         if node == self.context.me() {

@@ -5,6 +5,7 @@
 
 use super::{
     TxnError,
+    admission::Priority,
     coordinator::{Coordinator, Outcome, Unfinished},
     parts::Parts,
 };
@@ -18,22 +19,32 @@ pub(super) struct Run<'a> {
     request: Option<RequestId>,
     /// Whether the coordinator has lent the request id.
     is_id_lent: bool,
+    priority: Priority,
     deadline: Instant,
     may_have_committed: bool,
 }
 
 impl<'a> Run<'a> {
-    pub(super) fn new(coordinator: &'a Arc<Coordinator>, request: Option<RequestId>, deadline: Instant) -> Self {
-        Run { coordinator, request, is_id_lent: false, deadline, may_have_committed: false }
+    pub(super) fn new(
+        coordinator: &'a Arc<Coordinator>,
+        request: Option<RequestId>,
+        priority: Priority,
+        deadline: Instant,
+    ) -> Self {
+        Run { coordinator, request, is_id_lent: false, priority, deadline, may_have_committed: false }
     }
 
     /// Runs one plan. `None` means that the routing map now shows the split of one of its shards.
     pub(super) async fn execute(&mut self, parts: Parts) -> Result<Option<Outcome>, TxnError> {
-        if self.request.is_none() && parts.values().any(Part::writes) {
+        let writes = parts.values().any(Part::writes);
+        // A read of one shard is like a get: it takes no lock and no log entry.
+        let priority = if writes || parts.len() > 1 { self.priority } else { Priority::Exempt };
+        let slot = self.coordinator.admission.admit(priority, self.deadline).await.map_err(|error| self.fail(error))?;
+        if self.request.is_none() && writes {
             self.request = Some(self.coordinator.lend_request_id());
             self.is_id_lent = true;
         }
-        let unfinished = match self.coordinator.run(parts, self.request, self.deadline).await {
+        let unfinished = match self.coordinator.run(parts, self.request, slot, self.deadline).await {
             Ok(outcome) => return Ok(Some(self.finish(outcome))),
             Err(unfinished) => unfinished,
         };

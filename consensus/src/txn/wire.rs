@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   call     │ 1 │ shard │ timeout ms │ 1 propose: command, wait   2 read: part   3 renew: id, flag   4 list │
-//!            │   │ 5 snapshot call   6 recall: request id, fence │
+//!            │   │ 5 snapshot call   6 recall: request id, fence   7 renew all: ids │
 //!   answer   │ 1 │ 0 │ 1 outcome, position   2 pending   3 snapshot answer   4 stored batch, position │
 //!            │   │   │ 5 pending of a sealed shard, its children   6 recalled outcomes │     │ 1 │ 1 │ error │
 //! ```
@@ -67,6 +67,8 @@ pub(crate) enum Call {
     /// Looks a request id up: on any replica that has reached a closed fence, or else on the leader.
     /// Needs feature version 6.
     Recall(RequestId, Fence),
+    /// Shows that these transactions are not abandoned. Needs feature version 7.
+    RenewAll(Vec<TxnId>),
 }
 
 impl Call {
@@ -82,7 +84,12 @@ impl Call {
                     | TxnCommand::SetDropEpoch { .. }
             ),
             Call::List => true,
-            Call::Backup(..) | Call::Read(_) | Call::Renew(..) | Call::Snapshot(_) | Call::Recall(..) => false,
+            Call::Backup(..)
+            | Call::Read(_)
+            | Call::Renew(..)
+            | Call::RenewAll(_)
+            | Call::Snapshot(_)
+            | Call::Recall(..) => false,
         }
     }
 }
@@ -133,6 +140,7 @@ tagged!(Call {
     4 => List {},
     5 => Snapshot { 0: call },
     6 => Recall { 0: request, 1: fence },
+    7 => RenewAll { 0: ids },
 } put(writer) {
     Call::Propose(command, wait) => put_proposal(writer, command, *wait),
     Call::Backup(command, wait) => put_proposal(writer, command, *wait),
@@ -298,6 +306,14 @@ mod tests {
         let full = ShardError::from(WriteError::from(Refused::backlog_full(ShardId(4))));
         assert!(full.is_final());
         assert_eq!(encode_answer(Err(full)), [1, 1, 8][..]);
+    }
+
+    #[test]
+    fn renewals_golden_bytes() {
+        let call = Call::RenewAll(vec![TxnId(kvorum_api::Version { stamp: Stamp(4), ..Default::default() })]);
+        let bytes = kvorum_storage::golden::golden("1 u64:2 u32:3 7 u32:1 u64:4 u64:0 u64:0");
+        assert_eq!(encode_call(ShardId(2), Duration::from_millis(3), &call), bytes);
+        assert_eq!(decode_call(bytes).unwrap().2, call);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kvorum_api::{Effect, KeyspaceId, ShardId, Sharding};
 use kvorum_consensus::{
     Replicator as _,
-    txn::{Action, PendingState, Reply, Request},
+    txn::{Action, Lease, PendingState, Reply, Request},
 };
 use kvorum_storage::{Condition, Operation, Outcome, RequestId, WriteCommand};
 use std::time::Duration;
@@ -85,6 +85,37 @@ async fn participant_that_only_reads_learns_the_commit_stamp() {
     sleep(Duration::from_secs(1)).await;
     wait_until("the transaction is finished", || is_finished(read.shard) && is_finished(written.shard)).await;
     assert_eq!(cluster.replica(1, read.shard).shard().state().last_version, version);
+}
+
+/// Every message takes 100 ms, so that far more transactions arrive than the coordinator has seen finish.
+#[tokio::test(start_paused = true)]
+async fn backlog_is_refused_without_effect_while_leases_are_kept_alive() {
+    let (cluster, [first, second]) = with_keyspaces().await;
+    let transactions = cluster.nodes[&1].transactions();
+    let lease = Lease { ttl_ms: 60_000, owner: None, scope: 0 };
+    let lease = transactions.leases(first.id, TIMEOUT).grant(lease).await.unwrap();
+    for from in 1..=3 {
+        for to in 1..=3 {
+            cluster.network.delay(from, to, Duration::from_millis(100));
+        }
+    }
+    let transfer = |number: usize| {
+        let actions = vec![(first.id, write(&number.to_string())), (second.id, write(&number.to_string()))];
+        Box::pin(transactions.transact(Request { actions, ..Request::default() }, Duration::from_secs(4)))
+    };
+    let keep_alive = async {
+        sleep(Duration::from_millis(10)).await;
+        transactions.leases(first.id, Duration::from_millis(700)).keep_alive(lease.id).await
+    };
+    let (results, kept) = tokio::join!(futures::future::join_all((0..600).map(transfer)), Box::pin(keep_alive));
+    kept.unwrap();
+    let refused: Vec<_> = (0..600).filter(|number| results[*number].is_err()).collect();
+    assert!((1..=536).contains(&refused.len()), "{} were refused", refused.len());
+    for error in results.iter().filter_map(|result| result.as_ref().err()) {
+        assert!(error.effect() == Effect::None && error.to_string().contains("running_transactions"), "{error}");
+    }
+    let is_absent = |number: &usize| (first.id, Action::Check(number.to_string().into(), Condition::Absent));
+    assert!(transact(&cluster, refused.iter().take(100).map(is_absent).collect()).await.results.is_ok());
 }
 
 #[tokio::test(start_paused = true)]

@@ -86,6 +86,11 @@ impl Footprint {
         !self.spans.is_empty()
     }
 
+    /// Its keys, without those in its ranges.
+    pub fn keys(&self) -> impl Iterator<Item = &Key> {
+        self.keys.iter().map(|(key, _)| key)
+    }
+
     /// The number of its keys and ranges.
     #[must_use]
     pub fn lock_count(&self) -> u32 {

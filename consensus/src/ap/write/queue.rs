@@ -121,14 +121,14 @@ impl WriteQueue {
     pub(crate) fn withdraw(&self, ticket: u64) -> bool {
         let mut waiting = self.waiting.lock();
         let QueueState { unsent, sent, queued, bytes, .. } = &mut *waiting;
-        let Some(write) = unsent.iter().chain(&*sent).chain(&*queued).find(|write| write.ticket == ticket) else {
+        // The oldest request times out first, so the search ends early.
+        let is_it = |write: &QueuedWrite| write.ticket == ticket;
+        let write = queued.iter().position(is_it).and_then(|at| queued.remove(at));
+        let write = write.or_else(|| sent.iter().position(is_it).map(|at| sent.remove(at)));
+        let Some(write) = write.or_else(|| unsent.iter().position(is_it).map(|at| unsent.remove(at))) else {
             return false;
         };
         *bytes -= write.weight;
-        let stays = |write: &QueuedWrite| write.ticket != ticket;
-        unsent.retain(stays);
-        sent.retain(stays);
-        queued.retain(stays);
         true
     }
 
