@@ -61,6 +61,9 @@ const MALFORMED: &str = "MALFORMED";
 /// Client-side reason: the in-flight limit for a node is reached.
 pub(crate) const CLIENT_OVERLOADED: &str = "CLIENT_OVERLOADED";
 
+/// The node has reached one of its limits.
+pub(crate) const OVERLOADED: &str = "OVERLOADED";
+
 /// Client-side reason: the node did not respond in time.
 const NO_ANSWER: &str = "NO_ANSWER";
 

@@ -11,7 +11,7 @@
 use super::get::ReadContext;
 use crate::{
     error::ClientError,
-    failure::{Failure, FailureKind},
+    failure::{Failure, FailureKind, OVERLOADED},
     options::Options,
     routing::shard_map::Target,
     transport::send_window::SendWindow,
@@ -37,6 +37,9 @@ const MAP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Between the tries of a request for which the client's other calls leave no room.
 const ROOM_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(50));
+
+/// The pause after a node's refusal, once the retry budget is spent.
+const OVERLOAD_PAUSE: Duration = Duration::from_millis(500);
 
 /// One request of a bulk call.
 pub(super) trait BulkRequest: Sync {
@@ -186,13 +189,14 @@ pub(super) async fn run<R: BulkRequest>(context: &ReadContext, requests: &[R]) -
     scheduler.results.into_iter().map(|result| result.expect("every request has ended")).collect()
 }
 
-/// Sends a request, and waits for room if the client is at an in-flight limit.
+/// Sends a request, and waits for room if the client or the node is at a limit.
 async fn send<R: BulkRequest>(request: &R, started: ActiveRequest) -> (ActiveRequest, Result<R::Reply, ClientError>) {
     let mut backoff = ROOM_BACKOFF;
     let mut left = started.time_limit;
     loop {
         let result = request.send(left).await;
-        let pause = backoff.next_delay();
+        let is_refused = result.as_ref().is_err_and(|error| error.failure().is_some_and(|it| it.is(OVERLOADED)));
+        let pause = if is_refused { OVERLOAD_PAUSE } else { backoff.next_delay() };
         if !result.as_ref().is_err_and(found_no_room) {
             return (started, result);
         }
@@ -204,9 +208,9 @@ async fn send<R: BulkRequest>(request: &R, started: ActiveRequest) -> (ActiveReq
     }
 }
 
-/// Whether a request was not sent because the client is at an in-flight limit.
+/// Whether a request had no effect because the client is at an in-flight limit, or the node at one of its own.
 pub(super) fn found_no_room(error: &ClientError) -> bool {
-    error.effect() == Effect::None && error.failure().is_some_and(Failure::is_in_flight_limit)
+    error.effect() == Effect::None && error.failure().is_some_and(|it| it.is_in_flight_limit() || it.is(OVERLOADED))
 }
 
 impl<'a, R: BulkRequest> Scheduler<'a, R> {

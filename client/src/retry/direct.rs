@@ -110,6 +110,6 @@ impl DirectCall {
         // A response that is already here may have waited while the caller collected a slower node's.
         let sent_at = if self.framed.is_answered() { None } else { Some(self.framed.sent_at) };
         let reply = self.framed.response(inner, call, &self.attempt).await?;
-        Ok(self.attempt.succeed(reply, sent_at))
+        Ok(self.attempt.succeed(inner, reply, sent_at))
     }
 }

@@ -2,12 +2,14 @@
 //!
 //! A round tries the leader, the other replicas and the endpoints in turn. After a failure, `next_step` chooses to give
 //! up, follow a leader hint, try the next node, or pause. A newer shard map reroutes the call immediately. Rounds are
-//! separated by exponential backoff with jitter.
+//! separated by exponential backoff with jitter. A call that an overloaded node has refused ends once the client's
+//! retry budget is spent.
 //!
 //! **Invariant.** A request with an unknown effect is resent only if that is harmless: a read, or a write with the same
 //! request id. The deadline covers all attempts.
 
 pub(crate) mod attempt_log;
+pub(crate) mod budget;
 pub(crate) mod direct;
 mod failover;
 mod framed;
@@ -21,7 +23,7 @@ pub(crate) mod write_call;
 use crate::{
     client::Inner,
     failure::{
-        CLIENT_OVERLOADED, DEADLINE_EXCEEDED, DISK_FULL, Failure, QUOTA_EXCEEDED, STALE_EPOCH, STAMP_AHEAD,
+        CLIENT_OVERLOADED, DEADLINE_EXCEEDED, DISK_FULL, Failure, OVERLOADED, QUOTA_EXCEEDED, STALE_EPOCH, STAMP_AHEAD,
         UNKNOWN_KEYSPACE,
     },
     kv::reply::unexpected_response,
@@ -145,7 +147,8 @@ impl Attempt {
     }
 
     /// `sent_at` is `None` if the time since then is not the node's latency.
-    fn succeed<T>(&self, reply: T, sent_at: Option<Instant>) -> CallResponse<T> {
+    fn succeed<T>(&self, inner: &Inner, reply: T, sent_at: Option<Instant>) -> CallResponse<T> {
+        inner.retry_budget.earn();
         self.node.record_success(sent_at);
         CallResponse { reply, node: self.node.address.clone(), may_be_forwarded: self.epoch() == 0 }
     }
@@ -392,7 +395,7 @@ async fn run_rounds<C: Call>(
         tracing::debug!(node = &*address, reason = failure.reason, "attempt failed");
         state.record_failure(&inner.pool, &address, started_at, &failure, call.retry_policy());
         // A write whose outcome is unknown goes on, because only this call can resolve it.
-        if failure.is(DISK_FULL) && !call.waits_for_disk_space() && state.indeterminate.is_none() {
+        if state.indeterminate.is_none() && is_final_refusal(inner, call, &failure) {
             return Err(state.into_failure(time_limit, false));
         }
         if failure.breaker_failure().is_some() && needs_forwarding(inner, call) {
@@ -410,6 +413,14 @@ async fn run_rounds<C: Call>(
             return Err(state.into_failure(time_limit, true));
         }
     }
+}
+
+/// Whether a call ends at a refusal, although the node advises a retry.
+fn is_final_refusal<C: Call>(inner: &Inner, call: &C, failure: &Failure) -> bool {
+    if failure.is(OVERLOADED) {
+        return !inner.retry_budget.try_spend(Instant::now());
+    }
+    failure.is(DISK_FULL) && !call.waits_for_disk_space()
 }
 
 fn route<C: Call>(inner: &Inner, call: &C) -> Route {
@@ -515,7 +526,7 @@ async fn try_node<C: Call>(
             response.unwrap_or_else(|| Err(Failure::no_answer(address, budget)))
         }
     }?;
-    Ok(Some(attempt.succeed(reply, Some(now))))
+    Ok(Some(attempt.succeed(inner, reply, Some(now))))
 }
 
 /// The timeout of the next attempt, with `left` until the call's deadline. A write that cannot be resent gets all of

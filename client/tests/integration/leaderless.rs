@@ -83,6 +83,23 @@ async fn ap_write_gets_all_the_time_of_its_call_and_is_not_to_be_repeated() {
 }
 
 #[tokio::test]
+async fn calls_that_overloaded_nodes_refuse_end_with_the_retry_budget() {
+    let fake = fake();
+    let carts = carts(&fake, Transport::Stream).await;
+    for node in (0..3).cycle().take(60_000) {
+        let metadata = [("effect", "none"), ("retry", "later"), ("retry_after_ms", "1")];
+        fake.fault(node, Fault::Refuse(ScriptedError::new(Code::ResourceExhausted, "OVERLOADED", &metadata)));
+    }
+    let put = |number: u32| carts.put(number.to_string(), "v").into_future();
+    for result in futures::future::join_all((0..500).map(put)).await {
+        let error = result.unwrap_err();
+        assert_eq!((error.failure().unwrap().reason.as_str(), error.effect()), ("OVERLOADED", Effect::None));
+    }
+    let earned_by_time = 50 * LONG_TIMEOUT.as_secs() as usize;
+    assert!((1_524..1_524 + earned_by_time).contains(&fake.seen("put").len()), "{}", fake.seen("put").len());
+}
+
+#[tokio::test]
 async fn ap_write_without_effect_is_retried_on_another_replica() {
     let mut fake = fake();
     let carts = carts(&fake, Transport::Stream).await;
