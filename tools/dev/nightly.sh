@@ -2,7 +2,7 @@
 
 # Each has a function nightly_PART below, or else is a command of ./dev.
 readonly NIGHTLY_PARTS=(docs crates collections clients queries cache splits scale s3 sinks monitoring console gpu engines
-  compat chaos planted soak packages)
+  compat chaos overload planted soak packages)
 
 nightly_docs() {
   prepare

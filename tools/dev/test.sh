@@ -236,6 +236,12 @@ chaos() {
   bin/jepsen campaign --seeds "${1:-200}" --runs "${2:-0}" --ledger jepsen/results/campaigns.jsonl "${@:3}"
 }
 
+overload() {
+  prepare
+  build_programs kvd jepsen
+  bin/jepsen run overload "$@"
+}
+
 # Flags are passed to `jepsen planted`. The program has a name of its own, so nothing else carries bugs afterwards.
 planted() {
   if [[ "${1:-}" == tests ]]; then

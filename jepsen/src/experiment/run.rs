@@ -276,7 +276,8 @@ fn features(Request { experiment, seed, is_secure, .. }: &Request) -> Features {
         // With the default alone, few transactions and queries would span the leaders of several nodes.
         has_spread_leaders: !seed.is_multiple_of(2),
         is_secure: *is_secure,
-        has_adapters: experiment.loads.iter().any(|load| load.kind.uses_adapter()),
+        has_adapters: experiment.loads.iter().any(|load| load.kind.uses_adapter())
+            || experiment.faults.iter().any(|fault| fault.plan.target == "scripts"),
         has_webhook: experiment.loads.iter().any(|load| load.kind.name == "webhook"),
         has_fake_free_space: experiment.faults.iter().any(|fault| fault.plan.kind.name == "low-disk"),
         hibernate_after: experiment.hibernate_after,

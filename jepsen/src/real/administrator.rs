@@ -93,9 +93,15 @@ impl Administrator {
 
     /// Creates a CP keyspace of this many hash shards, unless it exists.
     pub async fn ensure_keyspace(&self, name: &str, shards: u32) -> Result<()> {
+        self.ensure_keyspace_in("cp", name, shards).await
+    }
+
+    /// The same in either mode.
+    pub async fn ensure_keyspace_in(&self, mode: &str, name: &str, shards: u32) -> Result<()> {
         let admin = self.client.admin().with_timeout(NODE_TIMEOUT);
         if !admin.keyspace_options().await?.contains_key(name) {
-            let spec = KeyspaceSpec { shard_by: "hash".to_owned(), shards, ..KeyspaceSpec::default() };
+            let spec =
+                KeyspaceSpec { mode: mode.to_owned(), shard_by: "hash".to_owned(), shards, ..KeyspaceSpec::default() };
             let settings = KeyspaceSettings::from(spec).placement(self.placement.clone());
             Box::pin(admin.create_keyspace_from(name, settings)).await?;
         }

@@ -232,7 +232,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    async fn open(adapters: &Adapters, protocol: Protocol, caller: u64) -> io::Result<Self> {
+    pub(super) async fn open(adapters: &Adapters, protocol: Protocol, caller: u64) -> io::Result<Self> {
         let (http, redis) = adapters.addresses[caller as usize % adapters.addresses.len()];
         let address = if protocol == Protocol::Http { http } else { redis };
         let socket = TcpStream::connect(address).await?;
@@ -265,7 +265,7 @@ impl Connection {
         }
     }
 
-    async fn redis(&mut self, command: &str) -> io::Result<Reply> {
+    pub(super) async fn redis(&mut self, command: &str) -> io::Result<Reply> {
         self.write(&format!("{command}\r\n")).await?;
         Ok(self.redis_reply().await?.map(|value| match value {
             Value::Nil => None,

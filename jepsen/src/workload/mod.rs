@@ -18,6 +18,7 @@ pub mod feed;
 mod increment;
 mod keys;
 mod keyspace_pair;
+pub mod open_loop;
 pub mod progress;
 mod recorder;
 mod redis;

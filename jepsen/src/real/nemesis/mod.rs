@@ -26,6 +26,7 @@ mod low_disk;
 mod members;
 mod netem;
 mod orderly_stop;
+mod overload;
 mod partition;
 mod pause;
 mod power;
@@ -466,6 +467,23 @@ pub const KINDS: &[FaultKind] = &[
         build: |_, target, _| Ok(Box::new(bulk_readers::BulkReaders::new(target))),
     },
     FaultKind {
+        name: "overload",
+        about: "sends three times what the cluster can serve: half of the best rate must remain, the rest must fail \
+             without effect, and 10 s later a moderate load must be served",
+        targets: &["transactions", "puts", "ap-writes", "locks", "scripts"],
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, target, _| Ok(Box::new(overload::Overload::new(target))),
+    },
+    FaultKind {
+        name: "stall-under-load",
+        about: "pauses all nodes for 5 s while a moderate load goes on arriving: 10 s later it must be served again",
+        targets: &["transactions", "puts", "ap-writes", "locks", "scripts"],
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, target, _| Ok(Box::new(overload::Overload::by_stall(target))),
+    },
+    FaultKind {
         name: "drop-keyspace",
         about: "drops a keyspace under transfers to it, and undoes that: no transfer may be torn",
         targets: &["all"],
@@ -528,7 +546,7 @@ impl FaultPlan {
     #[must_use]
     pub fn ends_majority(&self) -> bool {
         self.kind.name == "clock-boot" && self.target != "one"
-            || ["orderly-stop", "disturbed-repair"].contains(&self.kind.name)
+            || ["orderly-stop", "disturbed-repair", "stall-under-load"].contains(&self.kind.name)
     }
 
     /// `kill leader`.

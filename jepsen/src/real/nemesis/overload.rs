@@ -1,0 +1,159 @@
+//! The faults `overload` and `stall-under-load`: open-loop load beyond the cluster's capacity, or through a pause of
+//! all nodes. Both first measure the best rate, and do all their work in `start`.
+//!
+//! **Invariant.** Overload leaves half of the best rate and no unknown outcome. Ten seconds after either fault, a
+//! moderate load is served again.
+
+use super::{Cluster, Nemesis, Observation, Outcome, count, details};
+use crate::{
+    history::Value,
+    real::{
+        administrator::Administrator,
+        cluster::{SPREAD, SPREAD_SHARDS},
+    },
+    workload::open_loop::{LOADED_AP, LOADED_CP, OpenLoop, Pace, Tally, Traffic},
+};
+use anyhow::Result;
+use futures::future::BoxFuture;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// The best rate is that of one of these closed loops.
+const CALLERS: [usize; 2] = [64, 512];
+
+/// Loads, as multiples of the best rate.
+const MODERATE: f64 = 0.4;
+const EXCESSIVE: f64 = 3.0;
+
+/// The share of a moderate load that must succeed.
+const NORMAL_SHARE: f64 = 0.9;
+
+const WARM_UP: Duration = Duration::from_secs(1);
+const SAMPLE: Duration = Duration::from_secs(4);
+const STALL: Duration = Duration::from_secs(5);
+const RECOVERY: Duration = Duration::from_secs(10);
+
+/// Each half of an overload. The rate is that of the second, when the queues are full.
+const HALF_OVERLOAD: Duration = Duration::from_secs(8);
+
+pub struct Overload {
+    target: String,
+    is_stall: bool,
+}
+
+fn per_second(tally: &Tally, time: Duration) -> f64 {
+    tally.succeeded as f64 / time.as_secs_f64()
+}
+
+fn rounded(rate: f64) -> Value {
+    count(rate as u64)
+}
+
+impl Overload {
+    pub fn new(target: &str) -> Self {
+        Overload { target: target.to_owned(), is_stall: false }
+    }
+
+    pub fn by_stall(target: &str) -> Self {
+        Overload { is_stall: true, ..Overload::new(target) }
+    }
+
+    async fn start_load(&self, cluster: &Cluster) -> Result<OpenLoop> {
+        let administrator = Administrator::of(cluster)?;
+        let (traffic, keyspace, mode) = match self.target.as_str() {
+            "puts" => (Traffic::Puts, LOADED_CP, "cp"),
+            "ap-writes" => (Traffic::ApWrites, LOADED_AP, "ap"),
+            "locks" => (Traffic::Locks, LOADED_CP, "cp"),
+            "scripts" => (Traffic::Scripts, SPREAD, "cp"),
+            _ => (Traffic::Transactions, LOADED_CP, "cp"),
+        };
+        administrator.ensure_keyspace_in(mode, keyspace, SPREAD_SHARDS).await?;
+        administrator.client.keyspace(keyspace).aggregate("count()").await?;
+        let security = cluster.secure.as_ref().map(|secure| secure.admin.clone()).unwrap_or_default();
+        Ok(OpenLoop::start(traffic, cluster.endpoints(), security, cluster.adapters()?))
+    }
+
+    fn fail(&self, cluster: &mut Cluster, what: &str, tally: &Tally) {
+        let fault = if self.is_stall { "stall-under-load" } else { "overload" };
+        let example = if tally.example.is_empty() { String::new() } else { format!("; one error: {}", tally.example) };
+        cluster.pending_ops.failures.push(format!("{fault} {}: {what}{example}", self.target));
+    }
+
+    async fn run(&self, cluster: &mut Cluster) -> Result<Outcome> {
+        let mut load = self.start_load(cluster).await?;
+        let mut best = 0.0_f64;
+        let mut error = String::new();
+        for callers in CALLERS {
+            load.set_pace(Pace::Closed(callers));
+            sleep(WARM_UP).await;
+            let tally = load.measure(SAMPLE).await?;
+            best = best.max(per_second(&tally, SAMPLE));
+            error = tally.example;
+        }
+        if best < 10.0 {
+            return Ok(Outcome::Indeterminate(format!("only {best:.0} requests a second succeed before it: {error}")));
+        }
+        let offered = best * MODERATE;
+        let mut seen = vec![("best_per_s", rounded(best)), ("moderate_per_s", rounded(offered))];
+        if self.is_stall {
+            load.set_pace(Pace::Open(offered));
+            sleep(SAMPLE).await;
+            stall(cluster).await?;
+        } else {
+            seen.extend(self.overload(cluster, &mut load, best).await?);
+            load.set_pace(Pace::Open(offered));
+        }
+        sleep(RECOVERY).await;
+        let tally = load.measure(SAMPLE).await?;
+        let after = per_second(&tally, SAMPLE);
+        if after < offered * NORMAL_SHARE {
+            self.fail(cluster, &format!("{RECOVERY:?} later only {after:.0} of {offered:.0} a second succeed"), &tally);
+        }
+        seen.push(("afterwards_per_s", rounded(after)));
+        Ok(Outcome::Installed(details(&[], seen)))
+    }
+
+    async fn overload(
+        &self,
+        cluster: &mut Cluster,
+        load: &mut OpenLoop,
+        best: f64,
+    ) -> Result<[(&'static str, Value); 3]> {
+        load.set_pace(Pace::Open(best * EXCESSIVE));
+        let first = load.measure(HALF_OVERLOAD).await?;
+        let second = load.measure(HALF_OVERLOAD).await?;
+        let rate = per_second(&second, HALF_OVERLOAD);
+        if rate < best / 2.0 {
+            self.fail(cluster, &format!("the rate fell from {best:.0} to {rate:.0} a second"), &second);
+        }
+        let unknown = first.unknown + second.unknown;
+        if unknown > 0 {
+            let tally = if second.unknown > 0 { &second } else { &first };
+            self.fail(cluster, &format!("{unknown} requests ended with an unknown outcome"), tally);
+        }
+        let refused = count(first.refused + second.refused);
+        Ok([("overloaded_per_s", rounded(rate)), ("refused", refused), ("unknown", count(unknown))])
+    }
+}
+
+async fn stall(cluster: &mut Cluster) -> Result<()> {
+    let nodes = cluster.members();
+    for node in &nodes {
+        cluster.node(*node).pause(true)?;
+    }
+    sleep(STALL).await;
+    for node in &nodes {
+        cluster.node(*node).pause(false)?;
+    }
+    Ok(())
+}
+
+impl Nemesis for Overload {
+    fn start<'a>(&'a mut self, cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Outcome>> {
+        Box::pin(self.run(cluster))
+    }
+
+    fn stop<'a>(&'a mut self, _cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Observation>> {
+        Box::pin(async { Ok(Observation::default()) })
+    }
+}
