@@ -221,11 +221,6 @@ impl Call for WriteCall {
         is_local && (context.reads_locally || defaults.reads || context.inner.pool.names_zone())
     }
 
-    fn session_token(&self, attempt: &Attempt) -> bytes::Bytes {
-        let session = self.context.session.as_ref().unwrap_or(&self.context.implicit_session);
-        session.token_for_write(attempt.shard_route.as_ref())
-    }
-
     fn preferred_node(&self) -> Option<&Address> {
         self.refused_by.as_ref()
     }
@@ -238,14 +233,16 @@ impl Call for WriteCall {
         self.context.ack
     }
 
-    /// A write needs no token. One of another keyspace id is sent all the same, because only the node can tell a
-    /// conversion, after which the session goes on, from another keyspace, where it would silently lose its guarantees.
+    /// A token of another keyspace id is sent whole, because only the node can tell a conversion, after which the
+    /// session goes on, from another keyspace, where it would silently lose its guarantees.
     fn session_token(&self, attempt: &Attempt) -> bytes::Bytes {
         match (&self.context.session, &attempt.shard_route) {
             (Some(session), Some(route)) if session.keyspace().is_some_and(|seen| seen != route.keyspace) => {
                 session.token_for(None)
             }
-            _ => bytes::Bytes::new(),
+            (session, route) => {
+                session.as_ref().unwrap_or(&self.context.implicit_session).token_for_write(route.as_ref())
+            }
         }
     }
 
