@@ -168,6 +168,7 @@ async fn node_joins_and_another_is_drained_and_removed() {
 #[tokio::test]
 async fn dead_node_is_replaced_and_rejected_when_it_returns() {
     let mut cluster = cluster_with_data(4, 4, FAST_BALANCER).await;
+    kvctl(&cluster, &["keyspace", "create", "carts", "--mode", "ap", "--shard-by", "hash:4"]).await.ok();
     let dead = holders(&shards(&cluster).await[0])[0];
     cluster.node(dead).kill();
     wait_until("a shard to be reported as under-replicated", || async {
@@ -196,7 +197,11 @@ async fn dead_node_is_replaced_and_rejected_when_it_returns() {
     );
 
     let name = dead.to_string();
-    kvctl(&cluster, &["node", "forget", &name, "--wait=60s"]).await.ok();
+    let report = kvctl(&cluster, &["doctor"]).await.out;
+    let finding = format!("[departed_replica]: node {dead} was replaced");
+    assert!(report.lines().any(|line| line.contains(&finding) && line.contains("keyspace carts")), "{report}");
+    let forgotten = kvctl(&cluster, &["node", "forget", &name, "--wait=60s"]).await.ok();
+    assert!(forgotten.err.contains("keyspace carts: forgetting it gives up the AP writes"), "{forgotten:?}");
     cluster.node(dead).start();
     assert_eq!(cluster.node(dead).exit().await.code(), Some(1));
     assert!(

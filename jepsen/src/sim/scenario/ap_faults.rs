@@ -24,7 +24,7 @@ const REPLACEMENT_PER_MILLE: u32 = 400;
 /// Long enough for the node to count as lost, and for its replacement to catch up.
 const REPLACEMENT_TIME: Duration = Duration::from_secs(7);
 
-const REPLACEMENT_CUT: CutId = 9_000_000;
+const REPLACEMENT_CUT: CutId = 8_000_000;
 
 /// Runs until the clients stop. In worlds whose members change, it moves a replica under these faults.
 pub async fn run(seed: u64, workload: WorkloadContext) {
