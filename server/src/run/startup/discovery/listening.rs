@@ -58,6 +58,7 @@ pub(super) struct Listener {
     weakest: DialKind,
     /// Only this cluster may be joined.
     required: Option<ClusterId>,
+    duration: Duration,
     pub complete_at: Instant,
 }
 
@@ -87,7 +88,12 @@ impl Listener {
         } else {
             ON_LOOPBACK
         };
-        Listener { claims, dials, weakest, required: config.cluster, complete_at: Instant::now() + duration }
+        Listener { claims, dials, weakest, required: config.cluster, duration, complete_at: Instant::now() + duration }
+    }
+
+    /// Begins the time to listen again, and keeps what was heard.
+    pub fn restart(&mut self) {
+        self.complete_at = Instant::now() + self.duration;
     }
 
     pub fn heard(&self) -> Heard {

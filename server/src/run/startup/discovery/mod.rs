@@ -98,7 +98,7 @@ pub async fn complete(
     tokio::select! {
         biased;
         error = Box::pin(probe::serve(listener, tls.clone(), own.clone(), claims)) => Err(error),
-        settings = Box::pin(discover(config, options, directory, number, &own, &tls, &listening)) => settings,
+        settings = Box::pin(discover(config, options, directory, number, &own, &tls, listening)) => settings,
     }
 }
 
@@ -127,7 +127,7 @@ async fn discover(
     number: u128,
     own: &ProbeReply,
     tls: &PeerTls,
-    listener: &Listener,
+    mut listener: Listener,
 ) -> Result<(Config, Options), Fatal> {
     let mut backoff = BACKOFF;
     let mut logged = String::new();
@@ -135,6 +135,10 @@ async fn discover(
         let probes = join_all(own.peers.iter().map(|peer| probe::send(peer, tls))).await;
         let name = own_entry(own, &probes).map(|probe| probe.peer.clone());
         let is_listed = name.is_some();
+        if !is_listed {
+            // While its name does not lead to this node, as that of a new pod at first, no claim can reach it either.
+            listener.restart();
+        }
         let why = match decide(own, &probes, config.cluster, listener.heard()) {
             Decision::Bootstrap { cluster, node, members } => {
                 let ids = members.iter().map(|member| member.id).collect();
