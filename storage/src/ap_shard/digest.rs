@@ -169,7 +169,7 @@ impl ApShard {
         let first =
             holes.into_iter().flatten().map(|(_, hole)| hole).min_by(|left, right| left.start.cmp(&right.start));
         let end = first.ok_or(damage)?.end.filter(|end| Some(end) != shard_end.as_ref());
-        Ok(ReadablePage { versions, next: end.as_ref().map(keys::placement_key) })
+        Ok(ReadablePage { versions, next: end.map(|end| keys::placement_key(&end.into())) })
     }
 
     fn digest_cursor(&self, range: &PlacementRange) -> Result<DigestCursor, StorageError> {

@@ -173,7 +173,7 @@ mod tests {
         assert!(tracker.record_redirect() >= SECOND);
         tracker.record_wake(WakeMode::Follow);
         assert_eq!(tracker.record_redirect(), Duration::ZERO);
-        sleep(REDIRECT_WINDOW).await;
+        sleep(SERIES_GAP_MAX).await;
         assert_eq!(tracker.record_redirect(), Duration::ZERO);
     }
 

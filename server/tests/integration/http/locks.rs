@@ -190,7 +190,7 @@ async fn call_that_is_queued_behind_its_retry_does_not_acquire_after_the_unlock(
     let (is_released, _, ()) = tokio::join!(Box::pin(retry), Box::pin(late), Box::pin(release));
     assert!(is_released);
     // The late call was refused, or saw the token of the retry. Either way the lock is free.
-    data.lock("job").wait(WAIT_TIMEOUT).await.unwrap();
+    let _lock = data.lock("job").wait(WAIT_TIMEOUT).await.unwrap();
 }
 
 /// Sends each call to the first node that answers it.

@@ -23,7 +23,7 @@ pub use probe::{DiscoveryService, send_claim};
 use super::{Fatal, Options, random_number, without_wildcard};
 use decision::{Decision, decide, own_entry, with_port};
 use futures::future::join_all;
-use kvorum_api::{NodeId, backoff::Backoff, proto::ProbeReply};
+use kvorum_api::{NodeId, backoff::Backoff};
 use kvorum_consensus::{
     Clock,
     metadata::{ClusterMap, ClusterVersion},
@@ -97,8 +97,8 @@ pub async fn complete(
     let listening = Listener::new(&config, options.new_cluster, received, tls.foreign_dials());
     tokio::select! {
         biased;
-        error = Box::pin(probe::serve(listener, tls.clone(), own.clone(), claims)) => Err(error),
-        settings = Box::pin(discover(config, options, directory, number, &own, &tls, listening)) => settings,
+        error = Box::pin(probe::serve(listener, tls.clone(), own, claims)) => Err(error),
+        settings = Box::pin(discover(config, options, directory, number, &tls, listening)) => settings,
     }
 }
 
@@ -125,10 +125,10 @@ async fn discover(
     mut options: Options,
     directory: &DataDirectory,
     number: u128,
-    own: &ProbeReply,
     tls: &PeerTls,
     mut listener: Listener,
 ) -> Result<(Config, Options), Fatal> {
+    let own = &probe::own_reply(&config, number);
     let mut backoff = BACKOFF;
     let mut logged = String::new();
     loop {
