@@ -225,6 +225,16 @@ fn partitioned_nodes(sample: &ClusterSample) -> Vec<u64> {
     statuses.filter(|status| status.degraded.iter().any(is_partition)).map(|status| status.node).collect()
 }
 
+/// The node that answers at the peer address of node `id`, which does not: that machine has lost its disk, and rejoined.
+fn successor(sample: &ClusterSample, id: u64) -> Option<u64> {
+    let described = |is_up: bool| {
+        let nodes = sample.nodes.iter().filter(move |node| node.status.is_some() == is_up);
+        nodes.filter_map(|node| node.description.as_ref())
+    };
+    let lost = described(false).find(|node| node.id == id)?;
+    described(true).find(|node| node.id > id && node.peer == lost.peer).map(|node| node.id)
+}
+
 /// What must precede any advice to give up a node that the responding node does not reach.
 fn partition_caution(sample: &ClusterSample) -> String {
     if !partitioned_nodes(sample).contains(&sample.node) {
@@ -262,6 +272,10 @@ impl Findings {
     fn node(&mut self, node: &NodeSample, sample: &ClusterSample, cert_ttl_min: Duration) {
         let id = node_id(node);
         let address = node.description.as_ref().map_or("", |it| &it.client);
+        if let Some(new_id) = successor(sample, id) {
+            let message = format!("node {id} is gone: its machine has joined again as node {new_id}");
+            return self.error("node_down", message, format!("`kvctl node forget {id}`, which rebuilds its replicas"));
+        }
         let Some(status) = &node.status else {
             let caution = partition_caution(sample);
             return self.error(
@@ -270,7 +284,7 @@ impl Findings {
                 format!("{caution}start it (`systemctl start kvd`); if it is lost for good, `kvctl node forget {id}`"),
             );
         };
-        self.health(status, &node.unready);
+        self.health(status, &node.unready, sample);
         let is_reported = |cause: &str| status.degraded.iter().any(|it| it.starts_with(cause));
         let offset = status.clock_offset_ms.unwrap_or(0);
         let max = setting(node, "raft.clock_offset_max");
@@ -306,7 +320,7 @@ impl Findings {
         self.security_gauges(node);
     }
 
-    fn health(&mut self, status: &NodeStatusReply, unready: &[String]) {
+    fn health(&mut self, status: &NodeStatusReply, unready: &[String], sample: &ClusterSample) {
         let id = status.node;
         let details = format!("`kvctl node status {id}` shows details");
         for cause in &status.degraded {
@@ -336,7 +350,9 @@ impl Findings {
                 if why.starts_with("catching_up") { format!("wait; if it lasts, {details}") } else { details.clone() };
             self.error("node_unready", format!("node {id} is not ready: {why}"), fix);
         }
-        for peer in status.peers.iter().filter(|peer| !peer.refused.is_empty()) {
+        for peer in
+            status.peers.iter().filter(|peer| !peer.refused.is_empty() && successor(sample, peer.node).is_none())
+        {
             self.error("peer_refused", format!("node {id} refuses node {}: {}", peer.node, peer.refused), &details);
         }
         let stopped = status.replicas.iter().filter(|replica| replica.role == "stopped");
@@ -518,10 +534,14 @@ impl Findings {
             }
         };
         let rebuild = "otherwise they are rebuilt on a spare node after balance.replace_after (`kvctl node add`)";
+        let replenish = match down.iter().find(|id| successor(sample, **id).is_some()) {
+            Some(id) => format!("`kvctl node forget {id}`"),
+            None => remedy(rebuild, &without_node),
+        };
         for (health, what, fix) in [
             (ShardHealth::NoMajority, "without a majority of replicas", recover),
             (ShardHealth::NoLeader, "without a leader", "if it lasts, `kvctl shard describe ID` shows why".to_owned()),
-            (ShardHealth::UnderReplicated, "with too few replicas", remedy(rebuild, &without_node)),
+            (ShardHealth::UnderReplicated, "with too few replicas", replenish),
         ] {
             let affected = |keyspace: &KeyspaceSample| -> Vec<String> {
                 let shards = keyspace.shards.iter().filter(|shard| health.describes(shard));
@@ -703,7 +723,12 @@ mod tests {
     fn healthy() -> Facts {
         let settings = [("raft.clock_offset_max", "500ms"), ("storage.low_water", "256MiB")];
         let node = |id| NodeSample {
-            description: Some(NodeDescription { id, state: "active".to_owned(), ..Default::default() }),
+            description: Some(NodeDescription {
+                id,
+                peer: format!("n{id}:7201"),
+                state: "active".to_owned(),
+                ..Default::default()
+            }),
             status: Some(NodeStatusReply { node: id, ..Default::default() }),
             resources: Some(NodeResources { disk_free_bytes: 1 << 30, open_files_max: 1 << 20, ..Default::default() }),
             settings: settings.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
