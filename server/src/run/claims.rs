@@ -4,12 +4,12 @@
 //! An empty node that gets a claim joins the sender's cluster (`startup::discovery`). One that missed it has founded a
 //! second cluster, and must stop serving.
 //!
-//! **Invariant.** Only a claim that the other cluster's metadata majority has just confirmed stops a node, so that one
-//! stale node cannot stop a restored cluster. Other claims are reported to `kvctl doctor`.
+//! **Invariant.** Only a claim that the other cluster's metadata majority has just confirmed stops a node, and a sole
+//! voter confirms none, so that one stale node cannot stop a restored cluster. Others are reported to `kvctl doctor`.
 
 use super::startup::discovery::{self, Claim};
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use kvorum_api::{Feature, NodeId};
+use kvorum_api::{Feature, NodeId, StartCount};
 use kvorum_consensus::metadata::ClusterMap;
 use kvorum_server_core::{
     datadir::{displaced, identity::Identity},
@@ -34,6 +34,9 @@ const REPEAT_AFTER: Duration = Duration::from_secs(1);
 
 /// The time limit of each step: connecting, sending a claim, and confirming the map.
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// For this long after its founding, a claim without the key can stop a cluster. Such claims come within seconds.
+const NEW_FOR: Duration = Duration::from_secs(60);
 
 /// How many addresses a claim offers for joining.
 const PEERS_MAX: usize = 5;
@@ -108,7 +111,9 @@ impl Claims {
                 sleep(if is_loopback { INTERVAL_ON_LOOPBACK } else { INTERVAL }).await;
                 continue;
             }
-            if self.context.frontend.node.catch_up_with_map(STEP_TIMEOUT).await.is_ok()
+            let node = &self.context.frontend.node;
+            if node.catch_up_with_map(STEP_TIMEOUT).await.is_ok()
+                && node.map().metadata.iter().filter(|replica| replica.is_member()).count() > 1
                 && let Some((address, claim)) = self.claim_for(member, true)
             {
                 self.send(&address, &claim).await;
@@ -173,18 +178,21 @@ impl Claims {
 
     /// Judges a dial of a node that has another cluster key.
     fn judge_dial(&self, dial: Dial) -> Option<Contest> {
-        let map = self.context.frontend.node.map();
+        let node = &self.context.frontend.node;
+        let map = node.map();
         // In a larger cluster, a lane or a claim may come from a member that was given a wrong key.
         if !has_been_alone(&map) && dial.kind != DialKind::ConfirmedClaim {
             return None;
         }
-        // Nothing proves this claim. It counts only if its sender could also drop every keyspace as a client.
+        // Nothing proves this claim. It counts only if its sender could also drop every keyspace as a client, and
+        // only against a cluster that was just founded: an older one has merely been started on a taken port.
+        let is_new = self.identity.start == StartCount(1) && node.liveness().age() < NEW_FOR;
         let is_open = map.access.is_empty() && self.context.config.tls.client.is_none();
         let is_trusted = is_open && dial.from.to_canonical().is_loopback();
         Some(Contest {
             what: format!("a node at {} with another cluster key has this address as that of a member", dial.from),
             peers: "HOST:PORT".to_owned(),
-            is_decisive: dial.kind == DialKind::ConfirmedClaim && is_trusted && has_been_alone(&map),
+            is_decisive: dial.kind == DialKind::ConfirmedClaim && is_trusted && is_new && has_been_alone(&map),
         })
     }
 

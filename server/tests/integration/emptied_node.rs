@@ -40,7 +40,11 @@ async fn grown_cluster(first_flags: impl Fn(&Cluster) -> Vec<String>) -> Cluster
     cluster.node(1).ready().await;
     kvctl_at(&[cluster.node(1).address()], &["put", "boat", "blue"]).await.ok();
     let generated = cluster.node(1).data().join("cluster.key");
-    let key = if generated.exists() { generated } else { cluster.key_file() };
+    let key = cluster.key_file();
+    if generated.exists() {
+        // Nodes follow their key file, and would adopt the one that a second cluster generates in its place.
+        fs::copy(generated, &key).unwrap();
+    }
     for id in [2, 3] {
         cluster.node(id).flags = join_flags(&cluster.nodes[0], &key);
         cluster.node(id).start();
@@ -78,6 +82,12 @@ async fn assert_rejoins(cluster: &mut Cluster) {
     assert_eq!(node.status().await.node, 4);
     assert_eq!(node.log_count("run `kvctl node forget 1`"), 1, "{}", node.log_tail());
     assert_eq!(kvctl_at(&[node.address()], &["get", "boat", "-o", "raw", "--timeout", "30s"]).await.ok().out, "blue");
+    wait_until_settled("doctor to advise only that", || async {
+        let report = kvctl(cluster, &["doctor"]).await.out;
+        let misleads = report.contains("start node 1") || report.contains("[peer_refused]");
+        (report.contains("has joined again as node 4") && !misleads).then_some(())
+    })
+    .await;
     wait_until_settled("node 1 to be forgotten", || async {
         (kvctl(cluster, &["node", "forget", "1", "--wait"]).await.code == 0).then_some(())
     })
@@ -95,6 +105,15 @@ async fn found_unheard(cluster: &mut Cluster) {
     cluster.nodes[1..].iter().for_each(|node| node.signal(Signal::STOP));
     cluster.node(1).start();
     cluster.node(1).ready().await;
+}
+
+/// Waits until `doctor` reports the claim of `sender`, and checks that the node still serves.
+async fn until_reported(node: &Kvd, sender: &str) {
+    let endpoints = [node.address()];
+    let is_reported = |run: Run| run.out.contains("[second_cluster]") && run.out.contains(sender);
+    wait_until_settled("the finding", || async { is_reported(kvctl_at(&endpoints, &["doctor"]).await).then_some(()) })
+        .await;
+    kvctl_at(&endpoints, &["put", "order", "paid", "--timeout", "30s"]).await.ok();
 }
 
 /// Its key was generated, and is lost with the disk.
@@ -116,6 +135,12 @@ async fn first_node_without_settings_says_how_to_rejoin_and_nothing_is_lost() {
     cluster.node(1).start();
     assert_eq!(exit_message(cluster.node(1)).await, message);
     assert_eq!(cluster.node(1).log_count("node starts"), starts, "a restart does not serve");
+
+    // Nothing proves that claim, so it does not stop a cluster that is no longer new.
+    fs::remove_file(cluster.node(1).data().join("displaced")).unwrap();
+    cluster.node(1).start();
+    until_reported(cluster.node(1), "with another cluster key").await;
+    cluster.node(1).kill();
 
     fs::remove_dir_all(cluster.node(1).data()).unwrap();
     cluster.node(1).flags = join_flags(&cluster.nodes[1], &cluster.nodes[1].data().join("cluster.key"));
@@ -140,15 +165,25 @@ async fn one_stale_node_is_reported_and_only_a_majority_stops_a_new_cluster() {
     cluster.node(1).flags.push("--new-cluster".to_owned());
     cluster.node(1).start();
     cluster.node(1).ready().await;
-    let endpoints = [cluster.node(1).address()];
-    let is_reported = |run: Run| run.out.contains("[second_cluster]") && run.out.contains("node 2 of another cluster");
-    wait_until_settled("the finding", || async { is_reported(kvctl_at(&endpoints, &["doctor"]).await).then_some(()) })
-        .await;
-    kvctl_at(&endpoints, &["put", "order", "paid"]).await.ok();
+    until_reported(cluster.node(1), "node 2 of another cluster").await;
 
     cluster.node(3).start();
     let message = exit_message(cluster.node(1)).await;
     assert!(message.contains("holds a second cluster") && message.contains(&peer(&cluster.nodes[1])), "{message}");
+}
+
+#[tokio::test]
+async fn sole_metadata_voter_stops_no_new_cluster() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.join().await;
+    let flags = [key_flags(&cluster), vec!["--new-cluster".to_owned()]].concat();
+    let node = cluster.node(2);
+    node.kill();
+    fs::remove_dir_all(node.data()).unwrap();
+    node.flags = flags;
+    node.start();
+    node.ready().await;
+    until_reported(node, "node 1 of another cluster").await;
 }
 
 /// With fixed ids, the second cluster has the id of the first.

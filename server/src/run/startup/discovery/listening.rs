@@ -43,7 +43,7 @@ impl Heard {
             return Some(Decision::Wait(format!(
                 "a node at {from} dials this address as a member of its cluster, but has not sent a claim with this \
                  cluster key: check the key, or name any of its nodes in cluster.peers or with --join. If that cluster \
-                 is given up, stop its nodes or start once with --new-cluster"
+                 is given up, restart this node with --new-cluster, or after stopping the others"
             )));
         }
         if self.is_complete { None } else { Some(Decision::Listen) }
