@@ -101,6 +101,11 @@ pub enum MetadataCommand {
         /// See [`BoundOptions::eviction`].
         policy: EvictionPolicy,
     },
+    /// Gives a keyspace the default replica count, unless a count has been chosen by now. Needs feature version 7.
+    RaiseReplicas {
+        /// The keyspace.
+        keyspace: KeyspaceId,
+    },
     /// Divides a keyspace's bound among its shards.
     ShareBound {
         /// The keyspace.

@@ -229,6 +229,7 @@ tagged!(MetadataCommand {
     33 => ConfigureEviction { name, policy },
     34 => Convert { 0: command },
     35 => HandedOver { shard, replica, epoch },
+    36 => RaiseReplicas { keyspace },
 } put(writer) {
     Self::CreateKeyspace { name, spec } => put_keyspace_command(writer, &CREATE, name, spec),
     Self::AlterKeyspace { name, spec } => put_keyspace_command(writer, &ALTER, name, spec),
@@ -825,6 +826,7 @@ mod tests {
         assert_command_bytes(bound, "26 text:k 1 u64:5 0");
         let policy = kvorum_api::EvictionPolicy::VolatileLru;
         assert_command_bytes(Command::ConfigureEviction { name: "k".into(), policy }, "33 text:k 2");
+        assert_command_bytes(Command::RaiseReplicas { keyspace: KeyspaceId(2) }, "36 u32:2");
         let shares = Command::ShareBound { keyspace: KeyspaceId(2), changed_ms: 3, shares: [(ShardId(4), 5)].into() };
         assert_command_bytes(shares, "27 u32:2 u64:3 u32:1 u64:4 u64:5");
         let shares = Command::ShareHistory { keyspace: KeyspaceId(2), changed_ms: 3, shares: [(ShardId(4), 5)].into() };

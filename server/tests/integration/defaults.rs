@@ -17,7 +17,8 @@ async fn run(cluster: &Cluster, line: &str) -> Run {
 /// A node that reaches no other replica could only answer from its own, so its refusals show the level.
 #[tokio::test]
 async fn default_ap_reads_need_a_quorum_in_every_protocol_and_name_the_weaker_level() {
-    let mut cluster = Cluster::start_with(3, |_| "[redis]\ndatabases = [\"logins\"]\n".to_owned()).await;
+    let settings = "[redis]\ndatabases = [\"logins\"]\n[query]\nreplica_timeout = \"1s\"\n";
+    let mut cluster = Cluster::start_with(3, |_| settings.to_owned()).await;
     run(&cluster, "keyspace create logins --mode ap").await.ok();
     run(&cluster, "keyspace create clicks --mode ap --write-ack one").await.ok();
     for keyspace in ["logins", "clicks"] {
@@ -28,7 +29,9 @@ async fn default_ap_reads_need_a_quorum_in_every_protocol_and_name_the_weaker_le
     let node = &cluster.nodes[0];
     let endpoints = [node.address()];
     for read in [&["get", "alice"][..], &["scan"], &["scan", "--where", "n = 1"], &["query", "SELECT sum(n)"]] {
-        let with = |flags: &[&'static str]| [flags, read, &["--timeout", "1s"]].concat();
+        // A query names the cause only once it has given up on the shard.
+        let timeout = if read[0] == "query" || read.contains(&"--where") { "60s" } else { "3s" };
+        let with = |flags: &[&'static str]| [flags, read, &["--timeout", timeout]].concat();
         let refused = kvctl_at(&endpoints, &with(&["-k", "logins"])).await;
         assert!(refused.code == 6 && refused.err.contains("--level one"), "{read:?}: {refused:?}");
         kvctl_at(&endpoints, &with(&["-k", "logins", "--level", "one"])).await.ok();

@@ -49,7 +49,8 @@ async fn removals_cover_the_writes_that_their_coordinator_missed() {
 
 #[tokio::test]
 async fn export_reads_a_quorum_or_warns() {
-    let before = ["keyspace create carts --mode ap --shard-by hash:2", "-k carts put deleted 1 --ack all"];
+    let before =
+        ["keyspace create carts --mode ap --shard-by hash:2 --read-level session", "-k carts put deleted 1 --ack all"];
     let missed = ["-k carts del deleted", "-k carts put live 2"];
     let mut cluster = after_return_of_node_3(&before, &missed).await;
     let expected = "{\"key\":\"live\",\"value\":\"2\"}\n";

@@ -5,7 +5,7 @@
 
 use super::{PlanBuilder, plan};
 use crate::metadata::{ClusterMap, KeyspaceRow, KeyspaceSpec, MetadataCommand, NodeRow, NodeState, Row};
-use kvorum_api::{Feature, Mode, NodeId, ReadLevel, WriteAck, limits::REPLICAS_DEFAULT};
+use kvorum_api::{AdminError, Feature, KeyspaceId, Mode, NodeId, ReadLevel, WriteAck, limits::REPLICAS_DEFAULT};
 use std::collections::BTreeSet;
 
 /// The default read level of an AP keyspace, and whether it counts only the replicas of one zone.
@@ -30,14 +30,16 @@ pub(super) fn with_read_level(map: &ClusterMap, spec: &KeyspaceSpec) -> Keyspace
     spec
 }
 
-/// `spec` as a change of `row`. A read level that is the default of the old write level follows a new one.
+/// `spec` as a change of `row`. A read level that is the default of the old write level follows a stronger one. It never
+/// follows a weaker one, because it may have been chosen.
 pub(super) fn with_following_read_level(map: &ClusterMap, row: &KeyspaceRow, spec: &KeyspaceSpec) -> KeyspaceSpec {
     let has_default_level = (row.read_level, row.options.zones.reads_locally) == read_level_for(map, row.write_ack);
-    if row.mode == Mode::Ap && spec.write_ack.is_some() && has_default_level {
-        with_read_level(map, spec)
-    } else {
-        spec.clone()
-    }
+    let is_stronger = matches!(
+        (row.write_ack, spec.write_ack),
+        (WriteAck::One, Some(WriteAck::LocalQuorum))
+            | (WriteAck::One | WriteAck::LocalQuorum, Some(WriteAck::Quorum | WriteAck::All))
+    );
+    if row.mode == Mode::Ap && is_stronger && has_default_level { with_read_level(map, spec) } else { spec.clone() }
 }
 
 /// The commands that give the default count to the keyspaces that were created with less for lack of nodes. One that
@@ -49,12 +51,8 @@ pub(in crate::metadata) fn raise_replicas(map: &ClusterMap, lost: &BTreeSet<Node
         return Vec::new();
     }
     let mut commands = Vec::new();
-    for row in map.keyspaces.values() {
-        if !row.options.has_default_replicas || row.is_dropped() || row.options.is_restoring {
-            continue;
-        }
-        let spec = KeyspaceSpec { replicas: Some(REPLICAS_DEFAULT), ..KeyspaceSpec::default() };
-        let command = MetadataCommand::AlterKeyspace { name: row.name.clone(), spec };
+    for row in map.keyspaces.values().filter(|row| may_rise(row)) {
+        let command = MetadataCommand::RaiseReplicas { keyspace: row.id };
         if plan(map, &command, 0, lost).is_ok() {
             commands.push(command);
         }
@@ -62,11 +60,26 @@ pub(in crate::metadata) fn raise_replicas(map: &ClusterMap, lost: &BTreeSet<Node
     commands
 }
 
+fn may_rise(row: &KeyspaceRow) -> bool {
+    row.options.has_default_replicas && !row.is_dropped() && !row.options.is_restoring
+}
+
 impl PlanBuilder<'_> {
+    /// The mark is checked again, because a user may have chosen a count since the balancer saw it.
+    pub(super) fn raise_replicas(&mut self, keyspace: KeyspaceId) -> Result<(), AdminError> {
+        let map = self.map;
+        match map.keyspaces.get(&keyspace).filter(|row| may_rise(row)) {
+            Some(row) => {
+                self.alter(&row.name, &KeyspaceSpec { replicas: Some(REPLICAS_DEFAULT), ..KeyspaceSpec::default() })
+            }
+            None => Ok(()),
+        }
+    }
+
     /// Replaces the defaults of feature version 6, which its rows cannot tell from a choice: one replica for good, and
-    /// reads at `session` of writes at `quorum`.
+    /// reads at `session` of writes at `quorum`. Dropped keyspaces stay as they are, since no user has seen them listed.
     pub(super) fn raise_older_defaults(&mut self) {
-        for before in self.map.keyspaces.values() {
+        for before in self.map.keyspaces.values().filter(|row| !row.is_dropped()) {
             let mut row = before.clone();
             row.options.has_default_replicas = row.replicas == 1 && row.options.zones.replicas.is_empty();
             if (row.mode, row.write_ack, row.read_level) == (Mode::Ap, WriteAck::Quorum, ReadLevel::Session) {
@@ -114,12 +127,12 @@ mod tests {
 
     #[test]
     fn read_level_follows_the_write_level_at_creation_and_in_changes() {
-        let mut altered = cluster_with(&[1, 2, 3], ap(None, None));
-        assert_eq!(level(&altered), (ReadLevel::Quorum, false));
+        assert_eq!(level(&cluster_with(&[1, 2, 3], ap(None, None))), (ReadLevel::Quorum, false));
+        let mut altered = cluster_with(&[1, 2, 3], ap(Some(WriteAck::One), None));
         for (write_ack, expected) in [
             (WriteAck::One, (ReadLevel::Session, false)),
-            (WriteAck::All, (ReadLevel::Quorum, false)),
             (WriteAck::LocalQuorum, (ReadLevel::Quorum, true)),
+            (WriteAck::All, (ReadLevel::Quorum, false)),
             (WriteAck::Quorum, (ReadLevel::Quorum, false)),
         ] {
             assert_eq!(level(&cluster_with(&[1, 2, 3], ap(Some(write_ack), None))), expected, "{write_ack}");
@@ -133,6 +146,21 @@ mod tests {
         let mut map = cluster_with(&[1, 2, 3], ap(None, Some(ReadLevel::One)));
         run(&mut map, &alter(ap(Some(WriteAck::All), None)));
         assert_eq!(level(&map), (ReadLevel::One, false));
+
+        let mut map = cluster_with(&[1, 2, 3], ap(None, Some(ReadLevel::Quorum)));
+        run(&mut map, &alter(ap(Some(WriteAck::One), None)));
+        assert_eq!(level(&map), (ReadLevel::Quorum, false));
+    }
+
+    #[test]
+    fn count_that_is_chosen_while_the_balancer_raises_it_stays() {
+        let mut map = cluster_with(&[1], KeyspaceSpec::default());
+        add_node(&mut map, 2, 1);
+        add_node(&mut map, 3, 1);
+        let planned = raise_replicas(&map, &BTreeSet::new());
+        assert_eq!(planned.len(), 1);
+        run(&mut map, &alter(KeyspaceSpec { replicas: Some(1), ..KeyspaceSpec::default() }));
+        assert_eq!(plan(&map, &planned[0], 0, &BTreeSet::new()).unwrap().edits, []);
     }
 
     #[test]

@@ -87,6 +87,7 @@ pub fn plan(
     match command {
         MetadataCommand::CreateKeyspace { name, spec } => builder.create(name, spec, now_ms, lost)?,
         MetadataCommand::AlterKeyspace { name, spec } => builder.alter(name, spec)?,
+        MetadataCommand::RaiseReplicas { keyspace } => builder.raise_replicas(*keyspace)?,
         MetadataCommand::Batch(commands) => builder.batch(commands, now_ms, lost)?,
         MetadataCommand::ConfigureHistory { name, keep_ms, bytes_max } => {
             builder.configure_history(name, *keep_ms, *bytes_max, now_ms)?;

@@ -78,6 +78,7 @@ pub fn dry_run(map: &ClusterMap, command: &MetadataCommand, stats: &ClusterStats
         | MetadataCommand::ConfigureHistory { .. }
         | MetadataCommand::ConfigureBound { .. }
         | MetadataCommand::ConfigureEviction { .. }
+        | MetadataCommand::RaiseReplicas { .. }
         | MetadataCommand::ShareBound { .. }
         | MetadataCommand::ShareHistory { .. }
         | MetadataCommand::Convert(_)

@@ -546,6 +546,7 @@ fn is_idempotent(command: &MetadataCommand) -> bool {
         | MetadataCommand::ConfigureHistory { .. }
         | MetadataCommand::ConfigureBound { .. }
         | MetadataCommand::ConfigureEviction { .. }
+        | MetadataCommand::RaiseReplicas { .. }
         | MetadataCommand::ShareBound { .. }
         | MetadataCommand::ShareHistory { .. }
         | MetadataCommand::RecordBackup(_)

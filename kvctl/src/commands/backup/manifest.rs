@@ -79,6 +79,9 @@ pub struct KeyspaceBackup {
     pub zone_replicas: Option<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_strict_regions: bool,
+    /// Whether its one replica was not chosen. Before feature version 7, the cluster could not tell.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub has_default_replicas: Option<bool>,
     /// The settings of its history, whose versions are not in the backup. 0 is the default.
     #[serde(default)]
     pub history_keep_ms: u64,

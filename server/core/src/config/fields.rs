@@ -95,10 +95,10 @@ pub const FIELDS: &[Field] = &[
     field("keyspaces", "split_at", Kind::Texts, Some("[]"),
         "split keys of a `range` keyspace, in ascending order; N keys make N + 1 shards"),
     field("keyspaces", "replicas", Kind::Number(1, REPLICAS_MAX), None,
-        "replicas per shard, an odd number; default 3, or 1 on a cluster of fewer than three nodes"),
+        "replicas per shard, an odd number; default 3, or 1 until the cluster has three nodes"),
     field("keyspaces", "read_level", Kind::Text, None,
-        "default read level. cp: `linearizable` (default), `session`, `local` or `bounded:200ms`; ap: `session` \
-         (default), `one`, `quorum`, `all` or `bounded:200ms`"),
+        "default read level. cp: `linearizable` (default), `session`, `local` or `bounded:200ms`; ap: `session`, \
+         `one`, `quorum`, `all` or `bounded:200ms`, and by default it follows `write_ack`"),
     field("keyspaces", "write_ack", Kind::Word(&["one", "local_quorum", "quorum", "all"]), None,
         "ap: how many replicas must store a write before it is acknowledged, unless the request overrides it; default \
          `quorum`. cp: always a majority"),

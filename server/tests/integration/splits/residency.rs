@@ -103,7 +103,7 @@ async fn repeated_transaction_across_regions_returns_its_first_results() {
 #[tokio::test]
 async fn local_quorum_leaves_its_zone_only_for_a_client_that_has_not_asked_for_one() {
     let mut cluster = three_zones().await;
-    run(&cluster, "keyspace create carts --mode ap --write-ack local_quorum").await.ok();
+    run(&cluster, "keyspace create carts --mode ap --write-ack local_quorum --read-level session").await.ok();
     let options = Options { timeout: WAIT_TIMEOUT, ..Options::default() };
     let plain = Client::new([cluster.node(2).address()], options).unwrap().keyspace("carts").leaderless();
     let named = client_of(&cluster).with_zone("us").keyspace("carts").leaderless();

@@ -43,7 +43,6 @@ use kvorum_client::{
     admin::{KeyspaceOptions, KeyspaceSpec, WriteOrder},
     snapshot::HistoryOptions,
 };
-use prost::Message as _;
 use serde_json::json;
 use std::{collections::BTreeMap, process::ExitCode, time::Duration};
 use target::Target;
@@ -229,10 +228,9 @@ impl<'a> Restore<'a> {
     }
 
     /// Gives `spec` a replica count that this cluster can hold, and notes a change that was not asked for.
-    fn fit_replicas(&self, backup: &KeyspaceBackup, name: &str, spec: &mut KeyspaceSpec) -> anyhow::Result<()> {
+    fn fit_replicas(&self, backup: &KeyspaceBackup, name: &str, spec: &mut KeyspaceSpec) {
         let args = self.request.args;
-        let settings = live::BackupSettings::decode(backup.settings.0.clone())?;
-        let count = placement::replicas(args, &settings, self.active_nodes);
+        let count = placement::replicas(args, backup, spec.replicas, self.active_nodes);
         let gets = count.unwrap_or(placement::default_replicas(self.active_nodes));
         if args.replicas.is_none() && gets != spec.replicas {
             let had = plural(spec.replicas as usize, "replica");
@@ -240,7 +238,6 @@ impl<'a> Restore<'a> {
             note(self.output, &format!("keyspace {name} had {had}, and gets {gets} in this cluster{until}"));
         }
         spec.replicas = count.unwrap_or(0);
-        Ok(())
     }
 
     async fn create(&self, backup: &KeyspaceBackup, name: &str) -> anyhow::Result<KeyspaceDescription> {
@@ -250,10 +247,9 @@ impl<'a> Restore<'a> {
             let settings = left_out.join(", ");
             print_stderr(&format!("warning: in its new form, keyspace {name} is restored without its {settings}"));
         }
-        let mut options = Box::pin(placement::options(self.cluster, &backup, name, args, &mut spec)).await?;
+        let options = Box::pin(placement::options(self.cluster, &backup, name, args, &mut spec)).await?;
         // An older backup gets the defaults that finalizing feature version 7 gives an older keyspace.
-        let is_older = options.default_replicas.take().is_none();
-        if is_older && has_older_read_level(&spec) {
+        if backup.has_default_replicas.is_none() && has_older_read_level(&spec) {
             "quorum".clone_into(&mut spec.read_level);
             note(
                 self.output,
@@ -261,7 +257,7 @@ impl<'a> Restore<'a> {
             );
         }
         if options.zone_replicas.is_none() {
-            self.fit_replicas(&backup, name, &mut spec)?;
+            self.fit_replicas(&backup, name, &mut spec);
         }
         if args.without_regions && !wanted.regions.is_empty() {
             wanted.regions.clear();

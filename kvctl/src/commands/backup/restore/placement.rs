@@ -19,15 +19,14 @@ use kvorum_api::{
 use kvorum_client::{ClientError, FailureKind};
 use prost::Message as _;
 
-/// The replicas of a keyspace that is restored from `settings`. `None` leaves the count to the cluster, which raises it
+/// The replicas of a keyspace that `had` this many in `backup`. `None` leaves the count to the cluster, which raises it
 /// as it grows.
-pub fn replicas(args: &RestoreBackup, settings: &live::BackupSettings, active_nodes: u32) -> Option<u32> {
+pub fn replicas(args: &RestoreBackup, backup: &KeyspaceBackup, had: u32, active_nodes: u32) -> Option<u32> {
     if args.replicas.is_some() {
         return args.replicas;
     }
-    let had = settings.spec.as_ref().map_or(0, |spec| spec.replicas);
     // A backup from before feature version 7 cannot tell the default from a choice.
-    let was_default = settings.options.as_ref().and_then(|options| options.default_replicas).unwrap_or(had == 1);
+    let was_default = backup.has_default_replicas.unwrap_or(had == 1);
     if was_default || had >= REPLICAS_DEFAULT && active_nodes < REPLICAS_DEFAULT {
         return None;
     }
@@ -95,8 +94,8 @@ pub async fn check_regions(
         if regions.is_empty() {
             continue;
         }
-        let settings = live::BackupSettings::decode(backup.settings.0.clone())?;
-        let needed = replicas(args, &settings, active_nodes).unwrap_or(default_replicas(active_nodes));
+        let spec = proto::BackupSettings::decode(backup.settings.0.clone())?.spec.unwrap_or_default();
+        let needed = replicas(args, backup, spec.replicas, active_nodes).unwrap_or(default_replicas(active_nodes));
         let mut nodes = cluster.client.admin().nodes().await?;
         nodes.retain(|node| node.state == "active");
         for region in &regions {

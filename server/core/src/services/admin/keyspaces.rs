@@ -257,7 +257,7 @@ pub fn options(map: &ClusterMap, KeyspaceRow { options, mode, merge, .. }: &Keys
         read_only: options.convert.is_read_only.then_some(true),
         zone_replicas: Some(options.zones.replicas_text()).filter(|text| !text.is_empty()),
         strict_regions: options.zones.is_resident.then_some(true),
-        default_replicas: options.has_default_replicas.then_some(true),
+        default_replicas: map.has(Feature::DefaultReplicas).then_some(options.has_default_replicas),
     }
 }
 

@@ -81,12 +81,10 @@ async fn find(call: &AdminCall, shard: ShardId) -> Result<(Arc<Keyspace>, Arc<Sh
 
 fn keyspace_entry(table: &RoutingTable, keyspace: &Keyspace) -> proto::BackupKeyspace {
     let row = &keyspace.row;
-    let mut options = keyspaces::options(&table.map, row);
-    // Also `false` is recorded, so that a restore can tell these settings from those that may be older defaults.
-    if table.map.has(Feature::DefaultReplicas) {
-        options.default_replicas = Some(row.options.has_default_replicas);
-    }
-    let settings = proto::BackupSettings { spec: Some(describe::spec(keyspace)), options: Some(options) };
+    let settings = proto::BackupSettings {
+        spec: Some(describe::spec(keyspace)),
+        options: Some(keyspaces::options(&table.map, row)),
+    };
     proto::BackupKeyspace {
         id: row.id.0,
         name: row.name.clone(),

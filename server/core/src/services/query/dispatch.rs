@@ -30,7 +30,8 @@ use kvorum_analytics::{
     result::ResultSet,
 };
 use kvorum_api::{
-    Feature, Mode, NodeId, PlacementRange, ReadAt, ReadLevel, Refused, Retry, ShardId, Sharding, SnapshotId, live,
+    Feature, Mode, NodeId, PlacementRange, ReadAt, ReadError, ReadLevel, Refused, Retry, ShardId, Sharding, SnapshotId,
+    live,
     proto::{self, QueryDistribution, shard_query_request},
 };
 use kvorum_client::Failure;
@@ -244,16 +245,26 @@ impl PreparedQuery {
     ) -> Result<ShardOutput, QueryFailure> {
         self.check_unsplit(route.row.shard)?;
         let _in_flight = node.map(|node| self.queries.balancer.begin(node));
+        let mut no_quorum = None;
         if node.take_if(|node| *node == self.queries.frontend.id).is_some() {
             match self.run_local(route, 0, task.clone()).await {
                 Err(failure) if failure.is_transient() => {
                     self.check_unsplit(route.row.shard)?;
                     tracing::debug!(shard = %route.row.shard, %failure, "local replica failed a query; trying others");
+                    if let QueryFailure::Read(error @ ReadError::NoQuorum { .. }) = failure {
+                        no_quorum = Some(error);
+                    }
                 }
                 outcome => return outcome,
             }
         }
-        Box::pin(self.run_remote(route, node, task)).await
+        match (Box::pin(self.run_remote(route, node, task)).await, no_quorum) {
+            // The other nodes may only have timed out, and the local refusal says what the caller can do.
+            (Err(QueryFailure::ShardUnavailable { shard, .. }), Some(error)) => {
+                Err(QueryFailure::ShardUnavailable { shard, why: error.to_string() })
+            }
+            (outcome, _) => outcome,
+        }
     }
 
     /// Gives the output that a shard that was split would have, from the shards that serve its range: the type counts
