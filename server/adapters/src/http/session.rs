@@ -1,7 +1,8 @@
 //! The `Kvorum-Session` header: a session token that stays short enough for a proxy.
 //!
-//! A token has an entry for each shard that the session has used. A long one is compressed. If that is not enough, it
-//! becomes a *summary* without entries, and the session reads at the strongest level of its keyspace's mode.
+//! A token has an entry for each shard that the session has used. A long one is compressed, and then has the gaps of
+//! its vectors filled. If that is not enough, it becomes a *summary* without entries, and the session reads at the
+//! strongest level of its keyspace's mode.
 //!
 //! **Invariant.** A session read never returns less than the session has seen, whichever form its token has.
 
@@ -120,15 +121,29 @@ impl Session {
         if let Some(mode) = self.summary {
             return Some(summary_text(token, mode));
         }
-        let text = token::encode(&token.encode());
-        if text.len() <= bytes_max {
-            return Some(text);
-        }
-        match token::compress(&text) {
-            Some(compressed) if compressed.len() <= bytes_max => Some(compressed),
-            _ => Some(summary_text(token, if token.vectors.is_empty() { Mode::Cp } else { Mode::Ap })),
+        let text = text_within(token, bytes_max).or_else(|| text_within(&without_gaps(token), bytes_max));
+        Some(text.unwrap_or_else(|| summary_text(token, if token.vectors.is_empty() { Mode::Cp } else { Mode::Ap })))
+    }
+}
+
+fn text_within(token: &SessionToken, bytes_max: usize) -> Option<String> {
+    let text = token::encode(&token.encode());
+    if text.len() <= bytes_max {
+        return Some(text);
+    }
+    token::compress(&text).filter(|compressed| compressed.len() <= bytes_max)
+}
+
+/// The token with the gaps of its vectors filled. It demands more, but only until the replicas have caught up.
+fn without_gaps(token: &SessionToken) -> SessionToken {
+    let mut filled = token.clone();
+    for seen in filled.vectors.values_mut() {
+        let with_gaps = seen.writes.clone();
+        for actor in with_gaps.actors() {
+            seen.writes.add_run(actor, 1, with_gaps.last_of(actor));
         }
     }
+    filled
 }
 
 fn summary_text(token: &SessionToken, mode: Mode) -> String {
@@ -170,6 +185,21 @@ mod tests {
         assert!(text.len() <= TEXT_BYTES_MAX);
         assert_eq!(parsed.covering_level(), None);
         assert_eq!(parsed.token, session.token);
+    }
+
+    #[test]
+    fn token_with_many_gaps_is_filled_and_does_not_become_a_summary() {
+        let mut seen = ShardVector::default();
+        for run in 1..=2_000_u64 {
+            let dot = run << 33 | u64::from(crc32fast::hash(&run.to_be_bytes()));
+            seen.writes.add_run(kvorum_api::Actor::default(), dot, dot);
+        }
+        let mut token = SessionToken::new(KeyspaceId(1));
+        token.vectors.insert(ShardId(1), seen.clone());
+        let text = Session { token: Some(token), summary: None }.text(TEXT_BYTES_MAX).unwrap();
+        let parsed = Session::parse(&text).unwrap();
+        assert_eq!(parsed.covering_level(), None);
+        assert!(parsed.token.unwrap().vectors[&ShardId(1)].writes.covers(&seen.writes));
     }
 
     #[test]
