@@ -14,15 +14,17 @@ use crate::sim::{
 use kvorum_api::NodeId;
 use kvorum_consensus::metadata::{MetadataCommand, OperatorSpec, Origin};
 use std::time::Duration;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Share of the moves that replace a node which is cut off.
-const REPLACEMENT_PER_MILLE: u32 = 400;
+const REPLACEMENT_PER_MILLE: u32 = 600;
 
 /// Long enough for the node to count as lost, and for its replacement to catch up.
 const REPLACEMENT_TIME: Duration = Duration::from_secs(7);
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 const REPLACEMENT_CUT: CutId = 8_000_000;
 
@@ -71,14 +73,22 @@ async fn replace_while_cut_off(workload: &WorkloadContext, from: NodeId, to: Nod
     let until = Instant::now() + REPLACEMENT_TIME;
     workload.trace.event(format_args!("now: node {from} is cut off, and is replaced by node {to}"));
     workload.network.cut(REPLACEMENT_CUT, between(&[from], &workload.nodes()));
-    for name in [NAME, crdt::NAME] {
-        let Some((node, _)) = workload.network.node(to) else { break };
-        let Some(shard) = shard_in(&node.map(), name).map(|row| row.shard) else { continue };
-        let spec = OperatorSpec::Move { from, to };
-        let cause = "the nemesis replaces it".to_owned();
-        let command = MetadataCommand::Operate { shard, spec, origin: Origin::Repair, cause };
-        let reply = timeout(COMMAND_TIMEOUT, node.change_metadata(command, COMMAND_TIMEOUT)).await;
-        workload.trace.event(format_args!("the replacement in shard {shard}: {reply:?}"));
+    // The other faults of the run make many commands fail.
+    while Instant::now() + COMMAND_TIMEOUT < until {
+        for name in [NAME, crdt::NAME] {
+            let Some((node, _)) = workload.network.node(to) else { break };
+            let map = node.map();
+            let Some(shard) = shard_in(&map, name).map(|row| row.shard) else { continue };
+            if map.operator_of(shard).is_some() || map.replica_on(shard, from).is_none() {
+                continue;
+            }
+            let spec = OperatorSpec::Move { from, to };
+            let cause = "the nemesis replaces it".to_owned();
+            let command = MetadataCommand::Operate { shard, spec, origin: Origin::Repair, cause };
+            let reply = timeout_at(until, node.change_metadata(command, COMMAND_TIMEOUT)).await;
+            workload.trace.event(format_args!("the replacement in shard {shard}: {reply:?}"));
+        }
+        sleep(RETRY_INTERVAL).await;
     }
     sleep_until(until).await;
     workload.network.heal(REPLACEMENT_CUT);
