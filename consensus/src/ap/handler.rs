@@ -36,11 +36,22 @@ pub(super) async fn handle(replica: &ApReplica, message: Incoming) -> Result<Byt
         return Err(ApError::Stopped(why.to_owned()));
     }
     let from = message.from_replica;
-    let payload = message.payload;
-    let is_from_departed = core.config.load().ap.has_departed(from);
-    if is_from_departed && !is_repair(message.kind, &payload) {
+    if !core.config.load().ap.has_departed(from) {
+        return respond(replica, message, false).await;
+    }
+    if !is_hand_over(core, &message) {
         return Err(ApError::Departed(from));
     }
+    let response = Box::pin(respond(replica, message, true)).await?;
+    // A departed replica is not told of a power loss here, so it may only learn what is durable.
+    core.log.sync().await?;
+    Ok(response)
+}
+
+async fn respond(replica: &ApReplica, message: Incoming, is_from_departed: bool) -> Result<Bytes, ApError> {
+    let core = &*replica.core;
+    let from = message.from_replica;
+    let payload = message.payload;
     match message.kind {
         MessageKind::Replicate => handle_replicate(replica, from, payload).await,
         MessageKind::Read => handle_read(core, from, payload).await,
@@ -93,12 +104,17 @@ pub(super) async fn handle(replica: &ApReplica, message: Incoming) -> Result<Byt
     }
 }
 
-/// Whether a message belongs to anti-entropy. Any other would count towards a quorum of a replica set that has ended.
-fn is_repair(kind: MessageKind, payload: &Bytes) -> bool {
-    if kind == MessageKind::Replicate {
-        return ApRecord::decode(payload.clone()).is_ok_and(|record| record.first.is_none());
+/// Whether a departed replica may send this message. Anything but anti-entropy would count towards a quorum of a
+/// replica set that has ended.
+fn is_hand_over(core: &ReplicaCore, message: &Incoming) -> bool {
+    if message.kind != MessageKind::Replicate {
+        return matches!(message.kind, MessageKind::GetVector | MessageKind::Digest | MessageKind::Versions);
     }
-    matches!(kind, MessageKind::GetVector | MessageKind::Digest | MessageKind::Versions)
+    let Ok(record) = ApRecord::decode(message.payload.clone()) else { return false };
+    // Its hints omit the writes that this replica acknowledged and then lost. So its dots count only at the end of a
+    // full repair, where it names its epoch.
+    let has_unproven_dots = core.is_async_durable() && !record.covered.is_empty() && record.epoch == 0;
+    record.first.is_none() && !has_unproven_dots
 }
 
 async fn handle_replicate(replica: &ApReplica, from: ReplicaId, payload: Bytes) -> Result<Bytes, ApError> {

@@ -296,6 +296,9 @@ impl ApLog {
             match self.merge_batch(alone.clone()).await {
                 Err(damage @ StorageError::Damaged(_)) if !is_own => {
                     self.merge_batch(Arc::new(vec![(index, ApRecord::default())])).await?;
+                    // Otherwise a replay of the log would meet the hole. If this fails, the next flush does the same.
+                    let engine = self.shared.env.engine.clone();
+                    drop(self.shared.env.blocking.run(move || engine.flush()).await);
                     return Ok(Err(damage));
                 }
                 Err(damage @ StorageError::Damaged(_)) if self.ended.get().is_none() => {

@@ -235,7 +235,7 @@ impl ApReplica {
         }
         Some(format!(
             "shard {} was written while a clock was ahead, and its versions cannot go back: for another {} min, only \
-             sessions and writes at quorum are ordered, and deleted keys keep their space",
+             writes at quorum are always ordered, and deleted keys keep their space",
             self.shard_id(),
             ahead_ms.div_ceil(60_000)
         ))

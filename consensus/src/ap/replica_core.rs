@@ -274,6 +274,13 @@ impl ReplicaCore {
         if has_values && let Some(why) = self.node.health.causes().disk_full {
             return Err(StorageError::DiskFull(why));
         }
+        if self.shard.may_be_damaged() {
+            // In the log, a write to an unreadable row would keep the replica from opening after a crash.
+            let keys = record.writes.iter().map(|write| write.key.clone()).collect();
+            // A restore that is under way may make the rows readable.
+            let _no_restore = self.log.merge_lock.lock().await;
+            Box::pin(self.look_up_all(keys)).await?;
+        }
         if let Some(highest) = record.writes.iter().map(|write| write.entry.version.stamp).max() {
             self.observe(highest);
         }

@@ -11,11 +11,11 @@ use kvorum_consensus::{
     metadata::{ClusterMap, KeyspaceSpec, MetadataCommand, NodeState, OperatorSpec, OperatorState, Origin},
     net::peers::MessageKind,
 };
-use kvorum_storage::{Condition, Operation, WriteCommand};
+use kvorum_storage::{ColumnFamily, Condition, Operation, WriteCommand, keys::data_key};
 use std::time::Duration;
 use tokio::time::sleep;
 
-const GC_GRACE: Duration = Duration::from_secs(20);
+const GC_GRACE: Duration = Duration::from_secs(5);
 
 /// Longer than a node takes to count as lost.
 const SILENCE: Duration = Duration::from_secs(6);
@@ -23,6 +23,7 @@ const SILENCE: Duration = Duration::from_secs(6);
 const MEMBERS: [u64; 3] = [1, 2, 4];
 
 /// Node 3 is cut off and replaced by node 4. It takes `early` and `late` meanwhile, and the members delete `deleted`.
+/// Only node 1 has acknowledged `unsynced` too, and then lost its power.
 async fn replace_node_3(spec: KeyspaceSpec) -> (TestCluster, ShardId) {
     let configure = |cluster: &mut TestCluster| cluster.timing.gc_grace = GC_GRACE;
     let mut cluster = Box::pin(TestCluster::bootstrapped_with(Setup::Metadata(3), configure)).await;
@@ -34,7 +35,11 @@ async fn replace_node_3(spec: KeyspaceSpec) -> (TestCluster, ShardId) {
     sleep(SILENCE).await;
     cluster.put_with_retry(1, shard, "deleted", WriteAck::All).await;
 
+    cluster.network.cut_pair(3, 2);
+    assert!(cluster.put_through(3, shard, "unsynced", WriteAck::Quorum).await);
+    cluster.crash(1).await;
     cluster.network.cut(&[3]);
+    cluster.start(1).await;
     assert!(cluster.put_through(3, shard, "early", WriteAck::One).await);
     sleep(SILENCE).await;
     let replace = OperatorSpec::Move { from: NodeId(3), to: NodeId(4) };
@@ -64,7 +69,7 @@ async fn wait_until_collected(cluster: &TestCluster, shard: ShardId) {
 async fn assert_handed_over(cluster: &TestCluster, shard: ShardId) {
     wait_until("node 3 has erased it", || cluster.nodes[&3].replicas().held_ap_replicas().is_empty()).await;
     cluster.wait_destroyed(3, shard).await;
-    for key in ["early", "late"] {
+    for key in ["unsynced", "early", "late"] {
         wait_until("all members have it", || MEMBERS.iter().all(|id| has_row(cluster, *id, shard, key))).await;
     }
     assert!(!cluster.has(1, shard, "deleted", ReadLevel::All).await);
@@ -80,7 +85,7 @@ async fn replaced_replica_hands_over_its_writes_when_it_returns() {
 
 #[tokio::test(start_paused = true)]
 async fn departed_replica_serves_nothing_and_resumes_its_hand_over_after_a_crash() {
-    for interval_ms in [None, Some(10)] {
+    for interval_ms in [None, Some(200)] {
         let (mut cluster, shard) = replace_node_3(KeyspaceSpec { interval_ms, ..carts(3) }).await;
         let old_map = ClusterMap::clone(&cluster.nodes[&3].map());
         let departed = cluster.ap_replica(3, shard).unwrap();
@@ -102,6 +107,17 @@ async fn departed_replica_serves_nothing_and_resumes_its_hand_over_after_a_crash
         cluster.network.heal();
         assert_handed_over(&cluster, shard).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn damaged_departed_replica_hands_over_its_readable_writes() {
+    let (cluster, shard) = replace_node_3(carts(3)).await;
+    let keyspace = cluster.nodes[&1].map().shards[&shard].keyspace;
+    let start = data_key(keyspace, b"d");
+    let end = data_key(keyspace, b"d~");
+    cluster.machines[&3].engine.damage(ColumnFamily::Data, &start, &end);
+    cluster.network.heal();
+    assert_handed_over(&cluster, shard).await;
 }
 
 /// The lost member can only be replaced on node 3, which must first be rid of its departed replica.

@@ -4,9 +4,9 @@ use super::{
     ap_membership::carts,
     commands::{drop_keyspace, hash, run_command},
 };
-use crate::support::{Setup, TestCluster, context, put, text_of, wait_until};
+use crate::support::{Setup, TestCluster, context, increment, put, text_of, wait_until};
 use bytes::Bytes;
-use kvorum_api::{GroupId, KeyFilter, KeyspaceId, NodeId, ReadLevel, ShardId, Sharding, Stamp, WriteAck};
+use kvorum_api::{GroupId, KeyFilter, KeyspaceId, MergeRule, NodeId, ReadLevel, ShardId, Sharding, Stamp, WriteAck};
 use kvorum_consensus::{
     Replicator as _, RequestContext,
     ap::ApReplica,
@@ -212,6 +212,46 @@ async fn hole_that_may_hide_an_acknowledged_write_stays_and_holds_up_no_other_ke
     fixture.cluster.start(3).await;
     wait_until("node 2 is repaired", || !fixture.is_damaged(2)).await;
     assert_eq!(fixture.has(2, "m-last").await, Some(true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn refused_write_does_not_keep_a_damaged_replica_from_opening() {
+    let mut fixture = Fixture::new(carts(3)).await;
+    fixture.cluster.network.cut_pair(3, 1);
+    fixture.write_ap(3, put("m-last", "v", None), WriteAck::Quorum).await;
+    fixture.cluster.crash(3).await;
+    fixture.cluster.engines[&2].flush().unwrap();
+    fixture.damage(2, "m");
+    assert!(!fixture.cluster.put_through(1, fixture.shard, "m", WriteAck::Quorum).await);
+    fixture.cluster.crash(2).await;
+    fixture.cluster.start(2).await;
+    fixture.cluster.put_with_retry(2, fixture.shard, "other", WriteAck::Quorum).await;
+    assert!(fixture.is_damaged(2));
+}
+
+/// Node 2 has a later state of the counter, without the increment that only nodes 1 and 3 have.
+#[tokio::test(start_paused = true)]
+async fn rebuild_does_not_take_a_later_counter_for_an_acknowledged_increment() {
+    let spec = KeyspaceSpec { merge: Some(MergeRule::Counter), ..carts(3) };
+    let (mut cluster, shard) = TestCluster::with_shard(3, spec).await;
+    wait_until("the shard is held", || cluster.ap_holders(shard).len() == 3).await;
+    sleep(Duration::from_secs(5)).await;
+    cluster.network.cut(&[2]);
+    for (id, ack) in [(1, WriteAck::Quorum), (2, WriteAck::One)] {
+        let replica = cluster.ap_replica(id, shard).unwrap();
+        replica.write(increment("m", None), RequestContext { ack, ..context(5_000) }).await.unwrap();
+        sleep(Duration::from_secs(3)).await;
+    }
+    cluster.crash(3).await;
+    let keyspace = cluster.nodes[&1].map().shards[&shard].keyspace;
+    cluster.machines[&1].engine.damage(ColumnFamily::Data, &data_key(keyspace, b"m"), &data_key(keyspace, b"m~"));
+    cluster.network.heal();
+    sleep(REPAIR_TIME).await;
+    assert!(cluster.machines[&1].engine.is_damaged(), "only node 3 can supply the first increment");
+    cluster.start(3).await;
+    wait_until("node 1 is repaired", || !cluster.machines[&1].engine.is_damaged()).await;
+    let entry = cluster.ap_replica(1, shard).unwrap().shard().entry(b"m").unwrap().unwrap();
+    assert_eq!(entry.crdt().unwrap().visible_values(MergeRule::Counter), [Bytes::from("2")]);
 }
 
 /// Node 2 gets the newer version only with its rebuild, and its write asks only node 3, which lacks it.

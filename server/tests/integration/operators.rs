@@ -197,6 +197,7 @@ async fn dead_node_is_replaced_and_rejected_when_it_returns() {
     );
 
     let name = dead.to_string();
+    assert_ne!(nodes(&cluster).await[&dead]["replicas"], 0, "a drain would call the node empty");
     let report = kvctl(&cluster, &["doctor"]).await.out;
     let finding = format!("[departed_replica]: node {dead} was replaced");
     assert!(report.lines().any(|line| line.contains(&finding) && line.contains("keyspace carts")), "{report}");

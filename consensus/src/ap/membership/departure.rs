@@ -42,6 +42,8 @@ impl Departure {
 
     /// Runs one step, unless one is in progress.
     pub(crate) async fn drive(&self, metadata: &MetadataService) {
+        // A step waits for the log, which a bad block holds up until the members have the readable rows.
+        self.repairer.start_rounds();
         let Ok(_one_at_a_time) = self.step_lock.try_lock() else { return };
         let result = self.step(metadata).await;
         *self.error.lock() = result.err().map(|error| error.to_string());
@@ -58,7 +60,6 @@ impl Departure {
         // A leaving member may have handed over already, and would take later copies with it.
         let is_settled = config.replicas.iter().all(|row| row.state == ReplicaState::Member);
         if !is_settled || timeout(RPC_TIMEOUT, self.is_covered_by_majority()).await != Ok(true) {
-            self.repairer.start_rounds();
             return Ok(());
         }
         let shard = self.core.shard_id();
@@ -73,7 +74,11 @@ impl Departure {
         let own = self.core.shard.vector();
         let members = self.core.others();
         let mut missing = majority(members.len());
-        let provable = members.into_iter().filter(|(replica, _)| !self.core.shard.has_overflow_for(*replica));
+        // A member that was added after the vector was trimmed has no overflow, but still needs its full repair.
+        let hints = self.core.shard.state().hints;
+        let provable = members.into_iter().filter(|(replica, _)| {
+            hints.get(replica).is_some_and(|it| !it.needs_full_repair) && !self.core.shard.has_overflow_for(*replica)
+        });
         let mut vectors: FuturesUnordered<_> = provable.map(|peer| self.core.fetch_vector(peer, &own)).collect();
         while let Some(theirs) = vectors.next().await {
             if theirs.is_ok_and(|theirs| theirs.covers(&own)) {

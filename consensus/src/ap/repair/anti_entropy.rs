@@ -316,7 +316,9 @@ impl Repairer {
         let mut theirs = self.core.fetch_vector(peer, &local.vector).await?;
         // Hand over only dots from the local log. Dots received through a full repair have no hints here.
         let own = if planted!("all-handed-over") { &local.vector } else { &local.logged };
-        if !theirs.covers(own) && self.core.hints.has_delivered_up_to(replica, local.merged) {
+        // A departed replica does not hear which acknowledged writes the peer has lost with its power.
+        let are_hints_complete = !(self.core.is_departed() && self.core.is_async_durable());
+        if !theirs.covers(own) && are_hints_complete && self.core.hints.has_delivered_up_to(replica, local.merged) {
             self.send_record(peer, ApRecord { covered: VersionVector::clone(own), boot, ..ApRecord::default() })
                 .await?;
             theirs.join(own);
@@ -418,11 +420,13 @@ impl Repairer {
         let replica = peer.0;
         let full_repair = self.core.blocking(move |shard| shard.begin_full_repair(replica)).await;
         let covered = self.core.shard.vector();
+        let departed_in = self.core.is_departed().then(|| self.core.config().settings.epoch);
         self.send_differing_rows(peer).await?;
         // The peer now has everything below the GC watermark, so it can adopt the watermark.
         let DurableMarks { gc_watermark, crdt_watermark, .. } = self.core.shard.marks();
         let marks = DurableMarks { gc_fence: gc_watermark, gc_watermark, crdt_watermark, ..DurableMarks::default() };
-        let handover = ApRecord { covered: VersionVector::clone(&covered), marks, boot, ..ApRecord::default() };
+        let epoch = departed_in.unwrap_or(0);
+        let handover = ApRecord { covered: VersionVector::clone(&covered), marks, epoch, boot, ..ApRecord::default() };
         self.send_record(peer, handover).await?;
         self.with_peer(replica, |repair| repair.repaired_boot = boot);
         Ok(self.core.blocking(move |shard| shard.finish_full_repair(full_repair)).await?)

@@ -16,7 +16,7 @@ use super::{
 use crate::{config::ShardConfig, context::NodeContext, durability::wait_durable, replicas::ReplicaRegistry};
 use bytes::Bytes;
 use futures::future::join_all;
-use kvorum_api::{GroupId, PlacementRange, ReplicaId, Version, VersionVector};
+use kvorum_api::{GroupId, MergeRule, PlacementRange, ReplicaId, Version, VersionVector};
 use kvorum_storage::{
     ApShard, ColumnFamily, Entry, Journal, StorageError,
     ap_shard::{ApRecord, ApShardSpec, ApWrite, DurableMarks},
@@ -43,13 +43,17 @@ struct PeerRows {
     sources: Vec<ReplicaId>,
     /// Those that still have every write that they acknowledged.
     intact: Vec<ReplicaId>,
+    /// Whether a later version of a row loses nothing that another member could still supply. A later CRDT state need
+    /// not include an earlier write, which a member that did not answer may have acknowledged.
+    may_supersede: bool,
 }
 
 impl PeerRows {
     /// Whether restoring these rows leaves `key` as it is, or at `version` or later.
     fn spares(&self, key: &Bytes, version: Version) -> bool {
         let mut writes = self.copies.iter().flat_map(|copy| &copy.writes);
-        !self.range.contains(key) || writes.any(|write| write.key == key && write.entry.version >= version)
+        let is_superseded = writes.any(|write| write.key == key && write.entry.version >= version);
+        !self.range.contains(key) || is_superseded && self.may_supersede
     }
 }
 
@@ -151,6 +155,7 @@ fn unreadable_hints(shard: &ApShard) -> BTreeMap<ReplicaId, Vec<(Bytes, Version)
 /// Fetches the first rows of a hole.
 async fn fetch(context: &NodeContext, config: &ShardConfig, hole: &KeyRange) -> Result<PeerRows, RebuildError> {
     let mut live = other_members(context, config)?;
+    let members = live.len();
     live.retain(|row| context.liveness.is_alive(row.node));
     let me = config.owner_on(context.me()).ok_or(RebuildError::UnknownReplica)?;
     // The end of the keyspace lacks its prefix.
@@ -188,7 +193,8 @@ async fn fetch(context: &NodeContext, config: &ShardConfig, hole: &KeyRange) -> 
     }
     // A replica accepts no new write below the watermark that it adopts.
     marks.gc_fence = marks.gc_watermark;
-    Ok(PeerRows { range, copies, marks, sources, intact })
+    let may_supersede = config.ap.rule == MergeRule::Lww || sources.len() == members;
+    Ok(PeerRows { range, copies, marks, sources, intact, may_supersede })
 }
 
 /// Checks that a replay of the log up to `last` brings back no key that the peers have collected: the tombstone that

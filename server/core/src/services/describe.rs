@@ -189,8 +189,11 @@ pub fn node_state_name(state: NodeState) -> &'static str {
     }
 }
 
+/// Departed replicas count, so that a drain does not end before they have handed over their writes.
 fn replicas_on(table: &RoutingTable, node: NodeId) -> u64 {
-    let holds = |row: &&kvorum_consensus::metadata::ShardRow| row.replicas.iter().any(|replica| replica.node == node);
+    let holds = |row: &&kvorum_consensus::metadata::ShardRow| {
+        row.replicas.iter().any(|replica| replica.node == node) || row.departed_on(node).is_some()
+    };
     table.map.shards.values().filter(holds).count() as u64
 }
 
