@@ -1,10 +1,16 @@
-//! The retry budget: a token bucket for the retries of calls that an overloaded node has refused.
+//! Retry budgets: for the calls that an overloaded node has refused, and for those that it has not answered in time.
+//!
+//! A refused call can end. One that has timed out may have to be resolved, so it is always sent again. Instead, too
+//! many timeouts make attempts as long as their calls, and then nothing is left to send again.
 //!
 //! **Invariant.** Under lasting overload, retries add a tenth to the calls that succeed, and [`RETRIES_PER_SECOND`].
 //! Without it they would multiply the load, and the node would spend its time refusing.
 
 use parking_lot::Mutex;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::{
+    sync::atomic::{AtomicBool, AtomicU32, Ordering},
+    time::Duration,
+};
 use tokio::time::Instant;
 
 /// Successful calls that earn one retry.
@@ -16,6 +22,41 @@ const RETRIES_PER_SECOND: u32 = 50;
 /// The largest burst of retries.
 const RETRIES_MAX: u32 = 1_024;
 
+/// This many timeouts within [`TIMEOUT_WINDOW`] lengthen attempts for as long again.
+const TIMEOUTS_MAX: u32 = 64;
+const TIMEOUT_WINDOW: Duration = Duration::from_secs(10);
+
+/// Counts the attempts that have timed out at nodes that still answer.
+#[derive(Debug, Default)]
+pub(crate) struct TimeoutBudget {
+    is_spent: AtomicBool,
+    /// The end of the current window, and the timeouts in it.
+    window: Mutex<Option<(Instant, u32)>>,
+}
+
+impl TimeoutBudget {
+    pub(super) fn spend(&self, now: Instant) {
+        let mut window = self.window.lock();
+        let (ends_at, before) = window.filter(|(ends_at, _)| now < *ends_at).unwrap_or((now + TIMEOUT_WINDOW, 0));
+        let count = before.saturating_add(1);
+        *window = Some((if count == TIMEOUTS_MAX { now + TIMEOUT_WINDOW } else { ends_at }, count));
+        self.is_spent.store(count >= TIMEOUTS_MAX, Ordering::Relaxed);
+    }
+
+    #[inline]
+    pub(super) fn is_spent(&self) -> bool {
+        if !self.is_spent.load(Ordering::Relaxed) {
+            return false;
+        }
+        let window = self.window.lock();
+        if window.is_some_and(|(ends_at, _)| ends_at <= Instant::now()) {
+            self.is_spent.store(false, Ordering::Relaxed);
+        }
+        self.is_spent.load(Ordering::Relaxed)
+    }
+}
+
+/// A token bucket for the retries of refused calls.
 #[derive(Debug, Default)]
 pub(crate) struct RetryBudget {
     /// What was spent and not earned back, in calls.
@@ -48,7 +89,22 @@ impl RetryBudget {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_burst_of_timeouts_spends_their_budget_and_only_for_a_while() {
+        let budget = TimeoutBudget::default();
+        for _ in 0..100 {
+            budget.spend(Instant::now());
+            assert!(!budget.is_spent());
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        for _ in 0..TIMEOUTS_MAX {
+            budget.spend(Instant::now());
+        }
+        assert!(budget.is_spent());
+        tokio::time::sleep(TIMEOUT_WINDOW).await;
+        assert!(!budget.is_spent());
+    }
 
     #[test]
     fn retries_are_earned_by_successes_and_by_time() {

@@ -530,9 +530,10 @@ async fn try_node<C: Call>(
 }
 
 /// The timeout of the next attempt, with `left` until the call's deadline. A write that cannot be resent gets all of
-/// it, because an earlier end would only leave its outcome unknown.
+/// it, because an earlier end would only leave its outcome unknown. So does any call while nodes have a backlog, to
+/// which its copies would add.
 fn attempt_budget<C: Call>(inner: &Inner, call: &C, left: Duration) -> Duration {
-    if call.retry_policy() == RetryPolicy::Never {
+    if call.retry_policy() == RetryPolicy::Never || inner.timeout_budget.is_spent() {
         return left;
     }
     left.min(attempt_timeout(inner, call).saturating_add(kvorum_api::limits::transfer_time(call.bytes())))
@@ -555,6 +556,9 @@ fn apply_failure<C: Call>(
     if failure.is(QUOTA_EXCEEDED) {
         // A hedge would use another node's share of the quota.
         inner.hedge_budget.clear();
+    }
+    if failure.is_timeout() && failure.breaker_failure().is_none() {
+        inner.timeout_budget.spend(Instant::now());
     }
     if failure.is(STAMP_AHEAD) && state.allow_new_stamp() {
         inner.pool.reset_clock();

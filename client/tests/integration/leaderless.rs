@@ -100,6 +100,23 @@ async fn calls_that_overloaded_nodes_refuse_end_with_the_retry_budget() {
 }
 
 #[tokio::test]
+async fn attempts_get_all_the_time_of_their_calls_after_many_timeouts_at_live_nodes() {
+    let fake = fake();
+    let options = Options { timeout: LONG_TIMEOUT, attempt_timeout: Duration::from_secs(5), ..Options::default() };
+    let orders = Client::connect(fake.endpoints(), options).await.unwrap().keyspace("orders");
+    let deadline_ms = || fake.seen("put").last().unwrap().deadline_ms;
+    orders.put("k", "v").await.unwrap();
+    assert!(deadline_ms() < 10_000);
+    for _ in 0..64 {
+        let metadata = [("effect", "unknown"), ("retry", "same_request_id")];
+        fake.fault(1, Fault::Refuse(ScriptedError::new(Code::DeadlineExceeded, "DEADLINE_EXCEEDED", &metadata)));
+    }
+    let put = |number: u32| orders.put(number.to_string(), "v").into_future();
+    futures::future::try_join_all((0..64).map(put)).await.unwrap();
+    assert!(deadline_ms() > 10_000);
+}
+
+#[tokio::test]
 async fn ap_write_without_effect_is_retried_on_another_replica() {
     let mut fake = fake();
     let carts = carts(&fake, Transport::Stream).await;

@@ -81,7 +81,7 @@ struct Waiter {
 }
 
 /// A place in the queue, and then among the running transactions. It is given up on drop.
-pub(super) struct Slot {
+pub struct Slot {
     admission: Arc<Admission>,
     ticket: u64,
     admitted: oneshot::Receiver<u64>,
@@ -188,7 +188,7 @@ impl Admission {
 
 impl Slot {
     /// Ends a transaction that has its outcome.
-    pub(super) fn finish(mut self) {
+    pub fn finish(mut self) {
         self.has_finished = true;
     }
 }

@@ -27,6 +27,7 @@ pub(crate) mod snapshot_replica;
 pub(crate) mod snapshot_wire;
 pub(crate) mod wire;
 
+pub use admission::Slot;
 pub use keyspace_drop::{DropOutcome, DropRequest};
 pub use kvorum_storage::pages::{CollectionPut, PageRead};
 pub use kvorum_storage::txn::{
@@ -43,7 +44,7 @@ use crate::{
     replicator::{RequestContext, WriteResult},
     worker::StepResult,
 };
-use admission::Priority;
+use admission::{Admission, Priority};
 use bytes::Bytes;
 use client_lists::ClientLists;
 use coordinator::Coordinator;
@@ -129,8 +130,9 @@ impl Request {
         if self.reservation.is_some() {
             return Priority::Exempt;
         }
-        let has_lease = self.actions.iter().any(|(_, action)| matches!(action, Action::Write(_, Some(_))));
-        if has_lease { Priority::Continuation } else { Priority::New }
+        // A note belongs to a forwarded batch, and may end the doubt about it.
+        let continues = |action: &Action| matches!(action, Action::Write(_, Some(_)) | Action::Note(_));
+        if self.actions.iter().any(|(_, action)| continues(action)) { Priority::Continuation } else { Priority::New }
     }
 
     fn plan<'a>(&self, map: &'a ClusterMap) -> Result<Plan<'a>, TxnError> {
@@ -232,6 +234,7 @@ pub async fn yield_if_large(operations: usize) {
 /// A node's transaction service. Any node can coordinate any transaction.
 pub struct Transactions {
     pub(crate) coordinator: Arc<Coordinator>,
+    scripts: Arc<Admission>,
     reaper: reaper::Reaper,
 }
 
@@ -239,7 +242,7 @@ impl Transactions {
     pub(crate) fn new(context: &Arc<NodeContext>, replicas: &Arc<ReplicaRegistry>, map: &Arc<MetadataService>) -> Self {
         let router = Router::new(context.clone(), replicas.clone(), map.clone());
         let coordinator = Arc::new(Coordinator::new(router));
-        Transactions { coordinator, reaper: reaper::Reaper::default() }
+        Transactions { coordinator, scripts: Arc::default(), reaper: reaper::Reaper::default() }
     }
 
     fn router(&self) -> &Router {
@@ -293,6 +296,14 @@ impl Transactions {
             self.release(reservation);
         }
         outcome
+    }
+
+    /// Waits until a script may start. Most of its work comes before its commit, where a refusal would waste it.
+    ///
+    /// # Errors
+    /// More scripts were running than finish in time, for all of `wait_max`.
+    pub async fn admit_script(&self, wait_max: Duration) -> Result<Option<Slot>, TxnError> {
+        self.scripts.admit(Priority::New, Instant::now() + 2 * wait_max).await
     }
 
     /// Applies a batch whose placement keys may lie in several shards. It has at least one operation.
@@ -494,6 +505,7 @@ impl Transactions {
     /// every 250 ms.
     pub(crate) fn maintain(&self) -> StepResult {
         self.coordinator.admission.maintain();
+        self.scripts.maintain();
         renewals::run_round(&self.coordinator);
         let mut led = self.router().participant.led_shards();
         resolver::run_round(&self.coordinator, &led);

@@ -125,12 +125,20 @@ async fn run(client: &mut Client, batch: &Arc<Batch>) -> Result<Outcome> {
     // Libraries of queues and scripts do not repeat a `TRYAGAIN`. Commands on strings report it at once, as `SET` does.
     let is_repeated = scripts::is_among(commands) || commands.iter().any(|command| command.spec.is_collection());
     let mut retries = Retries::new(&client.store);
+    let mut slot = None;
+    if commands.iter().any(|command| command.spec.is_eval()) {
+        let admission = client.store.server.frontend.node.transactions().admit_script(client.store.timeout());
+        slot = Box::pin(admission).await.map_err(kvorum_server_core::error::Error::from)?;
+    }
     let result = loop {
         let result = Box::pin(attempt(&mut client.store, batch, retries.deadline)).await;
         if !is_repeated || !retries.wait_after(&client.store, result.as_ref().err()).await {
             break result;
         }
     };
+    if let Some(slot) = slot.filter(|_| result.is_ok()) {
+        slot.finish();
+    }
     if !matches!(result, Ok(Outcome::Refused)) {
         client.store.server.scripts.count_calls(commands);
     }
