@@ -101,7 +101,7 @@ async fn backlog_is_refused_without_effect_while_leases_are_kept_alive() {
     }
     let transfer = |number: usize| {
         let actions = vec![(first.id, write(&number.to_string())), (second.id, write(&number.to_string()))];
-        Box::pin(transactions.transact(Request { actions, ..Request::default() }, Duration::from_secs(4)))
+        Box::pin(transactions.transact(Request { actions, ..Request::default() }, Duration::from_secs(2)))
     };
     let keep_alive = async {
         sleep(Duration::from_millis(10)).await;
