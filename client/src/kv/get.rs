@@ -34,7 +34,10 @@ use kvorum_api::{
 use std::{
     future::IntoFuture,
     pin::Pin,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -48,7 +51,7 @@ pub(crate) struct ReadContext {
     /// Whether `level`, which is then `Quorum`, means `local_quorum`.
     pub(crate) is_local_quorum: bool,
     pub(crate) session: Option<Arc<SessionState>>,
-    /// The handle's own session, used when the keyspace's default level is `session`.
+    /// The handle's own session. It is always kept, because the keyspace's default level may become `session`.
     pub(crate) implicit_session: Arc<SessionState>,
 }
 
@@ -74,9 +77,10 @@ impl ReadContext {
         match &self.session {
             Some(session) => session.token_for(route),
             None if self.level.is_some() => Bytes::new(),
-            None => self
-                .session_state()
-                .map_or_else(Bytes::new, |implicit_session| implicit_session.implicit_token_for(route)),
+            None if self.inner.pool.cache.default_level(&self.keyspace) == Some(ReadLevel::Session) => {
+                self.implicit_session.implicit_token_for(route)
+            }
+            None => Bytes::new(),
         }
     }
 
@@ -126,8 +130,8 @@ impl ReadContext {
     }
 
     /// The session that tracks responses: the explicit one, or else the implicit one.
-    fn session_state(&self) -> Option<&SessionState> {
-        self.inner.pool.session_state(&self.keyspace, self.session.as_ref(), &self.implicit_session)
+    fn session_state(&self) -> &SessionState {
+        self.session.as_ref().unwrap_or(&self.implicit_session)
     }
 }
 
@@ -191,11 +195,37 @@ pub struct Get {
     first_node: OnceLock<Address>,
     /// For a hedged read: the node that the first request is waiting for.
     avoided: Option<Address>,
+    /// Whether the last attempt carried a session token.
+    has_token: AtomicBool,
+    /// Whether a node has shown that the default level is `session`, which the cached map did not say.
+    needs_token: AtomicBool,
 }
 
 impl Get {
     pub(crate) fn new(context: ReadContext, key: Bytes) -> Self {
-        Get { context, target: Target::Key(key.clone()), key, first_node: OnceLock::new(), avoided: None }
+        Get {
+            context,
+            target: Target::Key(key.clone()),
+            key,
+            first_node: OnceLock::new(),
+            avoided: None,
+            has_token: AtomicBool::new(false),
+            needs_token: AtomicBool::new(false),
+        }
+    }
+
+    /// Has the read repeated if it was served at `session` without the handle's token, after a change of the default.
+    fn check_token(&self, delivered: &ResponseMeta, node: &str) -> Result<(), Failure> {
+        let is_unproven =
+            delivered.receipt.level == Some(ReadLevel::Session) && !self.has_token.load(Ordering::Relaxed);
+        if is_unproven
+            && self.context.implicit_session.keyspace().is_some()
+            && !self.needs_token.swap(true, Ordering::Relaxed)
+        {
+            let message = "the keyspace's default level has become session: read again".to_owned();
+            return Err(Failure::not_sent("TOO_STALE", message, Some(node)));
+        }
+        Ok(())
     }
 
     /// A copy of this read that avoids the node it was sent to.
@@ -260,7 +290,12 @@ impl Call for Get {
     }
 
     fn session_token(&self, attempt: &Attempt) -> Bytes {
-        self.context.session_token(attempt)
+        if self.needs_token.load(Ordering::Relaxed) {
+            return self.context.session_state().implicit_token_for(attempt.shard_route.as_ref());
+        }
+        let token = self.context.session_token(attempt);
+        self.has_token.store(!token.is_empty(), Ordering::Relaxed);
+        token
     }
 
     fn on_send(&self, node: &Address) {
@@ -287,7 +322,9 @@ impl Call for Get {
     fn decode_outcome(&self, outcome: Outcome, node: &str) -> Result<Self::Reply, Failure> {
         match outcome {
             Outcome::Found { delivered, entry, context } => {
-                Ok((delivered.into(), entry.map(|entry| convert::entry(&self.key, entry)), context))
+                let delivered = delivered.into();
+                self.check_token(&delivered, node)?;
+                Ok((delivered, entry.map(|entry| convert::entry(&self.key, entry)), context))
             }
             Outcome::Written { .. } | Outcome::Failed(_) => Err(unexpected_response(node)),
         }
@@ -302,7 +339,9 @@ impl Call for Get {
         let reply = attempt.node.kv().get(mark_local(with_timeout(request, attempt.budget), is_local)).await;
         let reply = reply.map_err(|status| Failure::from_status(&status, node))?.into_inner();
         confirm_local(reply.receipt.as_ref(), is_local, node)?;
-        Ok((meta_from(reply.receipt, node)?, reply.entry.map(entry_from), reply.context))
+        let delivered = meta_from(reply.receipt, node)?;
+        self.check_token(&delivered, node)?;
+        Ok((delivered, reply.entry.map(entry_from), reply.context))
     }
 }
 

@@ -112,6 +112,7 @@ pub(super) fn header(
     // Without a token an AP keyspace answers at quorum, which also covers the writes of other clients.
     let uses_own = reading.level.is_none()
         && maps.mode(&reading.keyspace) == Some(Mode::Cp)
+        && maps.default_level(&reading.keyspace) == Some(ReadLevel::Session)
         && reading.implicit_session.keyspace() == sending.shard_route.as_ref().map(|aim| aim.keyspace);
     let memory = match &reading.session {
         None if uses_own => Some(&reading.implicit_session),

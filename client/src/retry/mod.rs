@@ -186,6 +186,11 @@ pub(crate) trait Call: Sync {
         true
     }
 
+    /// Whether a retry after this refusal by an overloaded node needs the retry budget.
+    fn is_budgeted(&self, _refusal: &Failure) -> bool {
+        true
+    }
+
     /// The route of an attempt: `known`, or else the cached one. A write with a ticket always uses the cached one,
     /// and assigns the ticket to the shard.
     fn assign(&self, inner: &Inner, known: Option<ShardRoute>) -> Option<ShardRoute> {
@@ -418,7 +423,7 @@ async fn run_rounds<C: Call>(
 /// Whether a call ends at a refusal, although the node advises a retry.
 fn is_final_refusal<C: Call>(inner: &Inner, call: &C, failure: &Failure) -> bool {
     if failure.is(OVERLOADED) {
-        return !inner.retry_budget.try_spend(Instant::now());
+        return call.is_budgeted(failure) && !inner.retry_budget.try_spend(Instant::now());
     }
     failure.is(DISK_FULL) && !call.waits_for_disk_space()
 }

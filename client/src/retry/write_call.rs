@@ -111,8 +111,7 @@ impl WriteCall {
         if self.context.ack.is_none() && delivered.receipt.mode == Mode::Ap {
             follow_defaults(inner, keyspace, &delivered.receipt);
         }
-        if inner.pool.observe_response(keyspace, &delivered, inner.pool.session_state(keyspace, session.as_ref(), own))
-        {
+        if inner.pool.observe_response(keyspace, &delivered, session.as_ref().unwrap_or(own)) {
             inner.pool.update_leader(keyspace, &self.target, served_at.as_deref(), delivered.receipt.node);
         }
         let written = Written { receipt: delivered.receipt, request_id: self.id(), repeated, results };

@@ -33,7 +33,7 @@ use crate::{
     watch::connection::WatchConnection,
 };
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use kvorum_api::{NodeId, ReadLevel, Refused, Stamp, proto};
+use kvorum_api::{NodeId, Refused, Stamp, proto};
 use parking_lot::Mutex;
 use std::{
     borrow::Cow,
@@ -291,32 +291,12 @@ impl ConnectionPool {
         self.clock().observe_now(stamp);
     }
 
-    /// The session state that tracks responses for `keyspace`: the explicit session, or else the handle's implicit one
-    /// if the keyspace's default level is `session`.
-    pub(crate) fn session_state<'a>(
-        &self,
-        keyspace: &str,
-        session: Option<&'a Arc<SessionState>>,
-        implicit: &'a Arc<SessionState>,
-    ) -> Option<&'a SessionState> {
-        match session {
-            Some(session) => Some(session.as_ref()),
-            None if self.cache.default_level(keyspace) == Some(ReadLevel::Session) => Some(implicit.as_ref()),
-            None => None,
-        }
-    }
-
     /// Updates the clock, the session and the routing cache from a response. Returns `false` if the cached map was of a
     /// dropped keyspace with that name.
-    pub(crate) fn observe_response(
-        &self,
-        keyspace: &str,
-        delivered: &ResponseMeta,
-        session: Option<&SessionState>,
-    ) -> bool {
+    pub(crate) fn observe_response(&self, keyspace: &str, delivered: &ResponseMeta, session: &SessionState) -> bool {
         self.observe(delivered.receipt.stamp);
         let id = delivered.keyspace.or_else(|| self.cache.id_and_sharding(keyspace).map(|(id, _)| id));
-        if let Some((session, id)) = session.zip(id) {
+        if let Some(id) = id {
             session.observe(id, &delivered.receipt);
         }
         delivered.keyspace.is_none_or(|id| self.cache.confirm(keyspace, id))

@@ -753,10 +753,8 @@ async fn session_level_is_rejected_outside_a_session() {
 async fn running_client_follows_a_change_of_the_default_level() {
     let fake = Fake::start(1);
     let orders = orders_of(&fake, long_timeouts()).await;
-    orders.get("a").await.unwrap();
-    fake.world.lock().read_level = "session";
-    orders.get("a").await.unwrap();
     let written = orders.put("a", "1").await.unwrap();
+    fake.world.lock().read_level = "session";
     orders.get("a").await.unwrap();
     let token = token_of(fake.seen("get").last().unwrap());
     assert_eq!(token.shards[&written.receipt.shard].position, written.receipt.position);
