@@ -249,7 +249,7 @@ fn converted_session(
     let requested = &keyspace.row;
     let fix = "begin a new session, or pass a token from a response of this keyspace";
     let is_predecessor = match table.map.keyspaces.get(&token.keyspace) {
-        Some(row) => row.is_dropped() && row.origin() == requested.origin() && row.id < requested.id,
+        Some(row) => row.origin() == requested.origin() && row.id < requested.id,
         // Of a keyspace that was purged, only the id tells whether it lay between two conversions.
         None => (requested.origin()..requested.id).contains(&token.keyspace),
     };
