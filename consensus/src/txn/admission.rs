@@ -9,12 +9,13 @@
 //! otherwise all would start with little time left.
 //!
 //! A transaction that waits for a lock, or for a shard that is down, uses no capacity and must not keep others out. It
-//! stops counting if a much quicker one has overtaken it, or after [`COUNTED_FOR_MAX`].
+//! stops counting if a much quicker one has overtaken it, or after [`COUNTED_FOR_MAX`]. To make overtaking possible,
+//! one transaction may always run in each *lane*, which is a hash of its shards.
 //!
 //! **Invariant.** A transaction that is admitted has at least half of its time left.
 
 use super::TxnError;
-use kvorum_api::Refused;
+use kvorum_api::{Effect, Refused, ShardId};
 use parking_lot::Mutex;
 use std::{
     cmp::Reverse,
@@ -46,6 +47,13 @@ const COUNTED_FOR_MAX: Duration = Duration::from_secs(1);
 const BLOCKED_FACTOR: u32 = 4;
 const BLOCKED_AFTER_MIN: Duration = Duration::from_millis(50);
 
+const LANES: u64 = 64;
+
+/// How long the lowest latency is remembered.
+const QUICKEST_FOR: Duration = Duration::from_secs(10);
+
+const LIMIT: &str = "running_transactions";
+
 /// Which transactions go first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Priority {
@@ -62,8 +70,12 @@ pub(super) struct Admission(Mutex<State>);
 #[derive(Default)]
 struct State {
     last_ticket: u64,
-    /// When each transaction that counts was admitted, in that order.
-    running: BTreeMap<u64, Instant>,
+    /// When each transaction that counts was admitted, in that order, and its lane.
+    running: BTreeMap<u64, (Instant, u64)>,
+    /// How many of those each lane has.
+    lanes: BTreeMap<u64, usize>,
+    /// The lowest recent latency, and when it is forgotten.
+    quickest: Option<(Duration, Instant)>,
     /// The ticket of the last one that finished, and the age at which those before it are blocked.
     overtaken: (u64, Duration),
     /// When each raise of the limit ends.
@@ -74,6 +86,7 @@ struct State {
 }
 
 struct Waiter {
+    lane: u64,
     /// From then on the queue is a standing one.
     overdue_at: Instant,
     /// Gets its ticket among the running ones.
@@ -102,12 +115,32 @@ impl State {
 
     fn uncount_blocked(&mut self, now: Instant) {
         let (overtaker, blocked_after) = self.overtaken;
-        let is_blocked = |(ticket, since): (&u64, &Instant)| {
-            *since + COUNTED_FOR_MAX <= now || *ticket < overtaker && *since + blocked_after <= now
+        let is_blocked = |(ticket, (since, _)): &(&u64, &(Instant, u64))| {
+            *since + COUNTED_FOR_MAX <= now || **ticket < overtaker && *since + blocked_after <= now
         };
-        while self.running.first_key_value().is_some_and(is_blocked) {
-            self.running.pop_first();
+        while let Some(ticket) = self.running.first_key_value().filter(is_blocked).map(|(ticket, _)| *ticket) {
+            self.uncount(ticket);
         }
+    }
+
+    fn start(&mut self, waiter: Waiter, now: Instant) {
+        let ticket = self.next_ticket();
+        if waiter.admitted.send(ticket).is_ok() {
+            self.running.insert(ticket, (now, waiter.lane));
+            *self.lanes.entry(waiter.lane).or_default() += 1;
+        }
+    }
+
+    fn uncount(&mut self, ticket: u64) {
+        if let Some((_, lane)) = self.running.remove(&ticket) {
+            self.lanes.entry(lane).and_modify(|count| *count -= 1);
+        }
+    }
+
+    /// Counts a latency, and returns the lowest recent one.
+    fn quickest(&mut self, took: Duration, now: Instant) -> Duration {
+        let known = self.quickest.filter(|(quickest, until)| *quickest < took && now < *until);
+        self.quickest.insert(known.unwrap_or((took, now + QUICKEST_FOR))).0
     }
 
     fn next_waiter(&mut self, now: Instant) -> Option<Waiter> {
@@ -126,10 +159,7 @@ impl State {
         while self.running.len() < self.limit()
             && let Some(waiter) = self.next_waiter(now)
         {
-            let ticket = self.next_ticket();
-            if waiter.admitted.send(ticket).is_ok() {
-                self.running.insert(ticket, now);
-            }
+            self.start(waiter, now);
         }
     }
 }
@@ -139,6 +169,7 @@ impl Admission {
     pub(super) async fn admit(
         self: &Arc<Self>,
         priority: Priority,
+        shards: &[ShardId],
         deadline: Instant,
     ) -> Result<Option<Slot>, TxnError> {
         if priority == Priority::Exempt {
@@ -147,8 +178,9 @@ impl Admission {
         let now = Instant::now();
         let time_limit = deadline.saturating_duration_since(now);
         let (sender, admitted) = oneshot::channel();
-        let ticket = self.enqueue(priority, Waiter { overdue_at: now + time_limit / 4, admitted: sender }, now);
-        let credit_time = CREDIT_TIME_MAX.min(time_limit / 4);
+        let lane = shards.iter().fold(0, |hash, shard| (hash * 11 + shard.0 % LANES) % LANES);
+        let ticket = self.enqueue(priority, Waiter { lane, overdue_at: now + time_limit / 4, admitted: sender }, now);
+        let credit_time = time_limit / 4;
         let mut slot =
             Slot { admission: self.clone(), ticket, admitted, admitted_at: now, credit_time, has_finished: false };
         if let Ok(ticket) = slot.admitted.try_recv() {
@@ -164,13 +196,26 @@ impl Admission {
                 return Ok(Some(slot));
             }
         }
-        let max = self.0.lock().limit() as u64;
-        Err(Refused::Overloaded { limit: "running_transactions", max }.into())
+        Err(self.refusal())
+    }
+
+    /// A node on which nothing finishes may be cut off, so its callers must try another and not wait for it.
+    fn refusal(&self) -> TxnError {
+        let max = self.0.lock().limit();
+        if max > RUNNING_MIN {
+            return Refused::Overloaded { limit: LIMIT, max: max as u64 }.into();
+        }
+        let why = format!("the node is at its limit {LIMIT} of {max}, and none has finished lately: try another node");
+        TxnError::Unavailable { why, effect: Effect::None }
     }
 
     fn enqueue(&self, priority: Priority, waiter: Waiter, now: Instant) -> u64 {
         let mut state = self.0.lock();
         let ticket = state.next_ticket();
+        if state.lanes.get(&waiter.lane).is_none_or(|count| *count == 0) {
+            state.start(waiter, now);
+            return ticket;
+        }
         let queue = if priority == Priority::New { &mut state.new } else { &mut state.continuations };
         if queue.len() >= WAITING_MAX {
             queue.pop_first();
@@ -201,12 +246,14 @@ impl Drop for Slot {
         let ticket = self.admitted.try_recv().unwrap_or(self.ticket);
         state.new.remove(&ticket);
         state.continuations.remove(&ticket);
-        state.running.remove(&ticket);
+        state.uncount(ticket);
         if self.has_finished {
             let took = now.saturating_duration_since(self.admitted_at);
             state.overtaken = (ticket, BLOCKED_AFTER_MIN.max(took * BLOCKED_FACTOR));
+            // Where even the quickest is slow, the cause is a link or a disk, and a lower limit would not help.
+            let credit_time = self.credit_time.max(state.quickest(took, now) * 3 / 2).min(CREDIT_TIME_MAX);
             if state.limit() < RUNNING_MAX {
-                state.credits.push(Reverse(now + self.credit_time));
+                state.credits.push(Reverse(now + credit_time));
             }
         }
         state.dispatch(now);
@@ -217,7 +264,6 @@ impl Drop for Slot {
 mod tests {
     use super::*;
     use futures::future::join_all;
-    use kvorum_api::Effect;
     use tokio::{
         sync::Semaphore,
         time::{sleep, sleep_until},
@@ -229,7 +275,7 @@ mod tests {
     async fn run(admission: &Arc<Admission>, priority: Priority, at_ms: u64, work: impl Future) -> Option<Duration> {
         sleep(Duration::from_millis(at_ms)).await;
         let began = Instant::now();
-        match admission.admit(priority, began + TIME_LIMIT).await {
+        match admission.admit(priority, &[], began + TIME_LIMIT).await {
             Ok(slot) => {
                 if timeout_at(began + TIME_LIMIT, work).await.is_ok()
                     && let Some(slot) = slot
@@ -269,6 +315,32 @@ mod tests {
         let work = |number: u64| sleep(Duration::from_millis(if number.is_multiple_of(10) { 5 } else { 60_000 }));
         let all = (0..5_000).map(|number| run(&admission, Priority::New, number, async move { work(number).await }));
         assert!(join_all(all).await.iter().step_by(10).all(Option::is_some));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rare_transaction_passes_a_flood_for_another_shard_whose_callers_are_sent_elsewhere() {
+        let admission = Arc::<Admission>::default();
+        let admit = |shard| {
+            let admission = admission.clone();
+            async move { admission.admit(Priority::New, &[ShardId(shard)], Instant::now() + TIME_LIMIT).await }
+        };
+        let began = Instant::now();
+        let rare = async {
+            sleep(Duration::from_millis(100)).await;
+            assert!(admit(2).await.is_ok());
+            began.elapsed()
+        };
+        let (flood, admitted_after) = tokio::join!(join_all((0..500).map(|_| admit(1))), rare);
+        assert_eq!(admitted_after, Duration::from_millis(100));
+        assert!(matches!(flood[250], Err(TxnError::Unavailable { effect: Effect::None, .. })));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_links_do_not_cap_the_rate() {
+        let admission = Arc::default();
+        let work = || async { sleep(Duration::from_millis(800)).await };
+        let latencies = join_all((0..6_000).map(|number| run(&admission, Priority::New, number * 5, work()))).await;
+        assert!(latencies[4_000..].iter().all(Option::is_some));
     }
 
     #[tokio::test(start_paused = true)]

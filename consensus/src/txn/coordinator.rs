@@ -640,7 +640,7 @@ impl Coordinator {
 
     /// Takes a reservation in every shard, in order.
     pub(super) async fn reserve(self: &Arc<Self>, parts: Parts, deadline: Instant) -> Result<Reservation, Unfinished> {
-        let slot = self.admission.admit(Priority::Continuation, deadline).await?;
+        let slot = self.admission.admit(Priority::Continuation, &parts.shards(), deadline).await?;
         let (sender, receiver) = oneshot::channel();
         let me = self.clone();
         self.spawn(async move {

@@ -298,12 +298,12 @@ impl Transactions {
         outcome
     }
 
-    /// Waits until a script may start. Most of its work comes before its commit, where a refusal would waste it.
+    /// Waits until a script on `shards` may start. A refusal at its commit would waste most of its work.
     ///
     /// # Errors
     /// More scripts were running than finish in time, for all of `wait_max`.
-    pub async fn admit_script(&self, wait_max: Duration) -> Result<Option<Slot>, TxnError> {
-        self.scripts.admit(Priority::New, Instant::now() + 2 * wait_max).await
+    pub async fn admit_script(&self, shards: &[ShardId], wait_max: Duration) -> Result<Option<Slot>, TxnError> {
+        self.scripts.admit(Priority::New, shards, Instant::now() + 2 * wait_max).await
     }
 
     /// Applies a batch whose placement keys may lie in several shards. It has at least one operation.

@@ -39,7 +39,12 @@ impl<'a> Run<'a> {
         let writes = parts.values().any(Part::writes);
         // A read of one shard is like a get: it takes no lock and no log entry.
         let priority = if writes || parts.len() > 1 { self.priority } else { Priority::Exempt };
-        let slot = self.coordinator.admission.admit(priority, self.deadline).await.map_err(|error| self.fail(error))?;
+        let slot = self
+            .coordinator
+            .admission
+            .admit(priority, &parts.shards(), self.deadline)
+            .await
+            .map_err(|error| self.fail(error))?;
         if self.request.is_none() && writes {
             self.request = Some(self.coordinator.lend_request_id());
             self.is_id_lent = true;

@@ -127,7 +127,10 @@ async fn run(client: &mut Client, batch: &Arc<Batch>) -> Result<Outcome> {
     let mut retries = Retries::new(&client.store);
     let mut slot = None;
     if commands.iter().any(|command| command.spec.is_eval()) {
-        let admission = client.store.server.frontend.node.transactions().admit_script(client.store.timeout());
+        let server = &client.store.server;
+        let routes = batch.keys().take(CONTENDED_KEYS_MAX).filter_map(|key| server.route_of(batch.db, key));
+        let shards: Vec<_> = routes.map(|route| route.row.shard).collect();
+        let admission = server.frontend.node.transactions().admit_script(&shards, client.store.timeout());
         slot = Box::pin(admission).await.map_err(kvorum_server_core::error::Error::from)?;
     }
     let result = loop {
