@@ -140,10 +140,10 @@ impl Cluster {
             node.settings = features.settings.iter().filter(|setting| setting.node == node.number).cloned().collect();
         }
         let leaders = if features.has_spread_leaders { spread_setting(&kvd, directory.path())? } else { "" };
-        let founders = if features.is_grown { 1 } else { initial_members as usize };
-        let (initial_config, join_config) = configurations(&nodes[..founders], &key, &features, leaders);
-        let seeds: Vec<SocketAddr> = nodes[..founders].iter().map(|node| node.addresses.peer).collect();
-        for node in nodes[founders..].iter_mut() {
+        let bootstrapping = if features.is_grown { 1 } else { initial_members as usize };
+        let (initial_config, join_config) = configurations(&nodes[..bootstrapping], &key, &features, leaders);
+        let seeds: Vec<SocketAddr> = nodes[..bootstrapping].iter().map(|node| node.addresses.peer).collect();
+        for node in nodes[bootstrapping..].iter_mut() {
             node.join_via(seeds.clone());
         }
         if features.is_grown {

@@ -35,7 +35,7 @@ const REPEAT_AFTER: Duration = Duration::from_secs(1);
 /// The time limit of each step: connecting, sending a claim, and confirming the map.
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// For this long after its founding, a claim without the key can stop a cluster. Such claims come within seconds.
+/// For this long after its bootstrap, a claim without the key can stop a cluster. Such claims come within seconds.
 const NEW_FOR: Duration = Duration::from_secs(60);
 
 /// How many addresses a claim offers for joining.

@@ -21,7 +21,7 @@ const ON_NETWORK: Duration = Duration::from_secs(3);
 /// On loopback the end of a process is noticed at once, and no packet is lost.
 const ON_LOOPBACK: Duration = Duration::from_millis(750);
 
-/// Three intervals of claims on loopback, which nobody notices at a start. A later claim stops the node.
+/// Three intervals of claims on loopback, which no user notices at a start. A later claim stops the node.
 const ALONE_ON_LOOPBACK: Duration = Duration::from_millis(60);
 
 /// The evidence of another cluster so far.

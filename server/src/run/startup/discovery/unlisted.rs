@@ -12,9 +12,9 @@ use tokio::{
     time::{sleep, sleep_until},
 };
 
-const KEY_WOULD_BE_GENERATED: &str = "the data directory is empty and no cluster key is given, so this node cannot tell \
-    whether it has lost its disk. To join or rejoin a cluster, start with --join HOST:PORT --cluster-key FILE. To found \
-    one, start once with --new-cluster, or set cluster.key_file to a key from `kvd --new-cluster-key FILE`";
+const KEY_WOULD_BE_GENERATED: &str = "the data directory is empty and no cluster key is given, so this node cannot \
+    tell whether it has lost its disk. To join or rejoin a cluster, start with --join HOST:PORT --cluster-key FILE. To \
+    found one, start once with --new-cluster, or set cluster.key_file to a key from `kvd --new-cluster-key FILE`";
 
 /// Listens for a cluster that has this node's address, and joins it. Otherwise the settings stay as they are.
 pub(super) async fn complete(
