@@ -39,7 +39,7 @@ pub enum Traffic {
     Puts,
     ApWrites,
     Transactions,
-    /// Acquires and releases a lock that nobody else wants.
+    /// Acquires and releases a lock that no other caller wants.
     Locks,
     Scripts,
 }
