@@ -1017,6 +1017,7 @@ pub(super) mod tests {
         let mut map = ClusterMap::default();
         crate::metadata::plan::plan_bootstrap(&config, 0).unwrap().edits.into_iter().for_each(|edit| map.apply(edit));
         let mut row = map.keyspace("k").unwrap().clone();
+        row.options.has_default_replicas = false;
         row.options.columnar = true;
         let format_4 = Row::Keyspace(row.clone()).encode();
         row.options.drop = state;

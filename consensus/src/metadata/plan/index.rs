@@ -116,6 +116,7 @@ mod tests {
         let mut map = new_map();
         run(&mut map, create("users", "a")).unwrap();
         let mut row = map.keyspace("users").unwrap().clone();
+        row.options.has_default_replicas = false;
         row.options.history.keep_ms = 1;
         let with_index = Row::Keyspace(row.clone());
         row.options.indexes.clear();
