@@ -112,8 +112,8 @@ impl KeyspaceMap {
     }
 
     /// Adopts the level of a read that named none, so that a handle sends its token once the default is `session`.
-    /// Returns `false` if the map should be fetched again. In a frame `local_quorum` reads as `quorum`, so the map of an
-    /// AP keyspace also ages.
+    /// Returns `false` if the map should be fetched again. In a frame `local_quorum` reads as `quorum`, so the map of
+    /// an AP keyspace also ages.
     pub(crate) fn check_defaults(&mut self, receipt: &Receipt) -> bool {
         if receipt.mode != self.mode {
             return true;
