@@ -6,7 +6,7 @@ use super::{PlanBuilder, keyspace_spec::invalid};
 use crate::metadata::model::{ClusterMap, NodeState, Row, ShardRow, operator::Origin};
 use kvorum_api::{AdminError, Feature, Mode, NodeId, ReplicaId, ShardId};
 
-/// Whether an operator removes the replica on `node` without waiting for writes that nobody has given up.
+/// Whether an operator removes the replica on `node` without waiting for writes that were not given up.
 pub(super) fn leaves_writes_behind(map: &ClusterMap, shard: ShardId, node: NodeId, origin: Origin) -> bool {
     let may_return = map.nodes.get(&node).is_some_and(|row| row.state != NodeState::Forgetting);
     origin == Origin::Repair && map.mode_of(shard) == Mode::Ap && may_return
