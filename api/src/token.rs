@@ -13,8 +13,8 @@
 //! | 0 | the [floor](SessionToken::floor) | 0 |
 //! | 2⁶⁴ − 1 | the shard that the token was cut for; 0 if it is whole | the session's highest shard id |
 //!
-//! An AP shard whose versions are ahead of the clocks has a second entry, under its id plus 2⁶³. Its vector has one run,
-//! from 1 to the [version floor](SessionToken::version_floor), so that merging keeps the higher one.
+//! An AP shard whose versions are ahead of the clocks has a second entry, under its id plus 2⁶³. Its vector has one
+//! run, from 1 to the [version floor](SessionToken::version_floor), so that merging keeps the higher one.
 //!
 //! **Invariant.** Merging two tokens covers what either covers. A token implies nothing about another keyspace, and a
 //! shard's position means something only in its incarnation.
