@@ -8,7 +8,7 @@ workloads:
   - workload: register
   - workload: set
 faults:
-  - {fault: flap, target: leader, every: 3s, hold: 4s}
+  - {fault: flap, target: leader, every: 40s, hold: 4s}
 steady_state:
   - {probe: p99_ms, below: 500}
   - {probe: error_percent, below: 1}

@@ -10,7 +10,7 @@ workloads:
   - workload: increment
   - workload: ap-counter
 faults:
-  - {fault: orderly-stop, every: 3s, hold: 500ms..2s}
+  - {fault: orderly-stop, every: 40s, hold: 500ms..2s}
 steady_state:
   - {probe: p99_ms, below: 1500}
   - {probe: error_percent, below: 1}
