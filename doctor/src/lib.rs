@@ -225,7 +225,8 @@ fn partitioned_nodes(sample: &ClusterSample) -> Vec<u64> {
     statuses.filter(|status| status.degraded.iter().any(is_partition)).map(|status| status.node).collect()
 }
 
-/// The node that answers at the peer address of node `id`, which does not: that machine has lost its disk, and rejoined.
+/// The node that answers at the peer address of node `id`, which does not: that machine has lost its disk, and
+/// rejoined.
 fn successor(sample: &ClusterSample, id: u64) -> Option<u64> {
     let described = |is_up: bool| {
         let nodes = sample.nodes.iter().filter(move |node| node.status.is_some() == is_up);

@@ -136,7 +136,8 @@ impl Liveness {
             let is_responsive = responded_at.is_some_and(|responded_at| responded_at.elapsed() <= SILENCE_MAX);
             (*node, seen.boot.map(|boot| boot.start), is_responsive, is_poisoned)
         });
-        // If all of several peers fall silent together, the fault is probably this node's, and is not held against them.
+        // If all of several peers fall silent together, the fault is probably this node's, and is not held against
+        // them.
         let is_heard = |peer: &PeerState| peer.hello.as_ref().is_some_and(|(_, at)| at.elapsed() <= SILENCE_MAX / 2);
         let is_isolated = seen.len() > 1 && !seen.values().any(is_heard);
         let mut changes = LivenessChanges::default();

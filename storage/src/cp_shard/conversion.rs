@@ -48,7 +48,8 @@ impl CpShard {
         })
     }
 
-    /// Up to `count_max` of the clients that have sent request ids here, in order from `from` on. May block on disk I/O.
+    /// Up to `count_max` of the clients that have sent request ids here, in order from `from` on. May block on disk
+    /// I/O.
     ///
     /// # Errors
     /// An engine error, or `Installing`.

@@ -83,8 +83,8 @@ impl MemJournal {
         &self.disk
     }
 
-    /// The term of a group's entry, if the log has that entry and has not synced it. Unlike [`Journal::when_durable`] it
-    /// requests no sync, so a check of invariants changes nothing.
+    /// The term of a group's entry, if the log has that entry and has not synced it. Unlike [`Journal::when_durable`]
+    /// it requests no sync, so a check of invariants changes nothing.
     #[must_use]
     pub fn unsynced_term(&self, group: GroupId, index: u64) -> Option<u64> {
         let state = self.shared.state.lock();

@@ -30,8 +30,8 @@ pub(super) fn with_read_level(map: &ClusterMap, spec: &KeyspaceSpec) -> Keyspace
     spec
 }
 
-/// `spec` as a change of `row`. A read level that is the default of the old write level follows a stronger one. It never
-/// follows a weaker one, because it may have been chosen.
+/// `spec` as a change of `row`. A read level that is the default of the old write level follows a stronger one. It
+/// never follows a weaker one, because it may have been chosen.
 pub(super) fn with_following_read_level(map: &ClusterMap, row: &KeyspaceRow, spec: &KeyspaceSpec) -> KeyspaceSpec {
     let has_default_level = (row.read_level, row.options.zones.reads_locally) == read_level_for(map, row.write_ack);
     let is_stronger = matches!(
@@ -77,7 +77,8 @@ impl PlanBuilder<'_> {
     }
 
     /// Replaces the defaults of feature version 6, which its rows cannot tell from a choice: one replica for good, and
-    /// reads at `session` of writes at `quorum`. Dropped keyspaces stay as they are, since no user has seen them listed.
+    /// reads at `session` of writes at `quorum`. Dropped keyspaces stay as they are, since no user has seen them
+    /// listed.
     pub(super) fn raise_older_defaults(&mut self) {
         for before in self.map.keyspaces.values().filter(|row| !row.is_dropped()) {
             let mut row = before.clone();

@@ -49,8 +49,8 @@ impl CpReplica {
         !is_clean && last() > position.map(|position| position.index)
     }
 
-    /// Wakes the hibernated group for pending work, once this replica has waited for those before it. The caller repeats
-    /// this while the work is pending. Returns whether it started the wake.
+    /// Wakes the hibernated group for pending work, once this replica has waited for those before it. The caller
+    /// repeats this while the work is pending. Returns whether it started the wake.
     pub(crate) fn wake_in_turn(&self) -> bool {
         let Some(delay) = wake_delay(self.last_known_leader(), &self.members(), self.context.me()) else {
             return false;

@@ -1,7 +1,8 @@
 //! The event `damage-table`: flips one bit among the rows of a node, for good, and starts a scrub.
 //!
 //! The node is stopped for it, so that its rows are in files and no cache hides the damage. With `disturbed-repair`, a
-//! second fault begins before the scrub, on this node or another, so that attempts to repair it fail or are interrupted.
+//! second fault begins before the scrub, on this node or another, so that attempts to repair it fail or are
+//! interrupted.
 //!
 //! **Invariant.** The node must find the damage and replace its engine, without help.
 
