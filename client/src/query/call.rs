@@ -25,6 +25,7 @@ use kvorum_api::{
     Mode, ReadLevel, live,
     proto::{self, query_client::QueryClient, snapshot_queries_client::SnapshotQueriesClient, sql_client::SqlClient},
 };
+use parking_lot::Mutex;
 use rand::Rng as _;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -130,6 +131,8 @@ pub(super) struct QueryCall<Q> {
     avoided: Option<Address>,
     /// For the whole query; `None` = as long as the server allows.
     deadline: Option<Instant>,
+    /// The last refusal by a node. It explains a timeout better than the attempt that the deadline cuts short.
+    refusal: Mutex<Option<String>>,
 }
 
 impl<Q: QueryRequest> Call for QueryCall<Q> {
@@ -175,9 +178,9 @@ impl<Q: QueryRequest> Call for QueryCall<Q> {
         let mut request = self.request.clone();
         request.prepare(&self.reading, sending);
         let sender = QuerySender { sending, deadline: self.deadline, is_local_quorum: self.reading.is_local_quorum };
-        let mut messages = request.open(&sender).await?;
-        let first = messages.next().await.map_err(|status| Failure::from_status(&status, &sending.node.address))?;
-        Ok((first, messages))
+        let mut messages = request.open(&sender).await.inspect_err(|failure| self.record(failure))?;
+        let first = messages.next().await.map_err(|status| Failure::from_status(&status, &sending.node.address));
+        Ok((first.inspect_err(|failure| self.record(failure))?, messages))
     }
 }
 
@@ -206,7 +209,13 @@ impl<Q: QueryRequest> QueryCall<Q> {
     pub(super) fn to_coordinator(reading: ReadContext, request: Q, deadline: Option<Instant>) -> Self {
         let placement: [u8; 2] = reading.inner.rng.lock().random();
         let target = Target::Placement(Bytes::copy_from_slice(&placement));
-        QueryCall { reading, request, target, preferred: None, avoided: None, deadline }
+        QueryCall { reading, request, target, preferred: None, avoided: None, deadline, refusal: Mutex::default() }
+    }
+
+    fn record(&self, failure: &Failure) {
+        if !failure.is_timeout() && failure.breaker_failure().is_none() {
+            *self.refusal.lock() = Some(failure.message.clone());
+        }
     }
 
     /// Tries nodes until one has sent its first message.
@@ -223,16 +232,24 @@ impl<Q: QueryRequest> QueryCall<Q> {
         // A little later than the other timers, whose errors are more specific.
         let outcome = timeout_at(deadline + Duration::from_millis(100), self.collect_with_restarts(started)).await;
         let message = format!("the query did not finish within {:?}: raise its timeout", self.reading.timeout);
-        match outcome {
+        let mut failure = match outcome {
+            Ok(Ok(messages)) => return Ok(messages),
             // A node that is still computing looks silent.
             Ok(Err(failure))
                 if failure.breaker_failure() == Some(BreakerFailure::TimedOut) && Instant::now() >= deadline =>
             {
-                Err(Failure { message: format!("{message} ({})", failure.message), ..failure })
+                Failure { message: format!("{message} ({})", failure.message), ..failure }
             }
-            Ok(outcome) => outcome,
-            Err(_elapsed) => Err(Failure::not_sent(DEADLINE_EXCEEDED, message, None)),
+            Ok(Err(failure)) => failure,
+            Err(_elapsed) => Failure::not_sent(DEADLINE_EXCEEDED, message, None),
+        };
+        if let Some(refusal) = self.refusal.into_inner()
+            && failure.is_timeout()
+            && !failure.message.contains(&refusal)
+        {
+            failure.message = format!("{}; an earlier attempt failed: {refusal}", failure.message);
         }
+        Err(failure)
     }
 
     async fn collect_with_restarts(&mut self, started: Instant) -> Result<(Vec<Q::Reply>, Address), Failure> {
@@ -250,6 +267,7 @@ impl<Q: QueryRequest> QueryCall<Q> {
                 }
             };
             inner.pool.record_failure(&replies.node, &failure, request);
+            self.record(&failure);
             restarts += 1;
             let has_time = |pause| started.elapsed() + pause < self.reading.timeout;
             match next_step(&failure, RetryPolicy::Always) {
@@ -351,7 +369,8 @@ impl Client {
         let reading = self.keyspace(keyspace).with_timeout(timeout).read_context();
         let target = Target::Placement(placement);
         let preferred = preferred.map(Address::from);
-        let mut call = QueryCall { reading, request, target, preferred, avoided: None, deadline: None };
+        let mut call =
+            QueryCall { reading, request, target, preferred, avoided: None, deadline: None, refusal: Mutex::default() };
         let outcome = match call.collect_with_restarts(Instant::now()).await {
             // The cached routing table was of a dropped keyspace of the same name.
             Err(failure) if failure.is_foreign_shard() => {
