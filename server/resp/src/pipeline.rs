@@ -251,7 +251,7 @@ async fn write_ap(
     let found = match heads_with_gets(store, db, &keys, level).await {
         // A full replica refuses read repair but takes deletes, and the count must not stop them.
         Err(error) if error.code == Code::TryAgain && level.is_some() => {
-            heads_with_gets(store, db, &keys, None).await?
+            heads_with_gets(store, db, &keys, Some(ReadLevel::Session)).await?
         }
         found => found?,
     };
