@@ -598,7 +598,7 @@ fn session_of_another_keyspace_is_rejected_before_writing() {
     for transport in ["stream", "unary"] {
         let put = kvctl(&fake, &[&["put", "k", "w", "--transport", transport][..], &session].concat());
         assert_eq!((put.code, fake.value("k").as_deref()), (2, Some("v")), "{}", put.err);
-        assert!(put.err.starts_with("error: session_token") && put.err.contains("(number 2)"), "{}", put.err);
+        assert!(put.err.contains("(asked "), "only a node can tell a conversion from another keyspace: {}", put.err);
     }
     assert_eq!(kvctl(&fake, &[&["get", "k"][..], &session].concat()).code, 2);
     assert_eq!(std::fs::read(&file).unwrap(), token);
