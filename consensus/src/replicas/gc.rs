@@ -105,9 +105,9 @@ impl ReplicaRegistry {
             tracing::info!(shard = %ShardId::from(*group), "erasing the leftovers of a dropped shard");
         }
         let existing = self.existing_keyspaces(map);
-        let next_keyspace = map.counters.next_keyspace;
-        let is_dropped = move |keyspace| keyspace < next_keyspace && !existing.contains(&keyspace);
-        let erased = destroy::erase_orphans(&self.context.env, of_dropped.clone(), is_dropped).await;
+        let allocated = (0..map.counters.next_keyspace.0).map(KeyspaceId);
+        let dropped = allocated.filter(|keyspace| !existing.contains(keyspace)).collect();
+        let erased = destroy::erase_orphans(&self.context.env, of_dropped.clone(), dropped).await;
         erased.map_err(|error| erase_error(first, &error))?;
         self.queue_journal_removal(&of_dropped);
         Ok(())

@@ -70,8 +70,13 @@ pub(super) fn pass_on(
         }
         for kind in kinds {
             let mut rows = view.cursor(ColumnFamily::Meta, keys::meta_range(kind, from.shard), Direction::Forward);
-            while let Some((key, value)) = rows.next()? {
-                batch.put(ColumnFamily::Meta, keys::with_shard(&key, shard), value);
+            loop {
+                match rows.next() {
+                    Ok(Some((key, value))) => batch.put(ColumnFamily::Meta, keys::with_shard(&key, shard), value),
+                    // The repair of the engine waits for this erase, and only an unsafe recovery would miss the rest.
+                    Ok(None) | Err(StorageError::Damaged(_)) => break,
+                    Err(error) => return Err(error),
+                }
             }
         }
     }

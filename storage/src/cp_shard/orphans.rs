@@ -16,7 +16,7 @@
 
 use super::{claims, kept_rows::placeholder};
 use crate::{
-    engine::{Batch, ColumnFamily, Direction, Engine, KeyRange, View},
+    engine::{Batch, ColumnFamily, Engine},
     error::StorageError,
     keys,
 };
@@ -32,22 +32,21 @@ pub struct Orphans {
 }
 
 impl Orphans {
-    /// Deletes the data of these shards and the rows of every keyspace for which `is_dropped` is true; durable with the
-    /// engine's next flush. Costs one seek per keyspace with rows.
+    /// Deletes the data of these shards and the rows of the `dropped` keyspaces; durable with the engine's next flush.
+    /// It reads no other keyspace, and unreadable rows do not stop it: their repair may be waiting for this erase.
     ///
     /// # Errors
     /// An engine error; retry.
-    pub fn erase(&self, engine: &dyn Engine, is_dropped: impl Fn(KeyspaceId) -> bool) -> Result<(), StorageError> {
+    pub fn erase(&self, engine: &dyn Engine, dropped: &[KeyspaceId]) -> Result<(), StorageError> {
         let view = engine.view();
         let mut batch = Batch::new();
         for shard in &self.shards {
             claims::delete_shard(&*view, &mut batch, *shard, None)?;
             claims::delete_ranges(&*view, &mut batch, keys::own_ranges(placeholder(*shard)))?;
         }
-        for column in [ColumnFamily::Data, ColumnFamily::History, ColumnFamily::Locks] {
-            for keyspace in keyspaces(&*view, column)?.into_iter().filter(|keyspace| is_dropped(*keyspace)) {
-                remove(&mut batch, column, keys::keyspace_range(keyspace));
-            }
+        for keyspace in dropped {
+            let columns = [ColumnFamily::Data, ColumnFamily::History, ColumnFamily::Locks];
+            claims::delete_ranges(&*view, &mut batch, columns.map(|column| (column, keys::keyspace_range(*keyspace))))?;
         }
         if !batch.is_empty() {
             engine.write(&batch)?;
@@ -56,24 +55,26 @@ impl Orphans {
     }
 }
 
-/// Keyspaces that have rows in `column`, found by seeking from one to the next.
-fn keyspaces(view: &dyn View, column: ColumnFamily) -> Result<Vec<KeyspaceId>, StorageError> {
-    let mut found = Vec::new();
-    let mut rest = KeyRange::all();
-    while let Some(key) = first_key(view, column, rest)? {
-        let keyspace = keys::keyspace_of(&key);
-        found.push(keyspace);
-        let Some(next) = keys::keyspace_range(keyspace).end else { break };
-        rest = KeyRange { start: next, end: None };
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::mem::MemDisk;
+
+    #[test]
+    fn unreadable_rows_do_not_stop_the_erase() {
+        let disk = MemDisk::new();
+        let engine = disk.open();
+        let key = |keyspace, key: &[u8]| keys::data_key(KeyspaceId(keyspace), key);
+        let mut batch = Batch::new();
+        for keyspace in 1..=3 {
+            batch.put(ColumnFamily::Data, key(keyspace, b"row"), "value");
+        }
+        engine.write(&batch).unwrap();
+        for keyspace in 1..=2 {
+            disk.damage(ColumnFamily::Data, &key(keyspace, b"a"), &key(keyspace, b"b"));
+        }
+        Orphans::default().erase(&*engine, &[KeyspaceId(2), KeyspaceId(3)]).unwrap();
+        let has_row = |keyspace| engine.get(ColumnFamily::Data, &key(keyspace, b"row")).unwrap().is_some();
+        assert_eq!([1, 2, 3].map(has_row), [true, false, false]);
     }
-    Ok(found)
-}
-
-fn first_key(view: &dyn View, column: ColumnFamily, range: KeyRange) -> Result<Option<bytes::Bytes>, StorageError> {
-    Ok(view.cursor(column, range, Direction::Forward).next()?.map(|(key, _)| key))
-}
-
-fn remove(batch: &mut Batch, column: ColumnFamily, range: KeyRange) {
-    let end = range.end.expect("the last shard and the last keyspace are reserved");
-    batch.delete_range(column, range.start, end);
 }

@@ -74,15 +74,15 @@ pub(crate) async fn erase_former_replica(
     erase(env, shard, parts).await
 }
 
-/// Erases the leftovers of unowned groups, and the rows of every keyspace for which `is_dropped` is true. Not durable
-/// until the engine is flushed.
+/// Erases the leftovers of unowned groups, and the rows of the `dropped` keyspaces. Not durable until the engine is
+/// flushed.
 ///
 /// # Errors
 /// Engine errors.
 pub(crate) async fn erase_orphans(
     env: &Env,
     groups: Vec<GroupId>,
-    is_dropped: impl Fn(KeyspaceId) -> bool + Send + 'static,
+    dropped: Vec<KeyspaceId>,
 ) -> Result<(), StorageError> {
     try_join_all(groups.iter().map(|group| disown(env, *group))).await?;
     let engine = env.engine.clone();
@@ -92,7 +92,7 @@ pub(crate) async fn erase_orphans(
             ReplicaStore::own_stages(*group, &stages).map(|counter| ReplicaStore::stage_id(*group, counter))
         });
         let stages = own.collect();
-        Orphans { shards: groups.into_iter().map(ShardId::from).collect(), stages }.erase(&*engine, is_dropped)
+        Orphans { shards: groups.into_iter().map(ShardId::from).collect(), stages }.erase(&*engine, &dropped)
     });
     erased.await
 }

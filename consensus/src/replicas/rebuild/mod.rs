@@ -165,7 +165,7 @@ pub(crate) fn ranges_in_use(registry: &ReplicaRegistry, map: &ClusterMap) -> Opt
         }
         by_shard.insert(replica.shard_id(), own_ranges(&replica));
     }
-    // The erase of a dropped keyspace searches the rows, so it may be waiting for the salvage.
+    // The erase of a dropped shard reads its state, so it may be waiting for the salvage.
     for shard in registry.orphans(map).into_iter().map(ShardId::from) {
         if shard != METADATA_SHARD && !map.shards.contains_key(&shard) && !map.was_split(shard) {
             by_shard.entry(shard).or_default();

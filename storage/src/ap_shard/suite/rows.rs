@@ -252,7 +252,7 @@ fn leftover_shard_is_identified_and_erased(fixture: &mut dyn Fixture) {
     fill(&engine, &SHARD);
     assert_eq!(ApShardSpec::stored(&*engine, SHARD.shard).unwrap(), Some(SHARD.clone()));
     let orphans = Orphans { shards: vec![SHARD.shard, ShardId(4)], stages: Vec::new() };
-    orphans.erase(&*engine, |keyspace| keyspace == SHARD.keyspace).unwrap();
+    orphans.erase(&*engine, &[SHARD.keyspace]).unwrap();
     assert_eq!(ApShardSpec::stored(&*engine, SHARD.shard).unwrap(), None);
     assert_eq!(count(&*engine), 6, "two neighbours live in other keyspaces");
 }

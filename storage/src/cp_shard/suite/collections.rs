@@ -427,7 +427,7 @@ fn pages_go_with_their_shard_or_keyspace(fixture: &mut dyn Fixture) {
         put_ok(&mut replica, paged("k", 5, &[1], &[2]));
         put_ok(&mut replica, paged("k", 6, &[], &[3]));
         if is_orphan {
-            Orphans { shards: vec![SPEC.shard], stages: Vec::new() }.erase(&*replica.engine, |_| true).unwrap();
+            Orphans { shards: vec![SPEC.shard], stages: Vec::new() }.erase(&*replica.engine, &[SPEC.keyspace]).unwrap();
         } else {
             replica.shard.remove(None, &[]).unwrap();
         }

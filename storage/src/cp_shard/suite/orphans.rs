@@ -33,9 +33,7 @@ const LIVE: [ShardSpec; 3] = [
     ShardSpec { shard: ShardId(10), keyspace: KeyspaceId(u32::MAX - 1) },
 ];
 
-fn is_dropped(keyspace: KeyspaceId) -> bool {
-    keyspace == SPEC.keyspace
-}
+const DROPPED: &[KeyspaceId] = &[SPEC.keyspace];
 
 fn orphans() -> Orphans {
     Orphans { shards: vec![SPEC.shard, TWIN.shard], stages: vec![7, 9] }
@@ -86,10 +84,10 @@ fn orphans_are_erased_and_live_shards_stay(fixture: &mut dyn Fixture) {
     let contents: Vec<_> = live.iter().map(|shard| contents_of(shard)).collect();
     create_orphans(&replica);
     assert_eq!(replica.engine.stages().unwrap(), [7, 9]);
-    orphans().erase(&*replica.engine, is_dropped).unwrap();
+    orphans().erase(&*replica.engine, DROPPED).unwrap();
     assert_eq!(everything(&replica), before, "every column, every kind");
     assert_eq!(replica.engine.stages().unwrap(), Vec::<u64>::new());
-    orphans().erase(&*replica.engine, is_dropped).unwrap();
+    orphans().erase(&*replica.engine, DROPPED).unwrap();
     replica.engine.flush().unwrap();
     replica.lose_power();
     assert_eq!(everything(&replica), before, "durable");
@@ -105,9 +103,9 @@ fn erasing_orphans_is_finished_after_any_crash(fixture: &mut dyn Fixture) {
     for steps in 0.. {
         create_orphans(&replica);
         replica.engine.flush().unwrap();
-        let is_done = orphans().erase(&*FaultyEngine::new(replica.engine.clone(), steps), is_dropped).is_ok();
+        let is_done = orphans().erase(&*FaultyEngine::new(replica.engine.clone(), steps), DROPPED).is_ok();
         replica.lose_power();
-        orphans().erase(&*replica.engine, is_dropped).unwrap();
+        orphans().erase(&*replica.engine, DROPPED).unwrap();
         replica.engine.flush().unwrap();
         replica.lose_power();
         assert_eq!(everything(&replica), before, "after {steps} steps");
@@ -120,8 +118,8 @@ fn erasing_orphans_is_finished_after_any_crash(fixture: &mut dyn Fixture) {
     // An attempt that stops after its write: the retry finds nothing, and one flush covers both.
     create_orphans(&replica);
     replica.engine.flush().unwrap();
-    orphans().erase(&*FaultyEngine::new(replica.engine.clone(), 1), is_dropped).unwrap_err();
-    orphans().erase(&*replica.engine, is_dropped).unwrap();
+    orphans().erase(&*FaultyEngine::new(replica.engine.clone(), 1), DROPPED).unwrap_err();
+    orphans().erase(&*replica.engine, DROPPED).unwrap();
     replica.engine.flush().unwrap();
     replica.lose_power();
     assert_eq!(everything(&replica), before, "flushed");
@@ -136,7 +134,7 @@ fn orphan_in_a_live_keyspace_erases_no_rows(fixture: &mut dyn Fixture) {
     let shard = CpShard::open(replica.engine.clone(), orphan).unwrap();
     let settings = Settings { range: low(), ..settings() };
     apply_next(&shard, replica.time_ms, vec![Command::Configure(settings)]);
-    Orphans { shards: vec![SPEC.shard], stages: Vec::new() }.erase(&*replica.engine, |_| false).unwrap();
+    Orphans { shards: vec![SPEC.shard], stages: Vec::new() }.erase(&*replica.engine, &[]).unwrap();
     assert_eq!(everything(&replica), before);
     replica.engine.flush().unwrap();
     replica.lose_power();
@@ -145,10 +143,10 @@ fn orphan_in_a_live_keyspace_erases_no_rows(fixture: &mut dyn Fixture) {
 
 fn nothing_is_erased_without_orphans(fixture: &mut dyn Fixture) {
     let replica = TestReplica::empty(fixture);
-    orphans().erase(&*replica.engine, |_| true).unwrap();
+    orphans().erase(&*replica.engine, DROPPED).unwrap();
     create_live_shards(&replica);
     let before = everything(&replica);
-    Orphans::default().erase(&*replica.engine, is_dropped).unwrap();
-    orphans().erase(&*replica.engine, is_dropped).unwrap();
+    Orphans::default().erase(&*replica.engine, DROPPED).unwrap();
+    orphans().erase(&*replica.engine, DROPPED).unwrap();
     assert_eq!(everything(&replica), before);
 }

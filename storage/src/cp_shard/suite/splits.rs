@@ -515,7 +515,7 @@ fn sealed_parent_never_touches_the_rows(fixture: &mut dyn Fixture) {
     replica.shard.remove(Some(&outdated), &[1, 2]).unwrap();
     assert_eq!([contents_of(&low), contents_of(&high)], contents);
 
-    let erase = |shard| Orphans { shards: vec![ShardId(shard)], stages: Vec::new() }.erase(&*replica.engine, |_| false);
+    let erase = |shard| Orphans { shards: vec![ShardId(shard)], stages: Vec::new() }.erase(&*replica.engine, &[]);
     erase(HIGH).unwrap();
     assert_eq!(claims::claims(&*replica.engine).unwrap(), [claim_of(&low)]);
     assert_eq!(rows_in(&replica, ColumnFamily::Data), 1);
