@@ -31,6 +31,8 @@ const CALLERS_MAX: usize = PROGRAMS * 1_024;
 const REDIS_CONNECTIONS_MAX: usize = 3_072;
 const KEYS: u32 = 20_000;
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// A request that takes longer has waited in a backlog.
+pub const PROMPT: Duration = Duration::from_secs(1);
 const SCRIPT: &str = "redis.call('DECR', KEYS[1]) return redis.call('INCR', KEYS[2])";
 
 /// The kind of the requests. Transactions and scripts move a unit between two keys.
@@ -57,6 +59,8 @@ pub enum Pace {
 #[derive(Debug, Default)]
 pub struct Tally {
     pub succeeded: u64,
+    /// Those of them that took at most [`PROMPT`].
+    pub prompt: u64,
     /// They failed without effect.
     pub refused: u64,
     pub unknown: u64,
@@ -65,9 +69,12 @@ pub struct Tally {
 }
 
 impl Tally {
-    fn count(&mut self, result: Result<(), CallError>) {
+    fn count(&mut self, result: Result<Duration, CallError>) {
         match result {
-            Ok(()) => self.succeeded += 1,
+            Ok(latency) => {
+                self.succeeded += 1;
+                self.prompt += u64::from(latency <= PROMPT);
+            }
             Err(CallError { effect: Effect::None, reason }) => {
                 self.refused += 1;
                 if self.unknown == 0 {
@@ -160,7 +167,7 @@ async fn generate(programs: Arc<Programs>, paces: watch::Receiver<Pace>, tally: 
         for _ in 0..arrivals.min(callers_max - requests.len()) {
             let programs = programs.clone();
             let number = rng.random();
-            requests.spawn(async move { Box::pin(programs.send(number)).await });
+            requests.spawn(async move { Box::pin(programs.send(number)).await.map(|()| now.elapsed()) });
         }
     }
     Ok(())

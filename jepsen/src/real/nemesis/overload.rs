@@ -2,7 +2,7 @@
 //! all nodes. Both first measure the best rate, and do all their work in `start`.
 //!
 //! **Invariant.** Overload leaves half of the best rate and no unknown outcome. Ten seconds after either fault, a
-//! moderate load is served again.
+//! moderate load is served again, and waits in no backlog.
 
 use super::{Cluster, Nemesis, Observation, Outcome, count, details};
 use crate::{
@@ -11,7 +11,7 @@ use crate::{
         administrator::Administrator,
         cluster::{SPREAD, SPREAD_SHARDS},
     },
-    workload::open_loop::{LOADED_AP, LOADED_CP, OpenLoop, Pace, Tally, Traffic},
+    workload::open_loop::{LOADED_AP, LOADED_CP, OpenLoop, PROMPT, Pace, Tally, Traffic},
 };
 use anyhow::Result;
 use futures::future::BoxFuture;
@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 /// The best rate is that of one of these closed loops.
-const CALLERS: [usize; 2] = [64, 512];
+const CALLERS: [usize; 3] = [64, 512, 2_048];
 
 /// Loads, as multiples of the best rate.
 const MODERATE: f64 = 0.4;
@@ -99,20 +99,21 @@ impl Overload {
             load.set_pace(Pace::Open(offered));
             sleep(SAMPLE).await;
             stall(cluster).await?;
+            sleep(RECOVERY).await;
         } else {
             seen.extend(self.overload(cluster, &mut load, best).await?);
-            load.set_pace(Pace::Open(offered));
         }
-        sleep(RECOVERY).await;
         let tally = load.measure(SAMPLE).await?;
-        let after = per_second(&tally, SAMPLE);
+        let after = tally.prompt as f64 / SAMPLE.as_secs_f64();
         if after < offered * NORMAL_SHARE {
-            self.fail(cluster, &format!("{RECOVERY:?} later only {after:.0} of {offered:.0} a second succeed"), &tally);
+            let what = format!("{RECOVERY:?} later only {after:.0} of {offered:.0} a second succeed within {PROMPT:?}");
+            self.fail(cluster, &what, &tally);
         }
         seen.push(("afterwards_per_s", rounded(after)));
         Ok(Outcome::Installed(details(&[], seen)))
     }
 
+    /// Ends after the time for recovery, in which the last requests of the overload get their outcomes.
     async fn overload(
         &self,
         cluster: &mut Cluster,
@@ -126,12 +127,13 @@ impl Overload {
         if rate < best / 2.0 {
             self.fail(cluster, &format!("the rate fell from {best:.0} to {rate:.0} a second"), &second);
         }
-        let unknown = first.unknown + second.unknown;
-        if unknown > 0 {
-            let tally = if second.unknown > 0 { &second } else { &first };
+        load.set_pace(Pace::Open(best * MODERATE));
+        let tallies = [first, second, load.measure(RECOVERY).await?];
+        let unknown: u64 = tallies.iter().map(|tally| tally.unknown).sum();
+        if let Some(tally) = tallies.iter().find(|tally| tally.unknown > 0) {
             self.fail(cluster, &format!("{unknown} requests ended with an unknown outcome"), tally);
         }
-        let refused = count(first.refused + second.refused);
+        let refused = count(tallies.iter().map(|tally| tally.refused).sum::<u64>());
         Ok([("overloaded_per_s", rounded(rate)), ("refused", refused), ("unknown", count(unknown))])
     }
 }
