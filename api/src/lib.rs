@@ -66,6 +66,10 @@ pub use version_vector::{Dot, Vector, VersionVector};
 pub use watch::{KeyFilter, WatchPosition};
 pub use write_order::WriteOrder;
 
+/// The gRPC metadata that marks the repeat of a transaction whose outcome is unknown. An overloaded node runs it before
+/// new ones.
+pub const IN_DOUBT_HEADER: &str = "kv-in-doubt";
+
 /// The released protocol, whose types gain no fields. Used only by the server's gRPC layer and the client.
 #[allow(missing_docs, clippy::all, clippy::pedantic, reason = "generated code")]
 #[allow(rustdoc::broken_intra_doc_links, reason = "the released comments are not written in Markdown")]

@@ -35,7 +35,7 @@ use crate::{
     routing::{selector::Route, shard_map::Target},
     snapshot::scope::ReadMoment,
     transport::{channel::Channel, connection::REPLY_BYTES_MAX},
-    txn::rpc::Stalls,
+    txn::rpc::{Stalls, mark_in_doubt},
 };
 use bytes::Bytes;
 use kvorum_api::{
@@ -401,6 +401,9 @@ impl Call for WriteCall {
         };
         let mut request = with_timeout(request, attempt.budget);
         crate::trace::add_to(request.metadata_mut(), &inner.options);
+        if attempt.is_in_doubt {
+            mark_in_doubt(request.metadata_mut());
+        }
         let reply = service(attempt).write_collections(request).await;
         Ok(reply.map_err(|status| self.stalls.failure(inner, &status, &attempt.node.address))?.into_inner())
     }

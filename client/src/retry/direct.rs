@@ -93,6 +93,7 @@ impl<'a> DirectSender<'a> {
             deadline: now + time_limit,
             node,
             may_forward: false,
+            is_in_doubt: false,
         };
         let framed = FramedCall::send(call, &attempt, stream, now).ok()?;
         call.on_send(&attempt.node.address);

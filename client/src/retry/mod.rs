@@ -73,6 +73,8 @@ pub(crate) struct Attempt {
     deadline: Instant,
     /// Whether the node may forward it.
     pub(crate) may_forward: bool,
+    /// An earlier attempt of the call may have been applied.
+    pub(crate) is_in_doubt: bool,
 }
 
 impl Attempt {
@@ -518,6 +520,7 @@ async fn try_node<C: Call>(
         deadline,
         node,
         may_forward,
+        is_in_doubt: state.indeterminate.is_some(),
     };
     let reply = match stream {
         Some(stream) => FramedCall::send(call, &attempt, stream, now)?.response(inner, call, &attempt).await,

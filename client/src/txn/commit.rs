@@ -179,6 +179,9 @@ impl CommitCall {
         let Some(at) = &self.transaction.at else {
             let mut request = with_timeout(request, attempt.budget);
             crate::trace::add_to(request.metadata_mut(), &inner.options);
+            if attempt.is_in_doubt || self.is_repeat {
+                rpc::mark_in_doubt(request.metadata_mut());
+            }
             let reply = rpc::txn(attempt.node.channel()).transact(request).await;
             return Ok((reply.map_err(to_failure)?.into_inner(), None));
         };

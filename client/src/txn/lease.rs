@@ -96,7 +96,7 @@ fn lease_from(lease: proto::Lease) -> Result<Lease, Failure> {
 }
 
 /// A lease, and when the request that granted or renewed it was sent.
-struct Renewal {
+pub(super) struct Renewal {
     lease: Lease,
     sent: Instant,
 }
@@ -167,7 +167,7 @@ impl Keyspace<Cp> {
         Ok(leases.collect::<Result<_, _>>().map_err(Failure::without_effect)?)
     }
 
-    async fn grant(&self, ttl: Duration) -> Result<Renewal, Failure> {
+    pub(super) async fn grant(&self, ttl: Duration) -> Result<Renewal, Failure> {
         let ttl_ms = ttl.as_millis().try_into().unwrap_or(u64::MAX);
         let request = proto::GrantLeaseRequest { keyspace: self.name().to_owned(), ttl_ms };
         let send = async |channel, budget| {
@@ -218,7 +218,7 @@ pub struct LeaseKeeper {
 }
 
 impl LeaseKeeper {
-    fn start(keyspace: Keyspace<Cp>, first: Renewal) -> Self {
+    pub(super) fn start(keyspace: Keyspace<Cp>, first: Renewal) -> Self {
         let lease = first.lease.clone();
         let (sender, valid_until) = watch::channel(valid_until(&lease, first.sent));
         let mut tasks = JoinSet::new();

@@ -150,7 +150,9 @@ impl Acquisition<'_> {
             return Err(TxnError::LockBusy);
         }
         loop {
-            let keeper = queue.keyspace.grant_kept_lease(*ttl).await?;
+            // A lease that was granted unnoticed holds nothing, and expires.
+            let granted = queue.keyspace.grant(*ttl).await.map_err(Failure::without_effect)?;
+            let keeper = LeaseKeeper::start(queue.keyspace.clone(), granted);
             let lease = slot.insert(OwnedLease { keeper, is_revoked: false });
             let held = tokio::select! {
                 biased;

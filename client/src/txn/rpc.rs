@@ -9,7 +9,7 @@ use crate::{
     transport::{channel::Channel, connection::REPLY_BYTES_MAX},
 };
 use kvorum_api::{
-    ReadLevel, Retry,
+    IN_DOUBT_HEADER, ReadLevel, Retry,
     proto::{leases_client::LeasesClient, txn_client::TxnClient},
 };
 use std::{
@@ -20,6 +20,7 @@ use std::{
     },
     time::Duration,
 };
+use tonic::metadata::{MetadataMap, MetadataValue};
 
 pub(super) fn txn(channel: Channel) -> TxnClient<Channel> {
     TxnClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX)
@@ -27,6 +28,11 @@ pub(super) fn txn(channel: Channel) -> TxnClient<Channel> {
 
 pub(super) fn leases(channel: Channel) -> LeasesClient<Channel> {
     LeasesClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX)
+}
+
+/// Asks the coordinator to run a repeat before new transactions. A refusal would leave its outcome unknown.
+pub(crate) fn mark_in_doubt(metadata: &mut MetadataMap) {
+    metadata.insert(IN_DOUBT_HEADER, MetadataValue::from_static("1"));
 }
 
 /// Counts the attempts of one call whose coordinator ran out of time, waiting for locks or for a shard.

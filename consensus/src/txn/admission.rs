@@ -2,8 +2,8 @@
 //! have any effect.
 //!
 //! By Little's law, a transaction takes about `T` if as many run at once as have finished in the last `T`. So each one
-//! that finishes raises the limit by one, for a quarter of its time limit. After a stall the limit is at its minimum,
-//! and doubles with each round trip.
+//! that finishes raises the limit by one, for a quarter of its time limit or [`TARGET_LATENCY_MAX`]. After a stall the
+//! limit is at its minimum, and doubles with each round trip.
 //!
 //! The others wait in a queue, oldest first. Once the oldest has waited long, the newest goes first (adaptive LIFO):
 //! otherwise all would start with little time left.
@@ -37,8 +37,12 @@ const RUNNING_MAX: usize = 1_024;
 /// Each holds a share of `requests_in_flight_max`, which other requests need too.
 const WAITING_MAX: usize = 4_096;
 
-/// The longest that a finished transaction raises the limit, whatever its time limit.
-const CREDIT_TIME_MAX: Duration = Duration::from_secs(1);
+/// The latency that the limit aims at, however long the time limit.
+const TARGET_LATENCY_MAX: Duration = Duration::from_millis(500);
+
+/// The longest that a finished transaction raises the limit, on slow links. It must be below [`COUNTED_FOR_MAX`], or
+/// slow transactions would stop counting as fast as new ones arrive, and the backlog would grow without bound.
+const CREDIT_TIME_MAX: Duration = Duration::from_millis(750);
 
 /// The longest that a running transaction counts.
 const COUNTED_FOR_MAX: Duration = Duration::from_secs(1);
@@ -58,9 +62,11 @@ const LIMIT: &str = "running_transactions";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Priority {
     New,
-    /// A later step of work that was admitted, such as taking a lock under a new lease. A refusal wastes the others.
+    /// A later step of work that was admitted, such as taking a lock under a new lease, or the repeat of a transaction
+    /// whose outcome is unknown. A refusal would waste the earlier steps, or leave the doubt.
     Continuation,
-    /// It is not limited, because it frees what others wait for or keeps a lease alive.
+    /// It never waits, because it frees what others wait for or keeps a lease alive. It counts all the same, so that
+    /// no more leases are granted than can be served.
     Exempt,
 }
 
@@ -78,6 +84,7 @@ struct State {
     quickest: Option<(Duration, Instant)>,
     /// The ticket of the last one that finished, and the age at which those before it are blocked.
     overtaken: (u64, Duration),
+    last_finished: Option<Instant>,
     /// When each raise of the limit ends.
     credits: BinaryHeap<Reverse<Instant>>,
     /// In the order of arrival.
@@ -99,6 +106,7 @@ pub struct Slot {
     ticket: u64,
     admitted: oneshot::Receiver<u64>,
     admitted_at: Instant,
+    priority: Priority,
     credit_time: Duration,
     has_finished: bool,
 }
@@ -165,27 +173,31 @@ impl State {
 }
 
 impl Admission {
-    /// Waits until a transaction may run. One that is exempt gets no slot.
+    /// Waits until a transaction may run.
     pub(super) async fn admit(
         self: &Arc<Self>,
         priority: Priority,
         shards: &[ShardId],
         deadline: Instant,
-    ) -> Result<Option<Slot>, TxnError> {
-        if priority == Priority::Exempt {
-            return Ok(None);
-        }
+    ) -> Result<Slot, TxnError> {
         let now = Instant::now();
         let time_limit = deadline.saturating_duration_since(now);
         let (sender, admitted) = oneshot::channel();
         let lane = shards.iter().fold(0, |hash, shard| (hash * 11 + shard.0 % LANES) % LANES);
         let ticket = self.enqueue(priority, Waiter { lane, overdue_at: now + time_limit / 4, admitted: sender }, now);
-        let credit_time = time_limit / 4;
-        let mut slot =
-            Slot { admission: self.clone(), ticket, admitted, admitted_at: now, credit_time, has_finished: false };
+        let credit_time = TARGET_LATENCY_MAX.min(time_limit / 4);
+        let mut slot = Slot {
+            admission: self.clone(),
+            ticket,
+            admitted,
+            admitted_at: now,
+            priority,
+            credit_time,
+            has_finished: false,
+        };
         if let Ok(ticket) = slot.admitted.try_recv() {
             slot.ticket = ticket;
-            return Ok(Some(slot));
+            return Ok(slot);
         }
         let refuse_at = now + time_limit / 2;
         if let Ok(Ok(ticket)) = timeout_at(refuse_at, &mut slot.admitted).await {
@@ -193,10 +205,15 @@ impl Admission {
             slot.admitted_at = Instant::now();
             // After a pause of the process, the slot can come before the timer.
             if slot.admitted_at <= refuse_at {
-                return Ok(Some(slot));
+                return Ok(slot);
             }
         }
         Err(self.refusal())
+    }
+
+    /// Whether a transaction has finished after `since`. A delay is then a backlog, and not an outage of this node.
+    pub(super) fn has_finished_since(&self, since: Instant) -> bool {
+        self.0.lock().last_finished.is_some_and(|finished| finished > since)
     }
 
     /// A node on which nothing finishes may be cut off, so its callers must try another and not wait for it.
@@ -212,7 +229,7 @@ impl Admission {
     fn enqueue(&self, priority: Priority, waiter: Waiter, now: Instant) -> u64 {
         let mut state = self.0.lock();
         let ticket = state.next_ticket();
-        if state.lanes.get(&waiter.lane).is_none_or(|count| *count == 0) {
+        if priority == Priority::Exempt || state.lanes.get(&waiter.lane).is_none_or(|count| *count == 0) {
             state.start(waiter, now);
             return ticket;
         }
@@ -249,7 +266,11 @@ impl Drop for Slot {
         state.uncount(ticket);
         if self.has_finished {
             let took = now.saturating_duration_since(self.admitted_at);
-            state.overtaken = (ticket, BLOCKED_AFTER_MIN.max(took * BLOCKED_FACTOR));
+            state.last_finished = Some(now);
+            // A keep-alive is much quicker than other transactions even when none is blocked.
+            if self.priority != Priority::Exempt {
+                state.overtaken = (ticket, BLOCKED_AFTER_MIN.max(took * BLOCKED_FACTOR));
+            }
             // Where even the quickest is slow, the cause is a link or a disk, and a lower limit would not help.
             let credit_time = self.credit_time.max(state.quickest(took, now) * 3 / 2).min(CREDIT_TIME_MAX);
             if state.limit() < RUNNING_MAX {
@@ -277,9 +298,7 @@ mod tests {
         let began = Instant::now();
         match admission.admit(priority, &[], began + TIME_LIMIT).await {
             Ok(slot) => {
-                if timeout_at(began + TIME_LIMIT, work).await.is_ok()
-                    && let Some(slot) = slot
-                {
+                if timeout_at(began + TIME_LIMIT, work).await.is_ok() {
                     slot.finish();
                 }
                 Some(began.elapsed())
@@ -306,6 +325,28 @@ mod tests {
         assert!(latencies[..7_500].iter().flatten().count() >= 2_400);
         assert!(latencies.iter().rev().take(100).all(|latency| *latency == Some(Duration::from_millis(4))));
         assert!(admission.0.lock().running.is_empty());
+    }
+
+    /// The server finishes 250 steps a second, and each admitted caller needs four: three times what it can serve.
+    #[tokio::test(start_paused = true)]
+    async fn long_time_limits_and_exempt_steps_build_no_backlog() {
+        let admission = Arc::<Admission>::default();
+        let server = Semaphore::new(1);
+        let caller = async |number: u64| {
+            sleep(Duration::from_micros(number * 5_333)).await;
+            for priority in [Priority::New, Priority::Exempt, Priority::Exempt, Priority::Exempt] {
+                let slot = admission.admit(priority, &[], Instant::now() + 5 * TIME_LIMIT).await.ok()?;
+                let _turn = server.acquire().await;
+                sleep(Duration::from_millis(4)).await;
+                slot.finish();
+            }
+            Some(())
+        };
+        let began = Instant::now();
+        let served = join_all((0..3_750).map(caller)).await.into_iter().flatten().count();
+        assert!(served >= 1_200, "{served}");
+        // The callers arrive for 20 s, and the last may wait for 5 s.
+        assert!(began.elapsed() < Duration::from_secs(28), "{:?}", began.elapsed());
     }
 
     /// Nine of ten go to a shard that is down.
@@ -361,8 +402,8 @@ mod tests {
             join_all((0..RUNNING_MIN).map(|_| run(&admission, Priority::New, 0, stall()))),
             join_all((0..500).map(|_| run(&admission, Priority::New, 1, slow()))),
             run(&admission, Priority::Continuation, 100, async {}),
-            run(&admission, Priority::Exempt, 100, async {}),
+            run(&admission, Priority::Exempt, 100, slow()),
         );
-        assert_eq!((continuation, exempt), (Some(Duration::from_millis(300)), Some(Duration::ZERO)));
+        assert_eq!((continuation, exempt), (Some(Duration::from_millis(300)), Some(Duration::from_millis(400))));
     }
 }

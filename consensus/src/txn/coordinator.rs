@@ -157,6 +157,8 @@ struct Attempt<'a> {
     pinned: &'a PinnedOperations,
     request: Option<RequestId>,
     deadline: Instant,
+    /// How long after the deadline it may wait for the outcome of its commit.
+    overtime: Option<Duration>,
     wait: Wait,
     /// The shards that may hold its locks.
     locked: Vec<ShardId>,
@@ -224,14 +226,17 @@ impl Coordinator {
         request: Option<RequestId>,
         slot: Option<Slot>,
         deadline: Instant,
+        overtime: Option<Duration>,
     ) -> Result<Outcome, Unfinished> {
         if parts.len() == 1 {
-            return run_in(slot, Box::pin(self.retry(&parts, request, deadline))).await;
+            return run_in(slot, Box::pin(self.retry(&parts, request, deadline, overtime))).await;
         }
         // A task of its own, so that a caller that goes away leaves no locks behind.
         let (sender, receiver) = oneshot::channel();
         let me = self.clone();
-        self.spawn(async move { drop(sender.send(run_in(slot, Box::pin(me.retry(&parts, request, deadline))).await)) });
+        self.spawn(async move {
+            drop(sender.send(run_in(slot, Box::pin(me.retry(&parts, request, deadline, overtime))).await))
+        });
         receiver.await.map_err(|_| stopping(Effect::Unknown))?
     }
 
@@ -240,6 +245,7 @@ impl Coordinator {
         parts: &Parts,
         request: Option<RequestId>,
         deadline: Instant,
+        overtime: Option<Duration>,
     ) -> Result<Outcome, Unfinished> {
         let (primary, participants) = parts.roles();
         let pinned = if parts.len() > 1 && request.is_some() {
@@ -260,6 +266,7 @@ impl Coordinator {
                 pinned: &pinned,
                 request,
                 deadline,
+                overtime,
                 wait,
                 locked: Vec::new(),
                 positions: BTreeMap::new(),
@@ -473,7 +480,7 @@ impl Coordinator {
         after: Stamp,
         others: Verdict,
     ) -> Result<FinalOutcome, Interruption> {
-        let Attempt { id, parts, primary, request, deadline, wait, .. } = *attempt;
+        let Attempt { id, parts, primary, request, .. } = *attempt;
         let mut participants = attempt.locked.clone();
         participants.retain(|shard| request.is_some() && learns_stamp(&parts[shard]));
         let mut stored = if request.is_some() { without_large_values(&others) } else { Ok(Vec::new()) };
@@ -485,10 +492,7 @@ impl Coordinator {
             parts[&primary].clone()
         };
         let commit = Commit { id, request, part, participants, after, others: stored };
-        let Delivery { result, has_unknown_try } =
-            self.propose(primary, TxnCommand::Commit(commit), wait, deadline).await;
-        attempt.is_in_doubt = has_unknown_try;
-        let (mut finished, position) = match result {
+        let (mut finished, position) = match self.propose_commit(attempt, commit).await {
             Ok(Answer::Outcome(TxnOutcome::Finished(finished), position)) => (finished, position),
             Ok(Answer::StoredBatch(outcome, position)) => {
                 attempt.stored_batch =
@@ -516,6 +520,22 @@ impl Coordinator {
             }
         }
         Ok(finished)
+    }
+
+    /// Sends the commit to the primary, and again during the attempt's overtime if a backlog leaves it in doubt.
+    async fn propose_commit(&self, attempt: &mut Attempt<'_>, commit: Commit) -> Result<Answer, ShardError> {
+        let call = Call::Propose(Arc::new(TxnCommand::Commit(commit)), attempt.wait);
+        let sent_at = Instant::now();
+        loop {
+            let Delivery { result, has_unknown_try } = self.router.call(attempt.primary, &call, attempt.deadline).await;
+            attempt.is_in_doubt |= has_unknown_try;
+            let is_unanswered = has_unknown_try && result.as_ref().is_err_and(|error| !error.is_final());
+            let may_repeat = is_unanswered && attempt.request.is_some() && self.admission.has_finished_since(sent_at);
+            match attempt.overtime.take() {
+                Some(overtime) if may_repeat => attempt.deadline += overtime,
+                Some(_) | None => return result,
+            }
+        }
     }
 
     /// Tells the participants the outcome.
@@ -644,7 +664,7 @@ impl Coordinator {
         let (sender, receiver) = oneshot::channel();
         let me = self.clone();
         self.spawn(async move {
-            let result = run_in(slot, me.take_reservation(&parts, deadline)).await;
+            let result = run_in(Some(slot), me.take_reservation(&parts, deadline)).await;
             // The caller has gone, so it will never release the reservation.
             if let Err(Ok(Reservation { id, shards })) = sender.send(result) {
                 me.spawn_broadcast(shards, TxnCommand::Release { id });

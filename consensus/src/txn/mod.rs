@@ -122,6 +122,10 @@ pub struct Request {
     pub actions: Vec<(KeyspaceId, Action)>,
     /// Lets an unconditional delete that asks for the previous entry return only its version.
     pub omits_deleted_values: bool,
+    /// An earlier attempt with this id has an unknown outcome.
+    pub is_in_doubt: bool,
+    /// Its caller has no deadline, and would rather wait for the time limit again than get an unknown outcome.
+    pub may_run_over: bool,
 }
 
 impl Request {
@@ -130,9 +134,16 @@ impl Request {
         if self.reservation.is_some() {
             return Priority::Exempt;
         }
-        // A note belongs to a forwarded batch, and may end the doubt about it.
+        // A note belongs to a forwarded batch. One that comes alone ends the doubt about that batch.
+        if matches!(self.actions[..], [(_, Action::Note(_))]) {
+            return Priority::Exempt;
+        }
         let continues = |action: &Action| matches!(action, Action::Write(_, Some(_)) | Action::Note(_));
-        if self.actions.iter().any(|(_, action)| continues(action)) { Priority::Continuation } else { Priority::New }
+        if self.is_in_doubt || self.actions.iter().any(|(_, action)| continues(action)) {
+            Priority::Continuation
+        } else {
+            Priority::New
+        }
     }
 
     fn plan<'a>(&self, map: &'a ClusterMap) -> Result<Plan<'a>, TxnError> {
@@ -267,6 +278,9 @@ impl Transactions {
     pub async fn transact(&self, request: Request, time_limit: Duration) -> Result<Reply, TxnError> {
         let deadline = Instant::now() + time_limit;
         let mut run = Run::new(&self.coordinator, request.id, request.priority(), deadline);
+        if request.may_run_over {
+            run.overtime = Some(time_limit);
+        }
         let outcome = async {
             loop {
                 let map = self.router().map();
@@ -302,7 +316,7 @@ impl Transactions {
     ///
     /// # Errors
     /// More scripts were running than finish in time, for all of `wait_max`.
-    pub async fn admit_script(&self, shards: &[ShardId], wait_max: Duration) -> Result<Option<Slot>, TxnError> {
+    pub async fn admit_script(&self, shards: &[ShardId], wait_max: Duration) -> Result<Slot, TxnError> {
         self.scripts.admit(Priority::New, shards, Instant::now() + 2 * wait_max).await
     }
 

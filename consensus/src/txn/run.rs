@@ -11,7 +11,7 @@ use super::{
 };
 use kvorum_api::Effect;
 use kvorum_storage::{RequestId, txn::Part};
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 pub(super) struct Run<'a> {
@@ -21,6 +21,8 @@ pub(super) struct Run<'a> {
     is_id_lent: bool,
     priority: Priority,
     deadline: Instant,
+    /// How long after the deadline it may wait for the outcome of a commit.
+    pub(super) overtime: Option<Duration>,
     may_have_committed: bool,
 }
 
@@ -31,25 +33,23 @@ impl<'a> Run<'a> {
         priority: Priority,
         deadline: Instant,
     ) -> Self {
-        Run { coordinator, request, is_id_lent: false, priority, deadline, may_have_committed: false }
+        Run { coordinator, request, is_id_lent: false, priority, deadline, overtime: None, may_have_committed: false }
     }
 
     /// Runs one plan. `None` means that the routing map now shows the split of one of its shards.
     pub(super) async fn execute(&mut self, parts: Parts) -> Result<Option<Outcome>, TxnError> {
         let writes = parts.values().any(Part::writes);
         // A read of one shard is like a get: it takes no lock and no log entry.
-        let priority = if writes || parts.len() > 1 { self.priority } else { Priority::Exempt };
-        let slot = self
-            .coordinator
-            .admission
-            .admit(priority, &parts.shards(), self.deadline)
-            .await
-            .map_err(|error| self.fail(error))?;
+        let mut slot = None;
+        if writes || parts.len() > 1 {
+            let admitted = self.coordinator.admission.admit(self.priority, &parts.shards(), self.deadline).await;
+            slot = Some(admitted.map_err(|error| self.fail(error))?);
+        }
         if self.request.is_none() && writes {
             self.request = Some(self.coordinator.lend_request_id());
             self.is_id_lent = true;
         }
-        let unfinished = match self.coordinator.run(parts, self.request, slot, self.deadline).await {
+        let unfinished = match self.coordinator.run(parts, self.request, slot, self.deadline, self.overtime).await {
             Ok(outcome) => return Ok(Some(self.finish(outcome))),
             Err(unfinished) => unfinished,
         };

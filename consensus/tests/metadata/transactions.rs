@@ -101,7 +101,8 @@ async fn backlog_is_refused_without_effect_while_leases_are_kept_alive() {
     }
     let transfer = |number: usize| {
         let actions = vec![(first.id, write(&number.to_string())), (second.id, write(&number.to_string()))];
-        Box::pin(transactions.transact(Request { actions, ..Request::default() }, Duration::from_secs(2)))
+        let request = Request { actions, is_in_doubt: number == 250, ..Request::default() };
+        Box::pin(transactions.transact(request, Duration::from_secs(2)))
     };
     let keep_alive = async {
         sleep(Duration::from_millis(10)).await;
@@ -111,11 +112,48 @@ async fn backlog_is_refused_without_effect_while_leases_are_kept_alive() {
     kept.unwrap();
     let refused: Vec<_> = (0..600).filter(|number| results[*number].is_err()).collect();
     assert!((1..=536).contains(&refused.len()), "{} were refused", refused.len());
+    assert_eq!([249, 250, 251].map(|number| results[number].is_ok()), [false, true, false], "one was in doubt");
     for error in results.iter().filter_map(|result| result.as_ref().err()) {
         assert!(error.effect() == Effect::None && error.to_string().contains("running_transactions"), "{error}");
     }
     let is_absent = |number: &usize| (first.id, Action::Check(number.to_string().into(), Condition::Absent));
     assert!(transact(&cluster, refused.iter().take(100).map(is_absent).collect()).await.results.is_ok());
+}
+
+/// The commit needs 400 ms, and the time limit is 350 ms. An earlier transaction finishes meanwhile.
+#[tokio::test(start_paused = true)]
+async fn caller_without_a_deadline_gets_the_outcome_of_a_late_commit() {
+    let (cluster, [keyspace]) = with_keyspaces().await;
+    let leader = cluster.wait_for_leader(keyspace.shard).await;
+    let transactions = cluster.nodes[&leader].transactions();
+    let delay_all = |delay| {
+        for from in 1..=3 {
+            for to in 1..=3 {
+                cluster.network.delay(from, to, delay);
+            }
+        }
+    };
+    for may_run_over in [false, true] {
+        let key = may_run_over.to_string();
+        delay_all(Duration::from_millis(200));
+        let earlier = Request { actions: vec![(keyspace.id, write("earlier"))], ..Request::default() };
+        // A second commit would fail this check.
+        let is_new = Action::Check(key.clone().into(), Condition::Absent);
+        let actions = vec![(keyspace.id, is_new), (keyspace.id, write(&key))];
+        let request = Request { actions, may_run_over, ..Request::default() };
+        let late = async {
+            sleep(Duration::from_millis(200)).await;
+            Box::pin(transactions.transact(request, Duration::from_millis(350))).await
+        };
+        let recovery = async {
+            sleep(Duration::from_millis(500)).await;
+            delay_all(Duration::ZERO);
+        };
+        let (earlier, result, ()) = tokio::join!(Box::pin(transactions.transact(earlier, TIMEOUT)), late, recovery);
+        earlier.unwrap();
+        let outcome = result.map(|reply| reply.results.is_ok()).map_err(|error| error.effect());
+        assert_eq!(outcome, if may_run_over { Ok(true) } else { Err(Effect::Unknown) });
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,7 +1,7 @@
 //! What a handler gets beside its message: the caller, the call's metadata, and the parts of the node that it needs.
 
 use crate::rpc;
-use kvorum_api::feature::AUTO_LEADERS_HEADER;
+use kvorum_api::{IN_DOUBT_HEADER, feature::AUTO_LEADERS_HEADER};
 use kvorum_server_core::{
     access::Caller,
     error::Error,
@@ -49,7 +49,8 @@ impl Call {
 
     pub fn txn(&self) -> Result<TxnCall<'_>, Error> {
         let trace = rpc::traceparent(&self.metadata);
-        Ok(TxnCall { frontend: &self.frontend, caller: &self.caller, timeout: self.timeout()?, trace })
+        let is_in_doubt = self.metadata.contains_key(IN_DOUBT_HEADER);
+        Ok(TxnCall { frontend: &self.frontend, caller: &self.caller, timeout: self.timeout()?, trace, is_in_doubt })
     }
 }
 

@@ -318,6 +318,7 @@ impl<'a> Request<'a> {
             caller: &self.caller,
             timeout: self.timeout()?,
             trace: self.trace().to_owned(),
+            is_in_doubt: false,
         })
     }
 

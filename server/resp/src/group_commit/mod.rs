@@ -131,7 +131,7 @@ async fn run(client: &mut Client, batch: &Arc<Batch>) -> Result<Outcome> {
         let routes = batch.keys().take(CONTENDED_KEYS_MAX).filter_map(|key| server.route_of(batch.db, key));
         let shards: Vec<_> = routes.map(|route| route.row.shard).collect();
         let admission = server.frontend.node.transactions().admit_script(&shards, client.store.timeout());
-        slot = Box::pin(admission).await.map_err(kvorum_server_core::error::Error::from)?;
+        slot = Some(Box::pin(admission).await.map_err(kvorum_server_core::error::Error::from)?);
     }
     let result = loop {
         let result = Box::pin(attempt(&mut client.store, batch, retries.deadline)).await;

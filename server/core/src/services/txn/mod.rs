@@ -49,6 +49,8 @@ pub struct TxnCall<'a> {
     pub timeout: Option<Duration>,
     /// W3C trace context; empty if none.
     pub trace: String,
+    /// The caller repeats a transaction whose outcome it does not know, so it goes before new ones.
+    pub is_in_doubt: bool,
 }
 
 /// A call that has passed the gate.
@@ -61,7 +63,7 @@ struct OpenCall<'a> {
 
 impl<'a> TxnCall<'a> {
     pub fn new(frontend: &'a Frontend, caller: &'a Caller) -> Self {
-        TxnCall { frontend, caller, timeout: None, trace: String::new() }
+        TxnCall { frontend, caller, timeout: None, trace: String::new(), is_in_doubt: false }
     }
 
     fn admit<'i>(
@@ -92,9 +94,9 @@ impl<'a> TxnCall<'a> {
             let mut call = self.admit(operations.iter().flat_map(TxnOperation::intents), bytes)?;
             let reads = ReadMemory::reserve(self, operations, &mut call.timeout).await?;
             let reply = if call.converting(operations).is_empty() {
-                call.transact(request, &self.trace).await?
+                call.transact(request, self).await?
             } else {
-                let attempts: BoxFuture<'_, _> = Box::pin(call.transact_across_pauses(request, &self.trace));
+                let attempts: BoxFuture<'_, _> = Box::pin(call.transact_across_pauses(request, self));
                 attempts.await?
             };
             if let Some(reads) = reads {
@@ -276,7 +278,7 @@ impl<'a> OpenCall<'a> {
     async fn transact_across_pauses(
         &mut self,
         request: TxnRequest,
-        trace: &str,
+        call: &TxnCall<'_>,
     ) -> Result<proto::TransactReply, Error> {
         let expires_at = Instant::now() + self.timeout;
         loop {
@@ -285,7 +287,7 @@ impl<'a> OpenCall<'a> {
             let error = match paused {
                 // It takes no locks in other keyspaces meanwhile.
                 Some(shard) => Error::from(WriteError::paused(shard)),
-                None => match self.transact(request.clone(), trace).await {
+                None => match self.transact(request.clone(), call).await {
                     Ok(reply) => return Ok(reply),
                     Err(error) => error,
                 },
@@ -297,7 +299,7 @@ impl<'a> OpenCall<'a> {
         }
     }
 
-    async fn transact(&self, request: TxnRequest, trace: &str) -> Result<proto::TransactReply, Error> {
+    async fn transact(&self, request: TxnRequest, call: &TxnCall<'_>) -> Result<proto::TransactReply, Error> {
         let frontend = self.frontend;
         let TxnRequest { operations, id, reservation, mut stamp, omits_deleted_values, .. } = request;
         let mut id = id.map(validate::request_id).transpose()?;
@@ -311,14 +313,22 @@ impl<'a> OpenCall<'a> {
         frontend.check_time()?;
         frontend.advance_clock(stamp)?;
         let reservation = reservation.map(|token| self.reservation(token)).transpose()?;
-        let header = observed_as(&operations, trace);
+        let header = observed_as(&operations, &call.trace);
         let attached = self.leases_to_check(&operations);
         let mut actions = self.actions(operations).await?;
         let started = Instant::now();
         self.hide_foreign_leases(&attached, &mut actions).await?;
         let timeout = self.timeout.saturating_sub(started.elapsed());
         let keys: Vec<_> = actions.iter().map(|(_, action)| request::key_of(action)).collect();
-        let request = Request { id, principal: self.authorizer.author(), reservation, actions, omits_deleted_values };
+        let request = Request {
+            id,
+            principal: self.authorizer.author(),
+            reservation,
+            actions,
+            omits_deleted_values,
+            is_in_doubt: call.is_in_doubt && id.is_some(),
+            may_run_over: call.timeout.is_none(),
+        };
         self.run(&header, &keys, Box::pin(self.transactions().transact(request, timeout))).await
     }
 
