@@ -419,6 +419,23 @@ impl Node {
         Ok(true)
     }
 
+    /// Lets the node's threads run only on `cpus`. New threads inherit that.
+    ///
+    /// # Errors
+    /// Its threads cannot be listed.
+    pub fn confine(&self, cpus: &rustix::thread::CpuSet) -> Result<()> {
+        let Some(child) = &self.child else { return Ok(()) };
+        for thread in std::fs::read_dir(format!("/proc/{}/task", child.id()))? {
+            let id = thread?.file_name().to_string_lossy().parse()?;
+            match rustix::thread::sched_setaffinity(Pid::from_raw(id), cpus) {
+                // The thread may have ended meanwhile.
+                Ok(()) | Err(rustix::io::Errno::SRCH) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
+    }
+
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.child.as_ref().is_some_and(|child| ProcessIdentity::of(child.id()).is_some())

@@ -31,8 +31,6 @@ const CALLERS_MAX: usize = PROGRAMS * 1_024;
 const REDIS_CONNECTIONS_MAX: usize = 3_072;
 const KEYS: u32 = 20_000;
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// A request that takes longer has waited in a backlog.
-pub const PROMPT: Duration = Duration::from_secs(1);
 const SCRIPT: &str = "redis.call('DECR', KEYS[1]) return redis.call('INCR', KEYS[2])";
 
 /// The kind of the requests. Transactions and scripts move a unit between two keys.
@@ -58,9 +56,8 @@ pub enum Pace {
 /// The requests that have ended.
 #[derive(Debug, Default)]
 pub struct Tally {
-    pub succeeded: u64,
-    /// Those of them that took at most [`PROMPT`].
-    pub prompt: u64,
+    /// The latency of each that succeeded.
+    pub succeeded: Vec<Duration>,
     /// They failed without effect.
     pub refused: u64,
     pub unknown: u64,
@@ -71,10 +68,7 @@ pub struct Tally {
 impl Tally {
     fn count(&mut self, result: Result<Duration, CallError>) {
         match result {
-            Ok(latency) => {
-                self.succeeded += 1;
-                self.prompt += u64::from(latency <= PROMPT);
-            }
+            Ok(latency) => self.succeeded.push(latency),
             Err(CallError { effect: Effect::None, reason }) => {
                 self.refused += 1;
                 if self.unknown == 0 {

@@ -11,10 +11,11 @@ use crate::{
         administrator::Administrator,
         cluster::{SPREAD, SPREAD_SHARDS},
     },
-    workload::open_loop::{LOADED_AP, LOADED_CP, OpenLoop, PROMPT, Pace, Tally, Traffic},
+    workload::open_loop::{LOADED_AP, LOADED_CP, OpenLoop, Pace, Tally, Traffic},
 };
 use anyhow::Result;
 use futures::future::BoxFuture;
+use rustix::thread::{CpuSet, sched_getaffinity};
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -27,6 +28,10 @@ const EXCESSIVE: f64 = 3.0;
 
 /// The share of a moderate load that must succeed.
 const NORMAL_SHARE: f64 = 0.9;
+
+/// A request has waited in a backlog if it takes this many times as long as with the fewest callers, and the minimum.
+const BACKLOG_FACTOR: u32 = 3;
+const BACKLOG_LATENCY_MIN: Duration = Duration::from_secs(1);
 
 const WARM_UP: Duration = Duration::from_secs(1);
 const SAMPLE: Duration = Duration::from_secs(4);
@@ -42,7 +47,7 @@ pub struct Overload {
 }
 
 fn per_second(tally: &Tally, time: Duration) -> f64 {
-    tally.succeeded as f64 / time.as_secs_f64()
+    tally.succeeded.len() as f64 / time.as_secs_f64()
 }
 
 fn rounded(rate: f64) -> Value {
@@ -79,15 +84,33 @@ impl Overload {
         cluster.pending_ops.failures.push(format!("{fault} {}: {what}{example}", self.target));
     }
 
+    /// For an overload the nodes share one CPU. Otherwise the thread that sends the load would reach its own capacity
+    /// before theirs.
+    async fn run_confined(&self, cluster: &mut Cluster) -> Result<Outcome> {
+        if self.is_stall {
+            return self.run(cluster).await;
+        }
+        let all = sched_getaffinity(None)?;
+        let mut one = CpuSet::new();
+        one.set((0..CpuSet::MAX_CPU).find(|cpu| all.is_set(*cpu)).unwrap_or_default());
+        confine(cluster, &one)?;
+        let outcome = self.run(cluster).await;
+        confine(cluster, &all)?;
+        outcome
+    }
+
     async fn run(&self, cluster: &mut Cluster) -> Result<Outcome> {
         let mut load = self.start_load(cluster).await?;
         let mut best = 0.0_f64;
+        let mut normal_latency = None;
         let mut error = String::new();
         for callers in CALLERS {
             load.set_pace(Pace::Closed(callers));
             sleep(WARM_UP).await;
             let tally = load.measure(SAMPLE).await?;
             best = best.max(per_second(&tally, SAMPLE));
+            let total: Duration = tally.succeeded.iter().sum();
+            normal_latency.get_or_insert(total / tally.succeeded.len().max(1) as u32);
             error = tally.example;
         }
         if best < 10.0 {
@@ -104,9 +127,11 @@ impl Overload {
             seen.extend(self.overload(cluster, &mut load, best).await?);
         }
         let tally = load.measure(SAMPLE).await?;
-        let after = tally.prompt as f64 / SAMPLE.as_secs_f64();
+        let prompt = BACKLOG_LATENCY_MIN.max(normal_latency.unwrap_or_default() * BACKLOG_FACTOR);
+        let after = tally.succeeded.iter().filter(|latency| **latency <= prompt).count() as f64 / SAMPLE.as_secs_f64();
         if after < offered * NORMAL_SHARE {
-            let what = format!("{RECOVERY:?} later only {after:.0} of {offered:.0} a second succeed within {PROMPT:?}");
+            let what =
+                format!("{RECOVERY:?} later only {after:.0} of {offered:.0} a second succeed within {prompt:.1?}");
             self.fail(cluster, &what, &tally);
         }
         seen.push(("afterwards_per_s", rounded(after)));
@@ -138,6 +163,13 @@ impl Overload {
     }
 }
 
+fn confine(cluster: &mut Cluster, cpus: &CpuSet) -> Result<()> {
+    for node in cluster.members() {
+        cluster.node(node).confine(cpus)?;
+    }
+    Ok(())
+}
+
 async fn stall(cluster: &mut Cluster) -> Result<()> {
     let nodes = cluster.members();
     for node in &nodes {
@@ -152,7 +184,7 @@ async fn stall(cluster: &mut Cluster) -> Result<()> {
 
 impl Nemesis for Overload {
     fn start<'a>(&'a mut self, cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Outcome>> {
-        Box::pin(self.run(cluster))
+        Box::pin(self.run_confined(cluster))
     }
 
     fn stop<'a>(&'a mut self, _cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Observation>> {
