@@ -1,21 +1,20 @@
-//! Admission control: a coordinator runs only as many transactions as finish in time, and refuses the rest before they
-//! have any effect.
+//! Admission control: only as many transactions run as finish in time, and the rest is refused without effect. A
+//! coordinator limits all that reach it. A client limits its own too, because a refusal costs a node about a quarter of
+//! a transaction.
 //!
 //! By Little's law, a transaction takes about `T` if as many run at once as have finished in the last `T`. So each one
-//! that finishes raises the limit by one, for a quarter of its time limit or [`TARGET_LATENCY_MAX`]. After a stall the
-//! limit is at its minimum, and doubles with each round trip.
+//! that finishes earns a *credit*, which raises the limit by one for the target latency. After a stall the limit is at
+//! its minimum, and doubles with each round trip.
 //!
 //! The others wait in a queue, oldest first. Once the oldest has waited long, the newest goes first (adaptive LIFO):
 //! otherwise all would start with little time left.
 //!
-//! A transaction that waits for a lock, or for a shard that is down, uses no capacity and must not keep others out. It
-//! stops counting if a much quicker one has overtaken it, or after [`COUNTED_FOR_MAX`]. To make overtaking possible,
-//! one transaction may always run in each *lane*, which is a hash of its shards.
+//! A transaction that waits for a lock, or for a shard that is down, uses no capacity and must not keep others out. So
+//! each *lane*, which is a hash of a transaction's shards, may always run one more than it has credits. And a
+//! transaction stops counting if later ones finish much sooner, or if none has finished for a second.
 //!
 //! **Invariant.** A transaction that is admitted has at least half of its time left.
 
-use super::TxnError;
-use kvorum_api::{Effect, Refused, ShardId};
 use parking_lot::Mutex;
 use std::{
     cmp::Reverse,
@@ -28,72 +27,115 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// The limit of a coordinator in which nothing has finished lately.
+/// The name of the limit in errors.
+pub const LIMIT: &str = "running_transactions";
+
+/// The default limit while nothing has finished lately.
 const RUNNING_MIN: usize = 32;
 
 /// More would add conflicts, and no throughput.
 const RUNNING_MAX: usize = 1_024;
 
-/// Each holds a share of `requests_in_flight_max`, which other requests need too.
+/// On a node, each holds a share of `requests_in_flight_max`, which other requests need too.
 const WAITING_MAX: usize = 4_096;
 
-/// The latency that the limit aims at, however long the time limit.
-const TARGET_LATENCY_MAX: Duration = Duration::from_millis(500);
+/// The latency that the limit aims at, unless that is more than a quarter of the time limit.
+const TARGET_LATENCY: Duration = Duration::from_millis(250);
 
-/// The longest that a finished transaction raises the limit, on slow links. It must be below [`COUNTED_FOR_MAX`], or
-/// slow transactions would stop counting as fast as new ones arrive, and the backlog would grow without bound.
-const CREDIT_TIME_MAX: Duration = Duration::from_millis(750);
+/// The longest that a credit lasts, on slow links.
+const CREDIT_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// The longest that a running transaction counts.
-const COUNTED_FOR_MAX: Duration = Duration::from_secs(1);
+/// If none finishes for this long, the transactions that have run all that time are blocked.
+const SILENCE_MAX: Duration = Duration::from_secs(1);
 
-/// A transaction is blocked if it has run this many times as long as one that overtook it, and for the minimum.
+/// When a waiter first checks whether running transactions have stopped counting. The interval doubles from there.
+const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(125);
+
+/// A transaction that was overtaken is blocked once it has run this many times the mean latency, and for the minimum.
 const BLOCKED_FACTOR: u32 = 4;
 const BLOCKED_AFTER_MIN: Duration = Duration::from_millis(50);
 
+/// The mean latency is a moving average over about this many transactions.
+const LATENCY_SAMPLES: u32 = 32;
+
 const LANES: u64 = 64;
 
-/// How long the lowest latency is remembered.
+/// How long the lowest latency is remembered at least.
 const QUICKEST_FOR: Duration = Duration::from_secs(10);
 
-const LIMIT: &str = "running_transactions";
+/// A transaction was not admitted within half of its time limit.
+#[derive(Clone, Copy, Debug)]
+pub struct Refusal {
+    /// The limit at that moment.
+    pub max: usize,
+    /// Whether others have finished lately. If not, the cause may be an outage instead of load.
+    pub has_progress: bool,
+    /// How long it was in the queue.
+    pub waited: Duration,
+}
 
 /// Which transactions go first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Priority {
+pub enum Priority {
+    /// The first step of its work.
     New,
     /// A later step of work that was admitted, such as taking a lock under a new lease, or the repeat of a transaction
     /// whose outcome is unknown. A refusal would waste the earlier steps, or leave the doubt.
     Continuation,
-    /// It never waits, because it frees what others wait for or keeps a lease alive. It counts all the same, so that
-    /// no more leases are granted than can be served.
+    /// It never waits, because it frees what others wait for or keeps a lease alive. It counts against new ones, so
+    /// that no more leases are granted than can be served.
     Exempt,
 }
 
-#[derive(Default)]
-pub(super) struct Admission(Mutex<State>);
+/// The limit of one coordinator or client.
+#[derive(Debug)]
+pub struct Admission(Mutex<State>);
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct State {
+    running_min: usize,
     last_ticket: u64,
-    /// When each transaction that counts was admitted, in that order, and its lane.
-    running: BTreeMap<u64, (Instant, u64)>,
-    /// How many of those each lane has.
-    lanes: BTreeMap<u64, usize>,
-    /// The lowest recent latency, and when it is forgotten.
+    /// The transactions that count, in the order of their admission.
+    running: BTreeMap<u64, Running>,
+    /// How many of those are exempt.
+    exempt: usize,
+    lanes: BTreeMap<u64, Lane>,
+    /// The lowest recent latency, and when it may be forgotten.
     quickest: Option<(Duration, Instant)>,
-    /// The ticket of the last one that finished, and the age at which those before it are blocked.
-    overtaken: (u64, Duration),
-    last_finished: Option<Instant>,
-    /// When each raise of the limit ends.
-    credits: BinaryHeap<Reverse<Instant>>,
+    /// `None` until a transaction has finished that was not exempt.
+    progress: Option<Progress>,
+    /// When each credit ends, and its lane.
+    credits: BinaryHeap<Reverse<(Instant, u64)>>,
     /// In the order of arrival.
     new: BTreeMap<u64, Waiter>,
     continuations: BTreeMap<u64, Waiter>,
 }
 
+#[derive(Debug, Default)]
+struct Lane {
+    running: usize,
+    credits: usize,
+}
+
+/// The last transaction that has finished, and the mean latency.
+#[derive(Clone, Copy, Debug)]
+struct Progress {
+    ticket: u64,
+    finished_at: Instant,
+    mean_latency: Duration,
+}
+
+#[derive(Debug)]
+struct Running {
+    since: Instant,
+    lane: u64,
+    priority: Priority,
+}
+
+#[derive(Debug)]
 struct Waiter {
     lane: u64,
+    priority: Priority,
     /// From then on the queue is a standing one.
     overdue_at: Instant,
     /// Gets its ticket among the running ones.
@@ -101,13 +143,16 @@ struct Waiter {
 }
 
 /// A place in the queue, and then among the running transactions. It is given up on drop.
+#[derive(Debug)]
 pub struct Slot {
     admission: Arc<Admission>,
     ticket: u64,
     admitted: oneshot::Receiver<u64>,
+    asked_at: Instant,
     admitted_at: Instant,
+    lane: u64,
     priority: Priority,
-    credit_time: Duration,
+    target_latency: Duration,
     has_finished: bool,
 }
 
@@ -118,41 +163,89 @@ impl State {
     }
 
     fn limit(&self) -> usize {
-        RUNNING_MIN + self.credits.len()
+        self.running_min + self.credits.len()
     }
 
-    fn uncount_blocked(&mut self, now: Instant) {
-        let (overtaker, blocked_after) = self.overtaken;
-        let is_blocked = |(ticket, (since, _)): &(&u64, &(Instant, u64))| {
-            *since + COUNTED_FOR_MAX <= now || **ticket < overtaker && *since + blocked_after <= now
+    fn lane(&mut self, lane: u64) -> &mut Lane {
+        self.lanes.entry(lane).or_default()
+    }
+
+    fn recent_progress(&self, now: Instant) -> Option<Progress> {
+        self.progress.filter(|progress| now < progress.finished_at + SILENCE_MAX)
+    }
+
+    /// Ends the credits that are due, and stops counting the blocked transactions.
+    fn expire(&mut self, now: Instant) {
+        while let Some(Reverse((ends_at, lane))) = self.credits.peek().copied()
+            && ends_at <= now
+        {
+            self.credits.pop();
+            self.lane(lane).credits -= 1;
+        }
+        let (overtaker, blocked_after) = match self.recent_progress(now) {
+            Some(progress) => (progress.ticket, BLOCKED_AFTER_MIN.max(progress.mean_latency * BLOCKED_FACTOR)),
+            None => (u64::MAX, SILENCE_MAX),
         };
-        while let Some(ticket) = self.running.first_key_value().filter(is_blocked).map(|(ticket, _)| *ticket) {
+        while let Some((&ticket, oldest)) = self.running.first_key_value()
+            && ticket < overtaker
+            && oldest.since + blocked_after <= now
+        {
             self.uncount(ticket);
         }
     }
 
     fn start(&mut self, waiter: Waiter, now: Instant) {
+        let Waiter { lane, priority, admitted, .. } = waiter;
         let ticket = self.next_ticket();
-        if waiter.admitted.send(ticket).is_ok() {
-            self.running.insert(ticket, (now, waiter.lane));
-            *self.lanes.entry(waiter.lane).or_default() += 1;
+        if admitted.send(ticket).is_ok() {
+            self.running.insert(ticket, Running { since: now, lane, priority });
+            self.exempt += usize::from(priority == Priority::Exempt);
+            self.lane(lane).running += 1;
         }
     }
 
     fn uncount(&mut self, ticket: u64) {
-        if let Some((_, lane)) = self.running.remove(&ticket) {
-            self.lanes.entry(lane).and_modify(|count| *count -= 1);
+        if let Some(Running { lane, priority, .. }) = self.running.remove(&ticket) {
+            self.exempt -= usize::from(priority == Priority::Exempt);
+            self.lane(lane).running -= 1;
         }
     }
 
-    /// Counts a latency, and returns the lowest recent one.
+    /// Counts a latency, and returns the lowest recent one. A backlog raises all latencies as a slow link does, so the
+    /// lowest may rise only while so few transactions run that there can be no backlog.
     fn quickest(&mut self, took: Duration, now: Instant) -> Duration {
-        let known = self.quickest.filter(|(quickest, until)| *quickest < took && now < *until);
+        let is_busy = self.limit() > 2 * self.running_min;
+        let known = self.quickest.filter(|(quickest, until)| *quickest < took && (now < *until || is_busy));
         self.quickest.insert(known.unwrap_or((took, now + QUICKEST_FOR))).0
     }
 
+    fn record_finish(&mut self, slot: &Slot, ticket: u64, now: Instant) {
+        let took = now.saturating_duration_since(slot.admitted_at);
+        // A keep-alive is much quicker than other transactions even when none is blocked.
+        if slot.priority != Priority::Exempt {
+            let before = self.recent_progress(now).map_or(took, |progress| progress.mean_latency);
+            let mean_latency = (before * (LATENCY_SAMPLES - 1) + took) / LATENCY_SAMPLES;
+            self.progress = Some(Progress { ticket, finished_at: now, mean_latency });
+        }
+        // Where even the quickest is slow, the cause is a link or a disk, and a lower limit would not help.
+        let credit_time = slot.target_latency.max(self.quickest(took, now) * 3 / 2).min(CREDIT_TIME_MAX);
+        if self.limit() < RUNNING_MAX {
+            self.credits.push(Reverse((now + credit_time, slot.lane)));
+            self.lane(slot.lane).credits += 1;
+        }
+    }
+
+    /// The next waiter for which there is room.
     fn next_waiter(&mut self, now: Instant) -> Option<Waiter> {
-        let queue = if self.continuations.is_empty() { &mut self.new } else { &mut self.continuations };
+        let limit = self.limit();
+        let (queue, counted) = if self.continuations.is_empty() {
+            (&mut self.new, self.running.len())
+        } else {
+            (&mut self.continuations, self.running.len() - self.exempt)
+        };
+        if counted >= limit {
+            return None;
+        }
         let is_standing = queue.first_key_value()?.1.overdue_at <= now;
         let (_, waiter) = if is_standing { queue.pop_last()? } else { queue.pop_first()? };
         Some(waiter)
@@ -160,80 +253,87 @@ impl State {
 
     /// Admits as many waiters as there is room for.
     fn dispatch(&mut self, now: Instant) {
-        while self.credits.peek().is_some_and(|Reverse(ends_at)| *ends_at <= now) {
-            self.credits.pop();
-        }
-        self.uncount_blocked(now);
-        while self.running.len() < self.limit()
-            && let Some(waiter) = self.next_waiter(now)
-        {
+        self.expire(now);
+        while let Some(waiter) = self.next_waiter(now) {
             self.start(waiter, now);
         }
     }
 }
 
+impl Default for Admission {
+    fn default() -> Self {
+        Admission::with_minimum(RUNNING_MIN)
+    }
+}
+
 impl Admission {
-    /// Waits until a transaction may run.
-    pub(super) async fn admit(
+    /// A limit that always lets `running_min` run. Work that is dearer than one transaction needs a lower minimum.
+    #[must_use]
+    pub fn with_minimum(running_min: usize) -> Self {
+        Admission(Mutex::new(State { running_min, ..State::default() }))
+    }
+
+    /// Waits until a transaction on the shards with these ids may run.
+    ///
+    /// # Errors
+    /// There was no room for half of `time_limit`, or the queue has overflowed.
+    pub async fn admit(
         self: &Arc<Self>,
         priority: Priority,
-        shards: &[ShardId],
-        deadline: Instant,
-    ) -> Result<Slot, TxnError> {
-        let now = Instant::now();
-        let time_limit = deadline.saturating_duration_since(now);
+        shards: impl IntoIterator<Item = u64>,
+        time_limit: Duration,
+    ) -> Result<Slot, Refusal> {
+        let asked_at = Instant::now();
         let (sender, admitted) = oneshot::channel();
-        let lane = shards.iter().fold(0, |hash, shard| (hash * 11 + shard.0 % LANES) % LANES);
-        let ticket = self.enqueue(priority, Waiter { lane, overdue_at: now + time_limit / 4, admitted: sender }, now);
-        let credit_time = TARGET_LATENCY_MAX.min(time_limit / 4);
+        let lane = shards.into_iter().fold(0, |hash, shard| (hash * 11 + shard % LANES) % LANES);
+        let waiter = Waiter { lane, priority, overdue_at: asked_at + time_limit / 4, admitted: sender };
         let mut slot = Slot {
             admission: self.clone(),
-            ticket,
+            ticket: self.enqueue(waiter, asked_at),
             admitted,
-            admitted_at: now,
+            asked_at,
+            admitted_at: asked_at,
+            lane,
             priority,
-            credit_time,
+            target_latency: TARGET_LATENCY.min(time_limit / 4),
             has_finished: false,
         };
         if let Ok(ticket) = slot.admitted.try_recv() {
             slot.ticket = ticket;
             return Ok(slot);
         }
-        let refuse_at = now + time_limit / 2;
-        if let Ok(Ok(ticket)) = timeout_at(refuse_at, &mut slot.admitted).await {
+        let refuse_at = asked_at + time_limit / 2;
+        let ticket = self.wait(&mut slot.admitted, refuse_at).await;
+        let now = Instant::now();
+        if let Some(ticket) = ticket {
             slot.ticket = ticket;
-            slot.admitted_at = Instant::now();
+            slot.admitted_at = now;
             // After a pause of the process, the slot can come before the timer.
-            if slot.admitted_at <= refuse_at {
+            if now <= refuse_at {
                 return Ok(slot);
             }
         }
-        Err(self.refusal())
+        drop(slot);
+        let state = self.0.lock();
+        Err(Refusal { max: state.limit(), has_progress: state.recent_progress(now).is_some(), waited: now - asked_at })
     }
 
-    /// Whether a transaction has finished after `since`. A delay is then a backlog, and not an outage of this node.
-    pub(super) fn has_finished_since(&self, since: Instant) -> bool {
-        self.0.lock().last_finished.is_some_and(|finished| finished > since)
+    /// Whether a transaction has finished after `since`. A delay is then a backlog, and not an outage.
+    #[must_use]
+    pub fn has_finished_since(&self, since: Instant) -> bool {
+        self.0.lock().progress.is_some_and(|progress| progress.finished_at > since)
     }
 
-    /// A node on which nothing finishes may be cut off, so its callers must try another and not wait for it.
-    fn refusal(&self) -> TxnError {
-        let max = self.0.lock().limit();
-        if max > RUNNING_MIN {
-            return Refused::Overloaded { limit: LIMIT, max: max as u64 }.into();
-        }
-        let why = format!("the node is at its limit {LIMIT} of {max}, and none has finished lately: try another node");
-        TxnError::Unavailable { why, effect: Effect::None }
-    }
-
-    fn enqueue(&self, priority: Priority, waiter: Waiter, now: Instant) -> u64 {
+    fn enqueue(&self, waiter: Waiter, now: Instant) -> u64 {
         let mut state = self.0.lock();
+        state.dispatch(now);
         let ticket = state.next_ticket();
-        if priority == Priority::Exempt || state.lanes.get(&waiter.lane).is_none_or(|count| *count == 0) {
+        let lane = state.lane(waiter.lane);
+        if waiter.priority == Priority::Exempt || lane.running <= lane.credits {
             state.start(waiter, now);
             return ticket;
         }
-        let queue = if priority == Priority::New { &mut state.new } else { &mut state.continuations };
+        let queue = if waiter.priority == Priority::New { &mut state.new } else { &mut state.continuations };
         if queue.len() >= WAITING_MAX {
             queue.pop_first();
         }
@@ -242,13 +342,28 @@ impl Admission {
         ticket
     }
 
-    /// Admits waiters in place of transactions that no longer count. Call it several times a second.
-    pub(super) fn maintain(&self) {
-        self.0.lock().dispatch(Instant::now());
+    /// Returns a waiter's ticket among the running ones. While nothing arrives or finishes, only the waiters' own
+    /// checks can notice that others have stopped counting.
+    async fn wait(&self, admitted: &mut oneshot::Receiver<u64>, until: Instant) -> Option<u64> {
+        let mut interval = CHECK_INTERVAL_MIN;
+        loop {
+            match timeout_at(until.min(Instant::now() + interval), &mut *admitted).await {
+                Ok(ticket) => return ticket.ok(),
+                Err(_) if Instant::now() >= until => return None,
+                Err(_) => self.0.lock().dispatch(Instant::now()),
+            }
+            interval = SILENCE_MAX.min(interval * 2);
+        }
     }
 }
 
 impl Slot {
+    /// How long it was in the queue.
+    #[must_use]
+    pub fn waited(&self) -> Duration {
+        self.admitted_at - self.asked_at
+    }
+
     /// Ends a transaction that has its outcome.
     pub fn finish(mut self) {
         self.has_finished = true;
@@ -265,17 +380,7 @@ impl Drop for Slot {
         state.continuations.remove(&ticket);
         state.uncount(ticket);
         if self.has_finished {
-            let took = now.saturating_duration_since(self.admitted_at);
-            state.last_finished = Some(now);
-            // A keep-alive is much quicker than other transactions even when none is blocked.
-            if self.priority != Priority::Exempt {
-                state.overtaken = (ticket, BLOCKED_AFTER_MIN.max(took * BLOCKED_FACTOR));
-            }
-            // Where even the quickest is slow, the cause is a link or a disk, and a lower limit would not help.
-            let credit_time = self.credit_time.max(state.quickest(took, now) * 3 / 2).min(CREDIT_TIME_MAX);
-            if state.limit() < RUNNING_MAX {
-                state.credits.push(Reverse(now + credit_time));
-            }
+            state.record_finish(self, ticket, now);
         }
         state.dispatch(now);
     }
@@ -296,18 +401,11 @@ mod tests {
     async fn run(admission: &Arc<Admission>, priority: Priority, at_ms: u64, work: impl Future) -> Option<Duration> {
         sleep(Duration::from_millis(at_ms)).await;
         let began = Instant::now();
-        match admission.admit(priority, &[], began + TIME_LIMIT).await {
-            Ok(slot) => {
-                if timeout_at(began + TIME_LIMIT, work).await.is_ok() {
-                    slot.finish();
-                }
-                Some(began.elapsed())
-            }
-            Err(error) => {
-                assert_eq!(error.effect(), Effect::None);
-                None
-            }
+        let slot = admission.admit(priority, [], TIME_LIMIT).await.ok()?;
+        if timeout_at(began + TIME_LIMIT, work).await.is_ok() {
+            slot.finish();
         }
+        Some(began.elapsed())
     }
 
     /// The server finishes 250 a second. It gets three times that for ten seconds, and then half.
@@ -335,7 +433,7 @@ mod tests {
         let caller = async |number: u64| {
             sleep(Duration::from_micros(number * 5_333)).await;
             for priority in [Priority::New, Priority::Exempt, Priority::Exempt, Priority::Exempt] {
-                let slot = admission.admit(priority, &[], Instant::now() + 5 * TIME_LIMIT).await.ok()?;
+                let slot = admission.admit(priority, [], 5 * TIME_LIMIT).await.ok()?;
                 let _turn = server.acquire().await;
                 sleep(Duration::from_millis(4)).await;
                 slot.finish();
@@ -358,12 +456,30 @@ mod tests {
         assert!(join_all(all).await.iter().step_by(10).all(Option::is_some));
     }
 
+    /// Each second, 100 go to a shard that is down, and 100 to one that is far away. Keep-alives finish meanwhile.
+    #[tokio::test(start_paused = true)]
+    async fn outage_of_one_shard_leaves_room_for_a_slow_one() {
+        let admission = Arc::<Admission>::default();
+        let caller = async |number: u64| {
+            sleep(Duration::from_millis(number / 3 * 10)).await;
+            let shard = number % 3;
+            let priority = if shard == 2 { Priority::Exempt } else { Priority::New };
+            let Ok(slot) = admission.admit(priority, [shard], TIME_LIMIT).await else { return shard == 0 };
+            let work = sleep(Duration::from_millis([60_000, 200, 1][shard as usize]));
+            if tokio::time::timeout(TIME_LIMIT, work).await.is_ok() {
+                slot.finish();
+            }
+            true
+        };
+        assert!(join_all((0..3_000).map(caller)).await[900..].iter().all(|is_served| *is_served));
+    }
+
     #[tokio::test(start_paused = true)]
     async fn rare_transaction_passes_a_flood_for_another_shard_whose_callers_are_sent_elsewhere() {
         let admission = Arc::<Admission>::default();
         let admit = |shard| {
             let admission = admission.clone();
-            async move { admission.admit(Priority::New, &[ShardId(shard)], Instant::now() + TIME_LIMIT).await }
+            async move { admission.admit(Priority::New, [shard], TIME_LIMIT).await }
         };
         let began = Instant::now();
         let rare = async {
@@ -373,7 +489,16 @@ mod tests {
         };
         let (flood, admitted_after) = tokio::join!(join_all((0..500).map(|_| admit(1))), rare);
         assert_eq!(admitted_after, Duration::from_millis(100));
-        assert!(matches!(flood[250], Err(TxnError::Unavailable { effect: Effect::None, .. })));
+        assert!(matches!(flood[250], Err(Refusal { has_progress: false, .. })));
+    }
+
+    /// No transaction arrives or finishes that could make room for the waiters.
+    #[tokio::test(start_paused = true)]
+    async fn waiters_start_when_all_others_are_blocked() {
+        let admission = Arc::<Admission>::default();
+        let admit = || admission.admit(Priority::New, [], 5 * TIME_LIMIT);
+        let slots = join_all((0..2 * RUNNING_MIN).map(|_| admit())).await;
+        assert!(slots.iter().all(|slot| slot.as_ref().is_ok_and(|slot| slot.waited() < 2 * SILENCE_MAX)));
     }
 
     #[tokio::test(start_paused = true)]

@@ -22,6 +22,7 @@ use crate::{
         pool::ConnectionPool,
     },
     txn::ClientIdPool,
+    txn::admission::Admissions,
 };
 use bytes::Bytes;
 use kvorum_api::{Stamp, proto};
@@ -193,6 +194,7 @@ pub(crate) struct Inner {
     pub(crate) refreshes: Refreshes,
     pub(crate) scan_stops: ScanStops,
     pub(crate) txn_ids: ClientIdPool,
+    pub(crate) admissions: Admissions,
     /// For jitter, and for the client ids of transactions.
     pub(crate) rng: Mutex<SmallRng>,
 }
@@ -215,6 +217,7 @@ impl Inner {
             refreshes: Refreshes::default(),
             scan_stops: ScanStops::default(),
             txn_ids: ClientIdPool::default(),
+            admissions: Admissions::default(),
             rng: Mutex::new(seed),
         })
     }

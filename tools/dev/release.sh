@@ -2,7 +2,7 @@
 
 # [FLAG...]: packages the published crates, and builds them as a user would.
 package_crates() {
-  cargo package --locked "$@" -p kvorum-api -p kvorum-client
+  cargo package --locked "$@" -p kvorum-admission -p kvorum-api -p kvorum-client
 }
 
 # TAG: prints the directory of the files.

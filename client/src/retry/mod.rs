@@ -507,7 +507,9 @@ async fn try_node<C: Call>(
         return Err(Failure::not_sent(DEADLINE_EXCEEDED, text, Some(address)));
     }
     let limiter = if may_forward { &node.forward_limiter } else { &node.limiter };
-    let _permit = limiter.acquire(call.bytes(), address).await?;
+    let is_in_doubt = state.indeterminate.is_some();
+    let _permit =
+        if is_in_doubt { limiter.acquire_again(call.bytes()) } else { limiter.acquire(call.bytes(), address).await? };
     let now = Instant::now();
     let elapsed = now.saturating_duration_since(*state.first_sent.get_or_insert(now));
     state.record_send(now);
@@ -520,7 +522,7 @@ async fn try_node<C: Call>(
         deadline,
         node,
         may_forward,
-        is_in_doubt: state.indeterminate.is_some(),
+        is_in_doubt,
     };
     let reply = match stream {
         Some(stream) => FramedCall::send(call, &attempt, stream, now)?.response(inner, call, &attempt).await,

@@ -1,7 +1,7 @@
 //! Per-node in-flight limit (bulkhead).
 //!
 //! **Invariant.** The operations and bytes that one slow node can tie up are bounded. An operation larger than the byte
-//! limit is admitted only on its own.
+//! limit is admitted only on its own. A repeat may exceed the limit, and then keeps new operations out.
 
 use crate::failure::Failure;
 use parking_lot::Mutex;
@@ -44,6 +44,14 @@ impl InflightLimiter {
             tokio::task::yield_now().await;
         }
         admitted
+    }
+
+    /// Counts the repeat of an operation that was admitted before. Refusing it would leave its outcome unknown.
+    pub(crate) fn acquire_again(self: &Arc<Self>, bytes: usize) -> Permit {
+        let mut load = self.load.lock();
+        load.operations += 1;
+        load.bytes += bytes;
+        Permit { limiter: self.clone(), bytes }
     }
 
     pub(crate) fn try_acquire(self: &Arc<Self>, bytes: usize, node: &str) -> Result<Permit, Failure> {
@@ -89,6 +97,17 @@ mod tests {
         let alone = limiter.try_acquire(1_000, "n1").unwrap();
         assert!(limiter.try_acquire(1, "n1").is_err(), "an oversized operation is admitted alone");
         drop(alone);
+    }
+
+    #[test]
+    fn repeat_exceeds_the_limit_and_keeps_new_operations_out() {
+        let limiter = InflightLimiter::new(1, 100);
+        let first = limiter.try_acquire(1, "n1").unwrap();
+        let repeat = limiter.acquire_again(1);
+        drop(first);
+        assert!(limiter.try_acquire(1, "n1").is_err());
+        drop(repeat);
+        assert!(limiter.try_acquire(1, "n1").is_ok());
     }
 
     /// The retrying caller and the permit holder share one thread.

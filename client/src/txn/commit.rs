@@ -5,6 +5,7 @@
 
 use super::{
     Committed, Transaction, TxnError,
+    admission::{Admitted, admit, shards_of},
     error::TXN_CONFLICT,
     lease::LEASE_NOT_FOUND,
     reply::outcome_from,
@@ -68,7 +69,12 @@ struct Progress {
 
 /// Sends a validated transaction.
 pub(super) async fn start(mut transaction: Transaction) -> Result<Committed, TxnError> {
-    let timeout = transaction.timeout;
+    let mut admitted = Admitted::default();
+    if is_new_work(&transaction) {
+        let shards = shards_of(&transaction.inner, transaction.targets());
+        admitted = admit(&transaction.inner.admissions.transactions, shards, transaction.timeout).await?;
+    }
+    let timeout = transaction.timeout.saturating_sub(admitted.waited);
     let started = Instant::now();
     let (policy, id) = match transaction.identity {
         _ if transaction.is_read_only() => (RetryPolicy::Always, None),
@@ -92,7 +98,20 @@ pub(super) async fn start(mut transaction: Transaction) -> Result<Committed, Txn
         call.restamp();
         outcome = call.send_until(timeout.saturating_sub(started.elapsed())).await;
     }
+    if outcome.is_ok() {
+        admitted.finish();
+    }
     outcome.unwrap_or_else(|error| Err(call.into_error(error.failure)))
+}
+
+/// Whether a transaction must be admitted. Others may be waiting for the holder of a reservation or a lease, and an id
+/// that the caller gave may belong to an attempt in doubt.
+fn is_new_work(transaction: &Transaction) -> bool {
+    !transaction.is_read_only()
+        && !transaction.takes_over_lock
+        && !matches!(transaction.identity, Identity::Given(_))
+        && transaction.reservation.is_none()
+        && transaction.operations.iter().all(|operation| operation.lease == 0)
 }
 
 impl CommitCall {

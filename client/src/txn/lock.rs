@@ -5,10 +5,14 @@
 
 use super::{
     LeaseId, LeaseKeeper, TxnError,
+    admission::{Admitted, admit, shards_of},
     lease::LEASE_NOT_FOUND,
     lock_queue::{Claim, Ownership, Queue, Survey, is_transient, next_change},
 };
-use crate::{Cp, Failure, IntoBytes, Keyspace, failure::DEADLINE_EXCEEDED, retry::state::backoff, watch::WatchStream};
+use crate::{
+    Cp, Failure, IntoBytes, Keyspace, failure::DEADLINE_EXCEEDED, options::finite, retry::state::backoff,
+    routing::shard_map::Target, watch::WatchStream,
+};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::{Refused, Stamp, Version};
@@ -25,7 +29,8 @@ const READ_INTERVAL_MAX: Duration = Duration::from_secs(5);
 const OVERRUN: Duration = Duration::from_secs(1);
 
 impl Keyspace<Cp> {
-    /// Acquires the lock `name` when awaited. Waiters are served in the order in which they came.
+    /// Acquires the lock `name` when awaited. Waiters are served in the order in which they came, unless the
+    /// cluster is overloaded.
     ///
     /// ```no_run
     /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::txn::TxnError> {
@@ -84,7 +89,13 @@ impl LockRequest {
         if self.queue.name.is_empty() {
             return Err(Refused::Malformed { field: "name", problem: "is empty: name the lock".to_owned() }.into());
         }
-        let mut acquisition = Acquisition { request: &self, started: Instant::now(), pauses: 0, first_survey: None };
+        let mut acquisition = Acquisition {
+            request: &self,
+            started: Instant::now(),
+            pauses: 0,
+            first_survey: None,
+            admitted: Admitted::default(),
+        };
         let mut lease = None;
         let limit = self.wait.max(self.queue.keyspace.read_context().timeout).saturating_add(OVERRUN);
         let outcome = tokio::select! {
@@ -95,6 +106,10 @@ impl LockRequest {
                 Err(_elapsed) => Err(too_slow(limit)),
             },
         };
+        if matches!(outcome, Ok(Some(_))) {
+            acquisition.admitted.finish();
+        }
+        drop(acquisition);
         match (outcome, lease) {
             (Ok(Some(held)), Some(lease)) => Ok(Some(self.hold(held, lease))),
             (outcome, lease) => {
@@ -139,6 +154,8 @@ struct Acquisition<'a> {
     pauses: u32,
     /// The first survey, and the cluster's time before it.
     first_survey: Option<(Survey, Stamp)>,
+    /// Its place among the client's running acquisitions, until it has the lock or waits for another holder.
+    admitted: Admitted,
 }
 
 impl Acquisition<'_> {
@@ -149,6 +166,11 @@ impl Acquisition<'_> {
         if wait.is_zero() && queue.leader().await?.is_some() {
             return Err(TxnError::LockBusy);
         }
+        // The steps are admitted together, because the refusal of a later one would waste the others.
+        let context = queue.keyspace.read_context();
+        let lease_home = (&*context.keyspace, Target::Placement(Bytes::new()));
+        let shards = shards_of(&context.inner, std::iter::once(lease_home));
+        self.admitted = admit(&context.inner.admissions.locks, shards, finite(context.timeout.max(*wait))).await?;
         loop {
             // A lease that was granted unnoticed holds nothing, and expires.
             let granted = queue.keyspace.grant(*ttl).await.map_err(Failure::without_effect)?;
@@ -185,6 +207,7 @@ impl Acquisition<'_> {
             let in_use = survey.ticket_in_use(self.first_survey);
             self.first_survey.get_or_insert((survey, now));
             if let Some(in_use) = in_use {
+                self.admitted.finish();
                 if self.left().is_zero() {
                     return Err(TxnError::LockBusy);
                 }
@@ -235,6 +258,7 @@ impl Acquisition<'_> {
         if self.left().is_zero() || !(matches!(error, TxnError::LockBusy) || is_transient(&error)) {
             return Err(error);
         }
+        self.admitted = Admitted::default();
         self.pauses += 1;
         let inner = self.request.queue.client().inner;
         let jitter = inner.rng.lock().random();

@@ -305,7 +305,7 @@ impl Queue {
             let present =
                 self.client().transaction().get(&self.keyspace, &key).check(&self.keyspace, &key, Condition::Present);
             let put = flag.put(self.key("holder"), ticket.to_string()).condition(holder.is_unchanged());
-            present.operation(&self.keyspace, put)
+            super::Transaction { takes_over_lock: true, ..present.operation(&self.keyspace, put) }
         };
         match flagged(commit).await {
             Ok(committed) => {

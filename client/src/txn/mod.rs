@@ -29,6 +29,7 @@
 //!
 //! **Invariant.** A commit with an unknown outcome is only ever resent under its request id.
 
+pub(crate) mod admission;
 mod commit;
 mod error;
 mod footprint;

@@ -129,7 +129,7 @@ impl<T: Send, F: ChannelRequest<T, Reply: Send> + Sync> Call for Rpc<'_, T, F> {
     /// A lease, lock or reservation must not end or stay held because other calls have spent the budget. Only a new
     /// one meets the coordinator's limit.
     fn is_budgeted(&self, refusal: &Failure) -> bool {
-        refusal.limit.as_deref() == Some("running_transactions")
+        refusal.limit.as_deref() == Some(kvorum_admission::LIMIT)
     }
 
     async fn send(&self, inner: &Inner, attempt: &Attempt) -> Result<T, Failure> {

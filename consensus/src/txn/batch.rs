@@ -5,7 +5,6 @@
 
 use super::{
     TxnError,
-    admission::Priority,
     coordinator::{Coordinator, Outcome},
     parts::Parts,
     plan::{Shards, check_failure, is_converted, plan_error, with_version},
@@ -16,6 +15,7 @@ use crate::{
     metadata::ClusterMap,
     replicator::{RequestContext, WriteResult},
 };
+use kvorum_admission::Priority;
 use kvorum_api::{Effect, KeyspaceId, Mode, ReadLevel, Receipt, ShardId, Version, VersionVector, WriteAck, WriteError};
 use kvorum_storage::{
     Condition, Operation, OperationResult, Outcome as WriteOutcome, WriteCommand,

@@ -13,7 +13,7 @@
 
 use super::{
     Reservation, TxnError,
-    admission::{Admission, Priority, Slot},
+    admission::admit,
     parts::Parts,
     plan::is_converted,
     recall::{Recall, stored_of},
@@ -24,6 +24,7 @@ use super::{
 };
 use crate::{net::peers::TRACE, span};
 use futures::future::join_all;
+use kvorum_admission::{Admission, Priority, Slot};
 use kvorum_api::{Effect, Feature, LogPosition, ShardId, Stamp, Version, limits::TXN_BYTES_MAX};
 use kvorum_storage::{
     Condition, Operation, RequestId,
@@ -660,7 +661,7 @@ impl Coordinator {
 
     /// Takes a reservation in every shard, in order.
     pub(super) async fn reserve(self: &Arc<Self>, parts: Parts, deadline: Instant) -> Result<Reservation, Unfinished> {
-        let slot = self.admission.admit(Priority::Continuation, &parts.shards(), deadline).await?;
+        let slot = admit(&self.admission, Priority::Continuation, &parts.shards(), deadline).await?;
         let (sender, receiver) = oneshot::channel();
         let me = self.clone();
         self.spawn(async move {

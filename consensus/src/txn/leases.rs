@@ -9,7 +9,6 @@
 
 use super::{
     TxnError,
-    admission::Priority,
     coordinator::Coordinator,
     parts::Parts,
     plan::{Shards, check_failure, plan_error, put},
@@ -18,6 +17,7 @@ use super::{
 use crate::metadata::ClusterMap;
 use bytes::Bytes;
 use futures::future::join_all;
+use kvorum_admission::Priority;
 use kvorum_api::{
     Effect, Expiry, Feature, KeyspaceId, Refused, ShardId, Sharding, Version,
     limits::{LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN},

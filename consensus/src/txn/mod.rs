@@ -27,8 +27,8 @@ pub(crate) mod snapshot_replica;
 pub(crate) mod snapshot_wire;
 pub(crate) mod wire;
 
-pub use admission::Slot;
 pub use keyspace_drop::{DropOutcome, DropRequest};
+pub use kvorum_admission::Slot;
 pub use kvorum_storage::pages::{CollectionPut, PageRead};
 pub use kvorum_storage::txn::{
     Cause, Failure, Note, PendingState, TxnId,
@@ -44,11 +44,12 @@ use crate::{
     replicator::{RequestContext, WriteResult},
     worker::StepResult,
 };
-use admission::{Admission, Priority};
+use admission::admit;
 use bytes::Bytes;
 use client_lists::ClientLists;
 use coordinator::Coordinator;
 use futures::{StreamExt as _, stream};
+use kvorum_admission::{Admission, Priority};
 use kvorum_api::{
     AdminError, Effect, Feature, KeyspaceId, NodeId, PlacementRange, Refused, SessionToken, ShardId, Stamp, Version,
     WriteError,
@@ -317,7 +318,7 @@ impl Transactions {
     /// # Errors
     /// More scripts were running than finish in time, for all of `wait_max`.
     pub async fn admit_script(&self, shards: &[ShardId], wait_max: Duration) -> Result<Slot, TxnError> {
-        self.scripts.admit(Priority::New, shards, Instant::now() + 2 * wait_max).await
+        admit(&self.scripts, Priority::New, shards, Instant::now() + 2 * wait_max).await
     }
 
     /// Applies a batch whose placement keys may lie in several shards. It has at least one operation.
@@ -518,8 +519,6 @@ impl Transactions {
     /// Renews this node's transactions. Resolves abandoned ones and ends expired leases in the shards led here. Called
     /// every 250 ms.
     pub(crate) fn maintain(&self) -> StepResult {
-        self.coordinator.admission.maintain();
-        self.scripts.maintain();
         renewals::run_round(&self.coordinator);
         let mut led = self.router().participant.led_shards();
         resolver::run_round(&self.coordinator, &led);

@@ -5,10 +5,11 @@
 
 use super::{
     TxnError,
-    admission::Priority,
+    admission::admit,
     coordinator::{Coordinator, Outcome, Unfinished},
     parts::Parts,
 };
+use kvorum_admission::Priority;
 use kvorum_api::Effect;
 use kvorum_storage::{RequestId, txn::Part};
 use std::{sync::Arc, time::Duration};
@@ -42,7 +43,7 @@ impl<'a> Run<'a> {
         // A read of one shard is like a get: it takes no lock and no log entry.
         let mut slot = None;
         if writes || parts.len() > 1 {
-            let admitted = self.coordinator.admission.admit(self.priority, &parts.shards(), self.deadline).await;
+            let admitted = admit(&self.coordinator.admission, self.priority, &parts.shards(), self.deadline).await;
             slot = Some(admitted.map_err(|error| self.fail(error))?);
         }
         if self.request.is_none() && writes {

@@ -387,6 +387,23 @@ async fn keys_go_with_their_lease_and_a_leader_kill_does_not_shorten_it() {
     assert!(short.is_lost());
 }
 
+/// There are more transactions than `in_flight_operations_max`, so they succeed only if they wait in the client.
+#[tokio::test]
+async fn burst_of_transactions_and_locks_waits_for_admission() {
+    let (_cluster, client) = start(1).await;
+    let data = client.keyspace("data");
+    let put = async |number: u32| client.transaction().put("data", format!("key-{number}"), "1").await.map(drop);
+    let put_under_lock = async |number: u32| {
+        let lock = data.lock(format!("lock-{number}")).ttl(HOUR).await?;
+        client.transaction().holding(&lock).put("data", format!("key-{number}"), "2").await?;
+        lock.release().await
+    };
+    let (puts, locked_puts) = tokio::join!(join_all((0..1_100).map(put)), join_all((0..40).map(put_under_lock)));
+    for result in puts.into_iter().chain(locked_puts) {
+        result.unwrap();
+    }
+}
+
 #[tokio::test]
 async fn lock_is_fair_and_fences_a_holder_that_lost_it() {
     let (_cluster, client) = start(1).await;

@@ -1,7 +1,7 @@
 //! Dependency rules: which crate may import which, and where certain libraries may be used.
 //!
 //! ```text
-//!              api              a crate may import those above it, never those below
+//!        api, admission         a crate may import those above it, never those below
 //!      ┌────────┴────────┐
 //!   storage            client     analytics
 //!      │                 ├───────────┤
@@ -26,10 +26,11 @@ const NETWORK: [&str; 4] = ["tonic", "prost", "chitchat", "axum"];
 
 pub const CRATE_RULES: &[CrateRule] = &[
     CrateRule { name: "api", may_import: &[], forbidden: &["tokio", "rocksdb", "librocksdb-sys", "openraft"] },
+    CrateRule { name: "admission", may_import: &[], forbidden: &NETWORK },
     CrateRule { name: "storage", may_import: &["api"], forbidden: &["tonic", "prost", "chitchat", "axum", "openraft"] },
     CrateRule {
         name: "consensus",
-        may_import: &["api", "storage"],
+        may_import: &["api", "admission", "storage"],
         forbidden: &["tonic", "prost", "chitchat", "axum", "rocksdb", "librocksdb-sys"],
     },
     CrateRule {
@@ -73,7 +74,7 @@ pub const CRATE_RULES: &[CrateRule] = &[
     },
     CrateRule {
         name: "client",
-        may_import: &["api"],
+        may_import: &["api", "admission"],
         forbidden: &["openraft", "rocksdb", "librocksdb-sys", "chitchat", "clap", "cudarc", "sqlparser"],
     },
     CrateRule {
@@ -222,19 +223,19 @@ const WORD_RULES: &[WordRule] = &[
     },
     WordRule {
         word: "chitchat",
-        scope: &["api/", "storage/", "consensus/", "analytics/", "client/"],
+        scope: &["api/", "admission/", "storage/", "consensus/", "analytics/", "client/"],
         allowed_in: &[],
         why: "only the server uses gossip, and passes its hints down",
     },
     WordRule {
         word: "std::net",
-        scope: &["api/", "storage/", "consensus/", "analytics/"],
+        scope: &["api/", "admission/", "storage/", "consensus/", "analytics/"],
         allowed_in: &[],
         why: "below the server nothing opens a socket",
     },
     WordRule {
         word: "tokio::net",
-        scope: &["api/", "storage/", "consensus/", "analytics/"],
+        scope: &["api/", "admission/", "storage/", "consensus/", "analytics/"],
         allowed_in: &[],
         why: "below the server nothing opens a socket",
     },
