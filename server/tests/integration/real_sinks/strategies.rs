@@ -1,4 +1,4 @@
-//! Measures the strategies of `docs/guide/caching.md`: the same clients, directly and through each of them.
+//! Measures the strategies of `docs/guide/postgresql.md`: the same clients, directly and through each of them.
 
 use super::{
     connect, contents,
