@@ -18,7 +18,7 @@
 use parking_lot::Mutex;
 use std::{
     cmp::Reverse,
-    collections::{BTreeMap, BinaryHeap},
+    collections::{BTreeMap, BTreeSet, BinaryHeap},
     sync::Arc,
     time::Duration,
 };
@@ -115,6 +115,14 @@ struct State {
 struct Lane {
     running: usize,
     credits: usize,
+    /// The tickets of its waiters.
+    waiting: BTreeSet<u64>,
+}
+
+impl Lane {
+    fn has_room(&self) -> bool {
+        self.running <= self.credits
+    }
 }
 
 /// The last transaction that has finished, and the mean latency.
@@ -235,20 +243,39 @@ impl State {
         }
     }
 
+    fn take_waiter(&mut self, ticket: u64) -> Option<Waiter> {
+        let waiter = self.new.remove(&ticket).or_else(|| self.continuations.remove(&ticket))?;
+        self.lane(waiter.lane).waiting.remove(&ticket);
+        Some(waiter)
+    }
+
     /// The next waiter for which there is room.
     fn next_waiter(&mut self, now: Instant) -> Option<Waiter> {
-        let limit = self.limit();
-        let (queue, counted) = if self.continuations.is_empty() {
-            (&mut self.new, self.running.len())
+        let may_start_new = !self.new.is_empty() && self.running.len() < self.limit();
+        let may_continue = !self.continuations.is_empty() && self.running.len() - self.exempt < self.limit();
+        // While none finishes, the continuations may all be blocked, so they get only every other slot.
+        let has_continued = self.running.last_key_value().is_some_and(|(_, last)| last.priority != Priority::New);
+        let is_turn_of_new = has_continued && self.recent_progress(now).is_none();
+        let queue = if may_start_new && (is_turn_of_new || !may_continue) {
+            &self.new
+        } else if may_continue {
+            &self.continuations
         } else {
-            (&mut self.continuations, self.running.len() - self.exempt)
-        };
-        if counted >= limit {
             return None;
+        };
+        let (oldest, waiter) = queue.first_key_value()?;
+        let ticket = if waiter.overdue_at <= now { *queue.last_key_value()?.0 } else { *oldest };
+        self.take_waiter(ticket)
+    }
+
+    /// Admits the waiters of a lane that has room of its own, even if those of blocked lanes came earlier.
+    fn dispatch_lane(&mut self, lane: u64, now: Instant) {
+        while self.lane(lane).has_room()
+            && let Some(ticket) = self.lane(lane).waiting.first().copied()
+            && let Some(waiter) = self.take_waiter(ticket)
+        {
+            self.start(waiter, now);
         }
-        let is_standing = queue.first_key_value()?.1.overdue_at <= now;
-        let (_, waiter) = if is_standing { queue.pop_last()? } else { queue.pop_first()? };
-        Some(waiter)
     }
 
     /// Admits as many waiters as there is room for.
@@ -328,16 +355,18 @@ impl Admission {
         let mut state = self.0.lock();
         state.dispatch(now);
         let ticket = state.next_ticket();
-        let lane = state.lane(waiter.lane);
-        if waiter.priority == Priority::Exempt || lane.running <= lane.credits {
+        if waiter.priority == Priority::Exempt || state.lane(waiter.lane).has_room() {
             state.start(waiter, now);
             return ticket;
         }
+        state.lane(waiter.lane).waiting.insert(ticket);
         let queue = if waiter.priority == Priority::New { &mut state.new } else { &mut state.continuations };
-        if queue.len() >= WAITING_MAX {
-            queue.pop_first();
-        }
         queue.insert(ticket, waiter);
+        if queue.len() > WAITING_MAX
+            && let Some((&oldest, _)) = queue.first_key_value()
+        {
+            state.take_waiter(oldest);
+        }
         state.dispatch(now);
         ticket
     }
@@ -376,13 +405,13 @@ impl Drop for Slot {
         let mut state = self.admission.0.lock();
         // It may have been admitted just as its caller left.
         let ticket = self.admitted.try_recv().unwrap_or(self.ticket);
-        state.new.remove(&ticket);
-        state.continuations.remove(&ticket);
+        state.take_waiter(ticket);
         state.uncount(ticket);
         if self.has_finished {
             state.record_finish(self, ticket, now);
         }
         state.dispatch(now);
+        state.dispatch_lane(self.lane, now);
     }
 }
 
@@ -490,6 +519,40 @@ mod tests {
         let (flood, admitted_after) = tokio::join!(join_all((0..500).map(|_| admit(1))), rare);
         assert_eq!(admitted_after, Duration::from_millis(100));
         assert!(matches!(flood[250], Err(Refusal { has_progress: false, .. })));
+    }
+
+    /// The backlog has no deadline, so it is served oldest first.
+    #[tokio::test(start_paused = true)]
+    async fn waiters_of_a_healthy_lane_pass_the_backlog_of_a_blocked_one() {
+        let admission = Arc::<Admission>::default();
+        let admit = |shard| admission.admit(Priority::New, [shard], 1_000 * TIME_LIMIT);
+        let healthy = async || {
+            let slot = admit(2).await.unwrap();
+            sleep(Duration::from_millis(5)).await;
+            slot.finish();
+        };
+        let began = Instant::now();
+        tokio::select! {
+            biased;
+            _ = join_all((0..2_000).map(|_| admit(1))) => panic!("the backlog has not ended"),
+            _ = async {
+                sleep(Duration::from_millis(10)).await;
+                join_all((0..3).map(|_| healthy())).await
+            } => assert_eq!(began.elapsed(), Duration::from_millis(20)),
+        }
+    }
+
+    /// A hundred reservations a second wait for a locked key.
+    #[tokio::test(start_paused = true)]
+    async fn blocked_continuations_do_not_take_every_slot() {
+        let admission = Arc::default();
+        let work = |millis| async move { sleep(Duration::from_millis(millis)).await };
+        let (_, healthy) = tokio::join!(
+            join_all((0..1_000).map(|number| run(&admission, Priority::Continuation, number * 10, work(60_000)))),
+            join_all((30..90).map(|number| run(&admission, Priority::New, number * 100, work(5)))),
+        );
+        let served = healthy.iter().flatten().count();
+        assert!(served >= 50, "{served} of 60");
     }
 
     /// No transaction arrives or finishes that could make room for the waiters.
