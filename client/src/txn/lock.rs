@@ -10,14 +10,15 @@ use super::{
     lock_queue::{Claim, Ownership, Queue, Survey, is_transient, next_change},
 };
 use crate::{
-    Cp, Failure, IntoBytes, Keyspace, failure::DEADLINE_EXCEEDED, options::finite, retry::state::backoff,
+    ClientError, Cp, Failure, IntoBytes, Keyspace, failure::DEADLINE_EXCEEDED, options::finite, retry::state::backoff,
     routing::shard_map::Target, watch::WatchStream,
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use kvorum_admission::Priority;
 use kvorum_api::{Refused, Stamp, Version};
 use rand::Rng as _;
-use std::{future::pending, time::Duration};
+use std::{collections::BTreeSet, future::pending, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 
 const TTL_DEFAULT: Duration = Duration::from_secs(10);
@@ -168,8 +169,7 @@ impl Acquisition<'_> {
         }
         // The steps are admitted together, because the refusal of a later one would waste the others.
         let context = queue.keyspace.read_context();
-        let lease_home = (&*context.keyspace, Target::Placement(Bytes::new()));
-        let shards = shards_of(&context.inner, std::iter::once(lease_home));
+        let shards = lease_shard(&queue.keyspace);
         self.admitted = admit(&context.inner.admissions.locks, shards, finite(context.timeout.max(*wait))).await?;
         loop {
             // A lease that was granted unnoticed holds nothing, and expires.
@@ -285,6 +285,23 @@ fn lost_if_lease_ended(error: TxnError) -> TxnError {
     if error.failure().is_some_and(|failure| failure.is(LEASE_NOT_FOUND)) { TxnError::LockLost } else { error }
 }
 
+/// The shard in which the leases of a keyspace live, if the client knows it.
+fn lease_shard(keyspace: &Keyspace<Cp>) -> BTreeSet<u64> {
+    let context = keyspace.read_context();
+    shards_of(&context.inner, std::iter::once((&*context.keyspace, Target::Placement(Bytes::new()))))
+}
+
+/// Ends the lease of a lock. That never waits for admission, but a backlog of releases holds new acquisitions back.
+async fn revoke(keyspace: &Keyspace<Cp>, lease: LeaseId) -> Result<(), ClientError> {
+    let context = keyspace.read_context();
+    let slot = context.inner.admissions.locks.admit(Priority::Exempt, lease_shard(keyspace), context.timeout).await;
+    keyspace.revoke_lease(lease).await?;
+    if let Ok(slot) = slot {
+        slot.finish();
+    }
+    Ok(())
+}
+
 /// A lease that is revoked in the background when it is dropped.
 #[derive(Debug)]
 struct OwnedLease {
@@ -294,7 +311,7 @@ struct OwnedLease {
 
 impl OwnedLease {
     async fn revoke(mut self) -> Result<(), TxnError> {
-        let revoked = self.keeper.keyspace.revoke_lease(self.keeper.id()).await;
+        let revoked = revoke(&self.keeper.keyspace, self.keeper.id()).await;
         self.is_revoked = true;
         Ok(revoked?)
     }
@@ -305,7 +322,7 @@ impl Drop for OwnedLease {
         if !self.is_revoked && tokio::runtime::Handle::try_current().is_ok() {
             let keyspace = self.keeper.keyspace.clone();
             let id = self.keeper.id();
-            keyspace.read_context().inner.pool.spawn(async move { drop(keyspace.revoke_lease(id).await) });
+            keyspace.read_context().inner.pool.spawn(async move { drop(revoke(&keyspace, id).await) });
         }
     }
 }

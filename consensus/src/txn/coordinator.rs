@@ -25,7 +25,7 @@ use super::{
 use crate::{net::peers::TRACE, span};
 use futures::future::join_all;
 use kvorum_admission::{Admission, Priority, Slot};
-use kvorum_api::{Effect, Feature, LogPosition, ShardId, Stamp, Version, limits::TXN_BYTES_MAX};
+use kvorum_api::{Effect, Feature, KeyspaceId, LogPosition, ShardId, Stamp, Version, limits::TXN_BYTES_MAX};
 use kvorum_storage::{
     Condition, Operation, RequestId,
     codec::decode_outcomes,
@@ -34,7 +34,7 @@ use kvorum_storage::{
     planted,
     txn::{
         Cause, Commit, Failure, FinalOutcome, Footprint, Hold, Part, Step, StepResult, TxnCommand, TxnId, TxnOutcome,
-        Verdict, without_large_values,
+        Verdict, lease::LeaseId, without_large_values,
     },
 };
 use parking_lot::Mutex;
@@ -179,6 +179,8 @@ pub(crate) struct Coordinator {
     idle_ids: Mutex<Vec<(u128, u64)>>,
     /// Commit records that are no longer needed, by primary.
     pub(super) forgettable: Mutex<BTreeMap<ShardId, Vec<TxnId>>>,
+    /// The ended leases whose keys this node is deleting.
+    pub(super) cleanups: Mutex<BTreeSet<(KeyspaceId, LeaseId)>>,
 }
 
 impl Coordinator {
@@ -190,6 +192,7 @@ impl Coordinator {
             last_stamp: Mutex::default(),
             idle_ids: Mutex::default(),
             forgettable: Mutex::default(),
+            cleanups: Mutex::default(),
         }
     }
 

@@ -92,6 +92,19 @@ pub enum LockState {
     },
 }
 
+/// Keeps the reaper from deleting the keys of a lease until it is dropped. Under load, two deletions of the same keys
+/// would delay each other and every other lease, and so cause more second deletions.
+pub(super) struct CleanupMark<'a> {
+    leases: &'a Leases,
+    id: LeaseId,
+}
+
+impl Drop for CleanupMark<'_> {
+    fn drop(&mut self) {
+        self.leases.coordinator.cleanups.lock().remove(&(self.leases.keyspace, self.id));
+    }
+}
+
 /// The lease operations of one keyspace, until one deadline. Each fails as a transaction does, or with
 /// [`TxnError::NoLease`].
 pub struct Leases {
@@ -279,7 +292,14 @@ impl Leases {
     pub async fn revoke(&self, id: LeaseId) -> Result<(), TxnError> {
         self.end(id, Condition::Present).await?;
         let why = |error| format!("the lease has ended, and its keys will be deleted later: {error}");
+        let _mark = self.mark_cleanup(id);
         self.delete_keys(id).await.map_err(|error| TxnError::Unavailable { why: why(error), effect: Effect::Unknown })
+    }
+
+    /// Notes that this node is deleting the lease's keys. `None` if it is doing so already.
+    pub(super) fn mark_cleanup(&self, id: LeaseId) -> Option<CleanupMark<'_>> {
+        let is_first = self.coordinator.cleanups.lock().insert((self.keyspace, id));
+        is_first.then(|| CleanupMark { leases: self, id })
     }
 
     pub(super) async fn save(&self, checkpoint: &Checkpoint) -> Result<(), TxnError> {

@@ -103,7 +103,9 @@ async fn end(leases: Leases, id: LeaseId, live_version: Option<Version>) {
     {
         return;
     }
-    drop(leases.delete_keys(id).await);
+    if let Some(_mark) = leases.mark_cleanup(id) {
+        drop(leases.delete_keys(id).await);
+    }
 }
 
 impl Timers {
