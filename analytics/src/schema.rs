@@ -158,7 +158,7 @@ impl Schema {
         self.fields.iter().zip(self.types.iter().copied())
     }
 
-    /// Whether a column has a type besides the five physical ones. Nodes below feature version 5 cannot parse those.
+    /// Whether a column has a type besides the five physical ones.
     #[must_use]
     pub fn has_logical_types(&self) -> bool {
         self.types.iter().any(|logical| !logical.is_physical())

@@ -3,10 +3,7 @@
 //! `KVORUM_FLIGHTS` names the full flights file. Without it, the project's sample is repeated 80 times.
 
 use flate2::read::GzDecoder;
-use kvorum_analytics::{
-    limits::CHUNK_ROWS,
-    load::{Options, load},
-};
+use kvorum_analytics::{limits::CHUNK_ROWS, load::Dataset, reader::ReadOptions};
 use peak_alloc::PeakAlloc;
 use std::{
     fs::File,
@@ -35,7 +32,8 @@ fn load_peaks_below_1_5x_column_bytes_plus_one_open_chunk() {
     let file = std::env::var("KVORUM_FLIGHTS").map_or_else(|_| many_flights(directory.path()), PathBuf::from);
     let before = HEAP.current_usage();
     HEAP.reset_peak_usage();
-    let (store, _) = load(&file, &Options::default()).unwrap();
+    let dataset = Dataset::read(&file, &ReadOptions::default(), None).unwrap();
+    let store = dataset.store();
     let growth = HEAP.peak_usage() - before;
     let columns = store.bytes() as usize;
     // Open rows are not packed yet: eight bytes per cell.

@@ -221,7 +221,7 @@ pub(crate) mod tests {
     }
 
     fn run_with(choice: KernelChoice, executor: &Executor, table: &Table, sql: &str) -> usize {
-        let plan = Plan::new(Statement::parse_with(sql, &[], &Bindings::default()).unwrap(), &[], None).unwrap();
+        let plan = Plan::new(Statement::parse(sql, &[], &Bindings::default()).unwrap(), &[], None).unwrap();
         let view = table.view(&plan).unwrap();
         let bound = plan.bind_types(&plan.types(&view.profile(), &[])).unwrap();
         assert!(!CallQueue::is_worthwhile(executor, KernelChoice::Cpu, &bound, &view));

@@ -95,7 +95,7 @@ mod tests {
             ("select id, max(pad) group by id", 400_000),
             ("select id, pad", 400_000),
         ] {
-            let plan = Plan::new(Statement::parse_with(sql, &[], &Bindings::default()).unwrap(), &[], None).unwrap();
+            let plan = Plan::new(Statement::parse(sql, &[], &Bindings::default()).unwrap(), &[], None).unwrap();
             let view = table.view(&plan).unwrap();
             let bound = plan.bind_types(&plan.types(&view.profile(), &[])).unwrap();
             let run = |bytes: usize| {

@@ -28,7 +28,7 @@ fn table() -> Table {
 }
 
 fn bind(table: &Table, text: &str) -> (Arc<BoundQuery>, View) {
-    let statement = Statement::parse_with(text, &[], &Bindings::default()).expect(text);
+    let statement = Statement::parse(text, &[], &Bindings::default()).expect(text);
     let plan = Plan::new(statement, &[], None).expect(text);
     let view = table.view(&plan).expect(text);
     (plan.bind_types(&plan.types(&view.profile(), &[])).expect(text), view)

@@ -87,7 +87,7 @@ pub enum Datum<'a> {
     Value(ValueType, Cell<'a>),
     /// A value that lost digits, and how it was written.
     Rounded(ValueType, u64, &'a str),
-    /// A whole number like `7.0` in a declared i64 column. The released rules count it as a misfit.
+    /// A whole number like `7.0` in a declared i64 column.
     Whole(i64),
     /// An array or an object: its compact text, or only its first character.
     Document(&'a str),

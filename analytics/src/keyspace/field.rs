@@ -228,14 +228,6 @@ impl FieldBuilder {
     }
 }
 
-/// The type that a query wants a field in.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Target {
-    pub kind: ValueType,
-    /// Whether the current rules apply: text then holds arrays and objects too, and an i64 holds `7.0`.
-    pub is_current: bool,
-}
-
 #[derive(Debug, Default)]
 pub struct StoredField {
     columns: Vec<Column>,
@@ -303,19 +295,20 @@ impl StoredField {
     }
 
     /// The values as one column, and the bytes that it does not share with the field. What does not convert is missing.
-    pub fn column(&self, target: Target, rows: usize) -> (Column, usize) {
+    /// Text holds arrays and objects too, and an i64 holds `7.0`.
+    pub fn column(&self, kind: ValueType, rows: usize) -> (Column, usize) {
         let mut columns: Vec<&Column> = self.columns.iter().collect();
-        match target.kind {
-            ValueType::Text if target.is_current => columns.extend(self.aside(Aside::Documents)),
-            ValueType::I64 if target.is_current => columns.extend(self.aside(Aside::Wholes)),
+        match kind {
+            ValueType::Text => columns.extend(self.aside(Aside::Documents)),
+            ValueType::I64 => columns.extend(self.aside(Aside::Wholes)),
             _ => {}
         }
         if let [stored] = columns[..]
-            && stored.kind() == target.kind
+            && stored.kind() == kind
         {
             return (stored.clone(), 0);
         }
-        let column = convert(&columns, target.kind, rows);
+        let column = convert(&columns, kind, rows);
         let bytes = column.bytes();
         (column, bytes)
     }

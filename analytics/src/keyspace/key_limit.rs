@@ -36,8 +36,7 @@ impl KeyLimit {
     pub(super) fn new(statement: &Statement, selector: &Arc<Selector>) -> Option<KeyLimit> {
         let order = statement.order.first()?;
         let wanted = statement.limit?.saturating_add(statement.offset);
-        // Warnings count the rows that are read, and older nodes read all.
-        if !statement.is_v6 || !statement.selects_rows || !key_ranges::is_key(&order.term.syntax) {
+        if !statement.selects_rows || !key_ranges::is_key(&order.term.syntax) {
             return None;
         }
         if key_ranges::exact_conjuncts(statement) + selector.conditions.len() < statement.conjuncts().len() {
@@ -103,8 +102,8 @@ mod tests {
     };
     use proptest::prelude::*;
 
-    fn limit_of(sql: &str, bindings: &Bindings) -> Option<KeyLimit> {
-        let statement = Statement::parse_with(sql, &[], bindings).unwrap();
+    fn limit_of(sql: &str) -> Option<KeyLimit> {
+        let statement = Statement::parse(sql, &[], &Bindings::default()).unwrap();
         let plan = Plan::with_indexes(statement, &[], None, &[("x".to_owned(), LogicalType::I64)]).unwrap();
         plan.with_ordered_keys().key_limit().cloned()
     }
@@ -125,8 +124,7 @@ mod tests {
             (r"SELECT y WHERE _key LIKE 'a\%' ORDER BY _key LIMIT 5", None),
             ("SELECT _key GROUP BY 1 HAVING sum(y) > 0 ORDER BY 1 LIMIT 5", None),
         ] {
-            assert_eq!(limit_of(sql, &Bindings::default()).map(|limit| limit.remaining), rows, "{sql}");
-            assert!(limit_of(sql, &Bindings { is_version_5: true, ..Bindings::default() }).is_none());
+            assert_eq!(limit_of(sql).map(|limit| limit.remaining), rows, "{sql}");
         }
     }
 
@@ -143,7 +141,7 @@ mod tests {
             wanted in 1..6_usize,
         ) {
             let sql = format!("SELECT _key WHERE _key {operator} '{bound}' ORDER BY _key {direction} LIMIT 1");
-            let mut limit = limit_of(&sql, &Bindings::default()).unwrap();
+            let mut limit = limit_of(&sql).unwrap();
             limit.remaining = wanted as u64;
             let mut keys = Vec::from_iter(keys);
             if limit.is_descending {

@@ -14,7 +14,7 @@ use crate::{
     limits::CHUNK_ROWS,
     logical::LogicalType,
     query::{
-        CompileOptions, Program, QueryError, Rules, SourceLocation, Statement, key_ranges,
+        CompileOptions, Program, QueryError, SourceLocation, Statement, key_ranges,
         references::{self, Reference},
     },
     result::ResultSet,
@@ -84,7 +84,7 @@ pub struct Plan {
     schema_columns: usize,
     selector: Arc<Selector>,
     key_limit: Option<KeyLimit>,
-    /// The last result of [`Plan::bind`]: all shards of a node usually request the same types.
+    /// The last result of [`Plan::bind_types`]: all shards of a node usually request the same types.
     bound: Mutex<Option<Arc<BoundQuery>>>,
 }
 
@@ -125,12 +125,11 @@ impl Plan {
         declared: Option<&Schema>,
         indexes: &[(String, LogicalType)],
     ) -> Result<Plan, QueryError> {
-        let is_released = statement.rules() == Rules::V4;
-        let declarations = declarations(declared, if is_released { &[] } else { indexes });
+        let declarations = declarations(declared, indexes);
         let column = |reference: Reference, is_operand| {
             let spec = match declarations.iter().find(|spec| spec.name() == reference.name) {
                 Some(spec) => spec.clone(),
-                None if reference.name == STAR_COLUMN && statement.selects_rows && !is_released => ColumnSpec::Row,
+                None if reference.name == STAR_COLUMN && statement.selects_rows => ColumnSpec::Row,
                 None => ColumnSpec::Inferred(reference.name.clone()),
             };
             PlanColumn { spec, reference, is_operand }
@@ -163,11 +162,10 @@ impl Plan {
         if columns.iter().any(|column| column.spec.name().len() > NAME_BYTES_MAX) {
             return Err(limit("the bytes of a column name", "name_bytes_max", NAME_BYTES_MAX));
         }
-        columns.iter().try_for_each(|column| check_column(column, &statement))?;
+        columns.iter().try_for_each(check_column)?;
         let options = CompileOptions { key_column, ..CompileOptions::default() };
         let specs: Vec<&ColumnSpec> = columns.iter().map(|column| &column.spec).collect();
-        let selector =
-            Arc::new(if is_released { Selector::default() } else { Selector::new(&statement, &specs, indexes) });
+        let selector = Arc::new(Selector::new(&statement, &specs, indexes));
         let schema_columns = declared.map_or(0, Schema::len);
         Ok(Plan {
             statement,
@@ -208,12 +206,6 @@ impl Plan {
         self
     }
 
-    /// The rules of its statement.
-    #[must_use]
-    pub fn rules(&self) -> Rules {
-        self.statement.rules()
-    }
-
     /// The same query with sketches in place of exact quantiles and distinct counts, if `is_approximate`.
     #[must_use]
     pub fn approximate(self, is_approximate: bool) -> Plan {
@@ -242,8 +234,7 @@ impl Plan {
 
     /// For each column, whether the text of its arrays and objects is needed.
     pub(super) fn needs_documents(&self) -> impl Iterator<Item = bool> {
-        let is_current = self.rules() != Rules::V4;
-        self.columns.iter().map(move |column| is_current && column.is_operand && !column.reference.is_only_computed)
+        self.columns.iter().map(|column| column.is_operand && !column.reference.is_only_computed)
     }
 
     pub(super) fn selector(&self) -> &Arc<Selector> {
@@ -322,7 +313,7 @@ impl Plan {
     }
 
     /// Whether a row is within the [key ranges](Plan::key_ranges) and passes the [conditions on indexed
-    /// fields](Plan::index_conditions). By the released rules every row is selected.
+    /// fields](Plan::index_conditions).
     #[must_use]
     pub fn selects(&self, key: &[u8], value: &[u8]) -> bool {
         self.selector.selects(key, value, &mut Vec::new())
@@ -334,35 +325,17 @@ impl Plan {
         self.specs().all(ColumnSpec::is_key)
     }
 
-    /// Whether further rows cannot change the outcome of [`Plan::resolve`].
+    /// Whether further rows cannot change the outcome of [`Plan::resolve_types`].
     #[must_use]
     pub fn is_resolved_by(&self, profile: &Profile) -> bool {
         self.columns.iter().enumerate().all(|(index, column)| {
-            fixed_kind(&column.spec).is_some() || (!column.is_operand && profile.column(index).total() > 0)
+            column.spec.fixed_type().is_some() || (!column.is_operand && profile.column(index).total() > 0)
         })
     }
 
-    /// The type of each column according to `profile`. Where `hints` has an entry, that is used instead. A column
-    /// without any value gets the type that its use in the query suggests.
-    #[must_use]
-    pub fn kinds(&self, profile: &Profile, hints: &[Option<ValueType>]) -> Vec<ValueType> {
-        let kind = |(index, column): (usize, &PlanColumn)| {
-            let inferred =
-                || hints.get(index).copied().flatten().or_else(|| profile.column(index).kind(column.reference.usage));
-            let known = fixed_kind(&column.spec).or_else(|| inferred().filter(|_| column.is_operand));
-            known.or(column.reference.expected).unwrap_or(ValueType::I64)
-        };
-        self.columns.iter().enumerate().map(kind).collect()
-    }
-
-    /// The type of each column according to `profile`, by the rules of the statement. Where `hints` has an entry, that
-    /// is used instead.
+    /// The type of each column according to `profile`. Where `hints` has an entry, that is used instead.
     #[must_use]
     pub fn types(&self, profile: &Profile, hints: &[Option<ColumnType>]) -> Vec<ColumnType> {
-        if self.rules() == Rules::V4 {
-            let hints: Vec<Option<ValueType>> = hints.iter().map(|hint| hint.map(ColumnType::physical)).collect();
-            return self.kinds(profile, &hints).into_iter().map(ColumnType::from).collect();
-        }
         let column_type = |(index, column): (usize, &PlanColumn)| match hints.get(index).copied().flatten() {
             _ if !column.is_operand && column.spec.fixed_type().is_none() => ColumnType::untyped(false),
             Some(hint) if column.spec.fixed_type().is_none() => hint,
@@ -372,14 +345,6 @@ impl Plan {
             _ => column.evidence(profile, index).column_type(column.reference.is_only_computed),
         };
         self.columns.iter().enumerate().map(column_type).collect()
-    }
-
-    /// The physical type of each column, given the profile of all rows.
-    ///
-    /// # Errors
-    /// There are rows, and an undeclared column occurs in none of them.
-    pub fn resolve(&self, profile: &Profile) -> Result<Vec<ValueType>, QueryError> {
-        self.unknown_column(profile).map_or_else(|| Ok(self.kinds(profile, &[])), Err)
     }
 
     /// As [`Plan::types`], given the profile of all rows.
@@ -408,7 +373,7 @@ impl Plan {
 
     fn unknown_column(&self, profile: &Profile) -> Option<QueryError> {
         let unknown = self.absent_columns(profile);
-        let first = unknown.into_iter().find(|it| !it.expects_null || self.rules() == Rules::V4)?;
+        let first = unknown.into_iter().find(|it| !it.expects_null)?;
         Some(self.unknown_column_error(first, profile))
     }
 
@@ -428,19 +393,16 @@ impl Plan {
         if let (QueryError::UnknownColumn { hint, .. }, Some(warning)) = (&mut error, summary_warning(profile)) {
             hint.push_str(&format!(" ({warning})"));
         }
-        if let (QueryError::UnknownColumn { hint, .. }, Rules::V5) = (&mut error, self.rules()) {
+        if let QueryError::UnknownColumn { hint, .. } = &mut error {
             hint.push_str(" (if the field is optional, declare it in a schema)");
         }
         error
     }
 
-    /// What the query changes or drops among the rows of `profile`. The released rules give none.
+    /// What the query changes or drops among the rows of `profile`.
     #[must_use]
     pub fn warnings(&self, profile: &Profile, types: &[ColumnType]) -> Vec<Warning> {
         let mut warnings = Vec::new();
-        if self.rules() == Rules::V4 {
-            return warnings;
-        }
         let bound = self.bind_types(types).ok();
         let conversions = bound.as_ref().map_or(&[][..], |bound| bound.program.conversions());
         let is_absent = |name: &str| self.names().zip(types).any(|(other, it)| other == name && it.readings.is_absent);
@@ -483,26 +445,6 @@ impl Plan {
             return Ok((result, Vec::new()));
         }
         star::expand(&result, self)
-    }
-
-    /// For each column that the query computes with: its name, its type, and how many values count as null because
-    /// they have another type. Columns without such values are left out.
-    #[must_use]
-    pub fn mismatches(&self, profile: &Profile, kinds: &[ValueType]) -> Vec<(String, ValueType, u64)> {
-        let operands = self.columns.iter().zip(kinds).enumerate().filter(|(_, (column, _))| column.is_operand);
-        let counted = operands.map(|(index, (column, kind))| (column, *kind, profile.column(index).mismatched(*kind)));
-        counted
-            .filter(|it| it.2 > 0)
-            .map(|(column, kind, count)| (column.spec.name().to_owned(), kind, count))
-            .collect()
-    }
-
-    /// Type-checks the query.
-    ///
-    /// # Errors
-    /// It does not fit these types.
-    pub fn bind(&self, kinds: &[ValueType]) -> Result<Arc<BoundQuery>, QueryError> {
-        self.bind_types(&kinds.iter().map(|kind| ColumnType::from(*kind)).collect::<Vec<_>>())
     }
 
     /// Type-checks the query against the types of [`Plan::types`].
@@ -563,21 +505,12 @@ fn summary_warning(profile: &Profile) -> Option<Warning> {
     Some(Warning { column: String::new(), count, example, message, dropped_as: None })
 }
 
-fn fixed_kind(spec: &ColumnSpec) -> Option<ValueType> {
-    spec.fixed_type().map(LogicalType::physical)
-}
-
-fn check_column(column: &PlanColumn, statement: &Statement) -> Result<(), QueryError> {
-    let message = match &column.spec {
-        ColumnSpec::Row if column.reference.is_sort_key => {
-            "the fields of `*` are known only from the result, so they cannot order it: name the columns".into()
-        }
-        ColumnSpec::Declared(field, logical) if !logical.is_physical() && statement.rules() == Rules::V4 => {
-            format!("{} is declared as {logical}, which needs the rules of feature version 5", quoted(&field.name))
-        }
-        _ => return Ok(()),
-    };
-    Err(QueryError::Mismatch { message, place: column.reference.place.clone() })
+fn check_column(column: &PlanColumn) -> Result<(), QueryError> {
+    if column.spec == ColumnSpec::Row && column.reference.is_sort_key {
+        let message = "the fields of `*` are known only from the result, so they cannot order it: name the columns";
+        return Err(QueryError::Mismatch { message: message.to_owned(), place: column.reference.place.clone() });
+    }
+    Ok(())
 }
 
 pub(super) fn limit(what: &'static str, limit: &'static str, limit_value: usize) -> QueryError {

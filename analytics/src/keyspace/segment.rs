@@ -4,7 +4,7 @@
 
 use super::{
     decode::{ColumnSpec, Datum, Decoder, key_text},
-    field::{Bitmap, ColumnBuilder, FieldBuilder, StoredField, Target, bitmap_bytes, count_live, is_present},
+    field::{Bitmap, ColumnBuilder, FieldBuilder, StoredField, bitmap_bytes, count_live, is_present},
     shapes::{Shape, Shapes, beginning, classify},
     star::HASH_MARK,
 };
@@ -214,7 +214,7 @@ impl SegmentBuilder {
 #[derive(Debug)]
 struct TypedColumn {
     source: Source,
-    target: Target,
+    kind: ValueType,
     column: Column,
     /// Bytes that it does not share with the segment.
     memory: usize,
@@ -277,11 +277,11 @@ impl Segment {
     }
 
     /// These columns with these types. Values that do not convert are missing, and so are the keys of `deleted`.
-    pub fn chunk(&self, wanted: &[(Source, Target)], deleted: Option<&Selection>) -> Chunk {
-        let columns = wanted.iter().map(|(source, target)| match source {
+    pub fn chunk(&self, wanted: &[(Source, ValueType)], deleted: Option<&Selection>) -> Chunk {
+        let columns = wanted.iter().map(|(source, kind)| match source {
             // Caching it would double the memory of the segment.
             Source::Key => self.key_column(deleted),
-            Source::Field(_) => self.typed_column(*source, *target),
+            Source::Field(_) => self.typed_column(*source, *kind),
         });
         let chunk = Chunk::new(0, self.rows, columns.collect());
         let mut cache = self.cache();
@@ -294,9 +294,9 @@ impl Segment {
         self.typed.lock().expect("nothing panics under the lock")
     }
 
-    fn typed_column(&self, source: Source, target: Target) -> Column {
+    fn typed_column(&self, source: Source, kind: ValueType) -> Column {
         let find = |cache: &mut [TypedColumn]| {
-            let index = cache.iter().position(|cached| cached.source == source && cached.target == target)?;
+            let index = cache.iter().position(|cached| cached.source == source && cached.kind == kind)?;
             cache[index..].rotate_left(1);
             cache.last().map(|cached| cached.column.clone())
         };
@@ -304,15 +304,15 @@ impl Segment {
             return column;
         }
         let (column, memory) = match self.field(source) {
-            Some(field) => field.column(target, self.rows),
-            None => StoredField::default().column(target, self.rows),
+            Some(field) => field.column(kind, self.rows),
+            None => StoredField::default().column(kind, self.rows),
         };
         let mut cache = self.cache();
         // Another query may have converted it meanwhile.
         if let Some(column) = find(cache.as_mut_slice()) {
             return column;
         }
-        cache.push(TypedColumn { source, target, column: column.clone(), memory });
+        cache.push(TypedColumn { source, kind, column: column.clone(), memory });
         column
     }
 

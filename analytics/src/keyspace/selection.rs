@@ -5,7 +5,6 @@
 use super::{
     Extracted, Extractor, KEY_COLUMN,
     decode::ColumnSpec,
-    field::Target,
     segment::{RowKind, Segment, Source},
 };
 use crate::{
@@ -58,7 +57,7 @@ impl IndexCondition {
     fn passing(&self, segment: &Segment, source: Source) -> Selection {
         let mut rows = Selection::none(segment.rows);
         let Some(field) = segment.field(source) else { return rows };
-        let (column, _) = field.column(Target { kind: self.logical.physical(), is_current: true }, segment.rows);
+        let (column, _) = field.column(self.logical.physical(), segment.rows);
         let passes = |text: &str| self.has_term(text.as_bytes());
         let entries: Option<Vec<bool>> = column.dictionary().map(|(texts, _)| texts.iter().map(passes).collect());
         for (row, pattern) in column.present_patterns() {

@@ -2,7 +2,6 @@
 //!
 //! **Invariant.** Counts add up and the example is the smallest, so neither depends on how rows are split.
 
-use super::TypeCounts;
 use crate::{
     chunk::{Column, Selection},
     logical::{LogicalType, parse_iso_interval},
@@ -163,10 +162,6 @@ impl Shapes {
         }
     }
 
-    pub fn restrict_to_v5(&mut self) {
-        self.0.retain(|shape, _| *shape <= Shape::Cell);
-    }
-
     pub fn count(&self, shapes: &[Shape]) -> u64 {
         self.count_if(|shape| shapes.contains(&shape))
     }
@@ -185,21 +180,16 @@ impl Shapes {
         self.0.is_empty()
     }
 
-    /// The coarser counts of the released rules.
-    pub fn type_counts(&self) -> TypeCounts {
-        let timestamps = self.count(Shape::INSTANTS);
-        TypeCounts {
-            integers: self.count(&[Shape::Integer, Shape::LargeInteger]),
-            floats: self.count(&[Shape::Float]),
-            booleans: self.count(&[Shape::Boolean]),
-            timestamps,
-            texts: self.count_if(|shape| shape < Shape::Integer) - timestamps,
-            others: self.count(&[Shape::Array, Shape::Object, Shape::Whole, Shape::Misfit]),
-            nulls: self.count(&[Shape::Null]),
-            numeric_texts: self.count(Shape::NUMERIC_TEXTS),
-            float_texts: self.count(&[Shape::FloatText, Shape::FloatCode]),
-            codes: self.count(Shape::CODES),
-        }
+    /// The type that holds the numbers among the values, including those in quotes.
+    pub fn number_type(&self) -> ValueType {
+        let floats = self.count(&[Shape::Float, Shape::FloatText, Shape::FloatCode]);
+        if floats > 0 { ValueType::F64 } else { ValueType::I64 }
+    }
+
+    /// Whether at least half of the scalars read as numbers.
+    pub fn is_mostly_numeric(&self) -> bool {
+        let numbers = self.count(Shape::NUMBERS) + self.count(Shape::NUMERIC_TEXTS);
+        numbers > 0 && 2 * numbers >= self.count_if(Shape::is_scalar)
     }
 }
 

@@ -10,13 +10,8 @@ use super::{
     typing::{Declaration, Evidence},
 };
 use crate::{
-    intern::TextInterner,
-    limits::CHUNK_ROWS,
-    logical::LogicalType,
-    query::{QueryError, Rules},
-    reader::for_each_field,
-    result::ResultSet,
-    value::Value,
+    intern::TextInterner, limits::CHUNK_ROWS, logical::LogicalType, query::QueryError, reader::for_each_field,
+    result::ResultSet, value::Value,
 };
 use sqlparser::{
     dialect::DuckDbDialect,
@@ -166,7 +161,7 @@ fn decode(names: &[String], values: &[&str], plan: &Plan, warnings: &mut Vec<War
         parts.push((Arc::new(builder.finish()), None));
     }
     let sources = (0..names.len()).map(Source::Field).collect();
-    let view = View { parts, sources, names: Arc::default(), rules: Rules::V5 };
+    let view = View { parts, sources, names: Arc::default() };
     let profile = view.profile();
     let mut columns = Vec::new();
     for (index, spec) in decoder.columns().iter().enumerate() {

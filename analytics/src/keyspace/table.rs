@@ -250,7 +250,7 @@ impl Table {
             }
             sources.push(source);
         }
-        Ok(View { parts, sources, names: self.names.clone(), rules: plan.rules() })
+        Ok(View { parts, sources, names: self.names.clone() })
     }
 
     fn source(&self, wanted: &ColumnSpec) -> Option<Source> {

@@ -5,7 +5,7 @@ use crate::{
     aggregate::{Merger, Partial},
     kernel::{Cpu, Kernel as _},
     limits::{CHUNK_ROWS, Limits},
-    query::{Clauses, Statement},
+    query::{Bindings, Clauses, Statement},
     schema::Schema,
     value::ValueType,
 };
@@ -17,7 +17,7 @@ fn plan(aggregates: &str, filter: Option<&str>, groups: Option<&str>, schema: Op
     let filter = filter.unwrap_or_default();
     let group_by = groups.unwrap_or_default();
     let clauses = Clauses { aggregates, filter, group_by, ..Clauses::default() };
-    Plan::new(Statement::of_clauses(clauses, Statement::TERMS_MAX).unwrap(), &[], schema).unwrap()
+    Plan::new(Statement::of_clauses(clauses, Statement::TERMS_MAX, &Bindings::default()).unwrap(), &[], schema).unwrap()
 }
 
 fn scanned<'a>(plan: &Plan, rows: impl IntoIterator<Item = (&'a str, &'a str)>) -> View {
@@ -30,19 +30,22 @@ fn scanned<'a>(plan: &Plan, rows: impl IntoIterator<Item = (&'a str, &'a str)>) 
 fn answer(plan: &Plan, shards: &[View]) -> Result<Json, String> {
     let mut profile = Profile::default();
     shards.iter().for_each(|view| profile.add(&view.profile()));
-    let kinds = plan.resolve(&profile).map_err(|error| error.to_string())?;
-    let bound = plan.bind(&kinds).map_err(|error| error.to_string())?;
+    let types = plan.resolve_types(&profile).map_err(|error| error.to_string())?;
+    let bound = plan.bind_types(&types).map_err(|error| error.to_string())?;
     let limits = Limits::default();
     let mut merger = Merger::default();
-    for view in shards {
-        merger
-            .push(Cpu::new(1).scan(bound.program.query(), &view.chunks(&kinds), &limits).unwrap().0, &limits)
-            .unwrap();
+    for chunk in shards.iter().flat_map(|view| view.typed_chunks(&types)) {
+        let chunk = bound.program.prepare(&chunk).unwrap();
+        merger.push(Cpu::new(1).scan(bound.program.query(), &[chunk], &limits).unwrap().0, &limits).unwrap();
     }
     let partial = merger.finish(&limits).unwrap().unwrap_or_else(|| Partial::new(bound.program.query()));
     let answer = bound.program.finish(&partial).unwrap();
-    let rows: Vec<Json> = answer.rows().iter().map(|row| row.iter().map(crate::result::json_of).collect()).collect();
-    let mismatches: Vec<Json> = plan.mismatches(&profile, &kinds).iter().map(|it| json!([it.0, it.2])).collect();
+    let mut rows: Vec<Json> = Vec::new();
+    for row in answer.rows() {
+        rows.push(row.iter().enumerate().map(|(index, value)| answer.json_value(index, value)).collect());
+    }
+    let dropped = plan.warnings(&profile, &types).into_iter().filter(|warning| warning.dropped_as.is_some());
+    let mismatches: Vec<Json> = dropped.map(|warning| json!([warning.column, warning.count])).collect();
     Ok(json!([rows, profile.not_json, mismatches]))
 }
 
@@ -62,8 +65,8 @@ fn mixed_values_are_widened_or_reported() {
         ("count(distinct x), min(x)", vec![r#"{"x":"01067"}"#, r#"{"x":1067}"#], json!([[[2, "01067"]], 0, []])),
         ("sum(x)", vec![r#"{"x":"07"}"#, r#"{"x":11}"#], json!([[[18]], 0, []])),
         ("max(x)", vec![r#"{"x":18446744073709551001}"#], json!([[["18446744073709551001"]], 0, []])),
-        ("max(x)", vec![r#"{"x":"2013-01-02"}"#, r#"{"x":[1]}"#], json!([[["2013-01-02T00:00:00Z"]], 0, [["x", 1]]])),
-        ("min(x)", vec![r#"{"x":"2013-01-02"}"#, r#"{"x":"soon"}"#], json!([[["2013-01-02"]], 0, []])),
+        ("max(x)", vec![r#"{"x":"2013-01-02"}"#, r#"{"x":[1]}"#], json!([[["2013-01-02"]], 0, [["x", 1]]])),
+        ("min(x)", vec![r#"{"x":"2013-01-02"}"#, r#"{"x":"soon"}"#], json!([[["2013-01-02"]], 0, [["x", 1]]])),
         ("count(), sum(x)", vec![r#"{"x":1}"#, r#"{"x":1"#, "hello", "7"], json!([[[4, 1]], 2, []])),
         ("sum(_value), min(_key)", vec!["7", " -2 "], json!([[[5, "k"]], 0, []])),
         ("max(x)", vec![r#"{"x":94.52706955539223}"#], json!([[[94.527_069_555_392_23]], 0, []])),
@@ -78,13 +81,13 @@ fn mixed_values_are_widened_or_reported() {
 #[test]
 fn unknown_column_suggests_the_nearest_name() {
     let rows = [r#"{"user":{"age":3},"delay":1}"#];
-    assert!(ask("sum(usr.age)", &rows).unwrap_err().ends_with("no column `usr.age`; did you mean `user.age`?"));
-    assert!(ask("sum(Delay)", &rows).unwrap_err().ends_with("did you mean `delay`?"));
-    assert!(ask("sum(x)", &["plain"]).unwrap_err().ends_with("there are _key (1 of 1 values are not JSON)"));
+    assert!(ask("sum(usr.age)", &rows).unwrap_err().contains("no column `usr.age`; did you mean `user.age`?"));
+    assert!(ask("sum(Delay)", &rows).unwrap_err().contains("did you mean `delay`?"));
+    assert!(ask("sum(x)", &["plain"]).unwrap_err().contains("there are _key (1 of 1 values are not JSON)"));
 }
 
 #[test]
-fn columns_without_values_take_the_type_of_their_use() {
+fn columns_without_values_fit_any_use() {
     let filter = "a like 'x%' and b >= '2013-01-01' and hour(b) < 3 and not c and d in ('p') and e = true and f > 1.5";
     let plan = plan("count(), avg(g)", Some(filter), None, None);
     assert_eq!(answer(&plan, &[scanned(&plan, [])]), Ok(json!([[[0, null]], 0, []])));
@@ -108,7 +111,8 @@ fn declared_columns_are_converted() {
 #[test]
 fn projection_copies_the_stored_text() {
     let select = ["b.c", "a", "_key", "gone"].map(str::to_owned);
-    let plan = Plan::new(Statement::parse("select count(*)", &[]).unwrap(), &select, None).unwrap();
+    let plan =
+        Plan::new(Statement::parse("select count(*)", &[], &Bindings::default()).unwrap(), &select, None).unwrap();
     let object = plan.projection().unwrap().apply(b"k\xff", br#"{"a":[1.50], "b":{"c":"x"}}"#);
     assert_eq!(object, r#"{"b.c":"x","a":[1.50],"_key":"k\\xff","gone":null}"#);
 }
@@ -118,8 +122,9 @@ fn oversized_expressions_are_refused() {
     let chain = format!("x{} > 0", "+1".repeat(20_000));
     let doubling = (0..20).fold("x".to_owned(), |inner, _| format!("({inner} in (true, true, true))"));
     for (filter, limit) in [(chain, "terms_max"), (doubling, "steps_max")] {
-        let statement = Statement::parse(&format!("select count(*) where {filter}"), &[]);
-        let error = statement.and_then(|statement| Plan::new(statement, &[], None)?.bind(&[ValueType::Bool]));
+        let statement = Statement::parse(&format!("select count(*) where {filter}"), &[], &Bindings::default());
+        let error =
+            statement.and_then(|statement| Plan::new(statement, &[], None)?.bind_types(&[ValueType::Bool.into()]));
         assert!(error.unwrap_err().to_string().contains(limit));
     }
 }
@@ -223,7 +228,7 @@ proptest! {
         table.settle(now);
         model.retain(|_, (_, expires)| expires.is_none_or(|expires| expires > now));
         prop_assert_eq!(table.rows(), model.len() as u64);
-        for (aggregates, groups) in [("count(x), min(x), max(_key)", Some("g")), ("max(x.y), count(_value)", None)] {
+        for (aggregates, groups) in [("count(x), min(x), max(_key)", Some("g")), ("max(x.y), sum(_value)", None)] {
             let plan = plan(aggregates, None, groups, None);
             let rows = || model.iter().map(|(key, (value, _))| (key.as_str(), value.as_str()));
             let views: Vec<_> = (0..shards).map(|shard| scanned(&plan, rows().skip(shard).step_by(shards))).collect();

@@ -1,9 +1,8 @@
-//! Profiles: the counts from which column types are resolved, and the released rules for that.
+//! Profiles: the counts from which column types are resolved.
 //!
 //! **Invariant.** The result is a function of counts that add up across shards.
 
 use super::shapes::{Shape, Shapes};
-use crate::value::ValueType;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -21,93 +20,37 @@ pub enum Usage {
     Number,
 }
 
-/// How many rows hold each type of value in one column. Rows without the field are not counted.
+/// How many rows hold each class of value in one column. Rows without the field are not counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TypeCounts {
-    /// Numbers without fraction or exponent that fit into 64 bits.
-    pub integers: u64,
-    /// Numbers with a fraction or an exponent.
-    pub floats: u64,
-    /// `true` and `false`.
-    pub booleans: u64,
-    /// Strings that parse as a timestamp.
-    pub timestamps: u64,
-    /// All other strings, and integers beyond 64 bits.
-    pub texts: u64,
-    /// Objects, arrays, and values that do not convert to the declared type.
+    /// Strings, numbers and booleans.
+    pub scalars: u64,
+    /// Objects, arrays, and values that are not written as the declared type.
     pub others: u64,
     /// `null`.
     pub nulls: u64,
-    /// Of the texts, those that read as a number.
-    pub numeric_texts: u64,
-    /// Of the numeric texts, those that are not 64-bit integers.
-    pub float_texts: u64,
-    /// Of the numeric texts, those that would lose digits as a number, like `007`.
-    pub codes: u64,
 }
 
 impl TypeCounts {
-    /// The counts in the order of the fields.
-    #[must_use]
-    pub fn to_array(self) -> [u64; 10] {
-        let TypeCounts { integers, floats, booleans, timestamps, texts, others, nulls, .. } = self;
-        [integers, floats, booleans, timestamps, texts, others, nulls, self.numeric_texts, self.float_texts, self.codes]
+    pub(super) fn of(shapes: &Shapes) -> TypeCounts {
+        TypeCounts {
+            scalars: shapes.count_if(Shape::is_scalar),
+            others: shapes.count(&[Shape::Array, Shape::Object, Shape::Whole, Shape::Misfit]),
+            nulls: shapes.count(&[Shape::Null]),
+        }
     }
 
-    /// The inverse of [`TypeCounts::to_array`].
-    #[must_use]
-    pub fn from_array(counts: [u64; 10]) -> TypeCounts {
-        let [integers, floats, booleans, timestamps, texts, others, nulls, numeric_texts, float_texts, codes] = counts;
-        TypeCounts { integers, floats, booleans, timestamps, texts, others, nulls, numeric_texts, float_texts, codes }
-    }
-
-    /// Adds the counts of other rows.
-    pub fn add(&mut self, other: TypeCounts) {
-        let mine = self.to_array();
-        let theirs = other.to_array();
-        *self = TypeCounts::from_array(std::array::from_fn(|index| mine[index] + theirs[index]));
-    }
-
-    fn scalars(self) -> u64 {
-        self.integers + self.floats + self.booleans + self.timestamps + self.texts
+    fn add(&mut self, other: TypeCounts) {
+        self.scalars += other.scalars;
+        self.others += other.others;
+        self.nulls += other.nulls;
     }
 
     /// Rows that have the field.
     #[must_use]
     pub fn total(self) -> u64 {
-        self.scalars() + self.others + self.nulls
-    }
-
-    /// The type that all values have. Where they differ it is text, which holds them all, unless the query needs
-    /// numbers or booleans and at least half of the values read as such. `None` if there is no value.
-    #[must_use]
-    pub fn kind(self, usage: Usage) -> Option<ValueType> {
-        let all = self.scalars();
-        let numbers = self.integers + self.floats;
-        let needs_numbers = usage == Usage::Number || (usage == Usage::Order && self.codes == 0);
-        Some(match () {
-            () if all == 0 => return None,
-            () if numbers == all || (needs_numbers && 2 * (numbers + self.numeric_texts) >= all) => {
-                if self.floats + self.float_texts > 0 { ValueType::F64 } else { ValueType::I64 }
-            }
-            () if self.booleans == all || (usage == Usage::Condition && 2 * self.booleans >= all) => ValueType::Bool,
-            () if self.timestamps == all => ValueType::Timestamp,
-            () => ValueType::Text,
-        })
-    }
-
-    /// Values that a column of `kind` cannot hold, and that therefore count as null.
-    #[must_use]
-    pub fn mismatched(self, kind: ValueType) -> u64 {
-        let held = match kind {
-            ValueType::I64 => self.integers + self.numeric_texts.saturating_sub(self.float_texts),
-            ValueType::F64 => self.integers + self.floats + self.numeric_texts,
-            ValueType::Bool => self.booleans,
-            ValueType::Timestamp => self.timestamps,
-            ValueType::Text => self.scalars(),
-        };
-        (self.scalars() + self.others).saturating_sub(held)
+        self.scalars + self.others + self.nulls
     }
 }
 
@@ -123,7 +66,7 @@ pub struct Profile {
     pub columns: Vec<TypeCounts>,
     /// Field names that occur, for suggestions. Filled only when a column of the plan does not occur.
     pub names: BTreeSet<String>,
-    /// What `columns` sums up. Empty in a profile from a node of the released rules.
+    /// What `columns` sums up.
     pub(super) shapes: Vec<Shapes>,
     /// The keys of the rows whose value is the summary of a large collection.
     pub(super) summaries: Shapes,
@@ -157,11 +100,6 @@ impl Profile {
         self.names.extend(new);
     }
 
-    /// Drops the counts that a node of feature version 5 cannot decode. They decide only warnings.
-    pub fn restrict_to_v5(&mut self) {
-        self.shapes.iter_mut().for_each(Shapes::restrict_to_v5);
-    }
-
     /// The wire form, as JSON.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
@@ -173,7 +111,7 @@ impl Profile {
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Profile> {
         let EncodedProfile { rows, not_json, names, shapes, summaries } = serde_json::from_slice(bytes).ok()?;
-        let columns = shapes.iter().map(Shapes::type_counts).collect();
+        let columns = shapes.iter().map(TypeCounts::of).collect();
         Some(Profile { rows, not_json, columns, names, shapes, summaries })
     }
 

@@ -171,14 +171,9 @@ impl Evidence<'_> {
         let mut column = self.column_type(is_only_computed);
         let is_open_text = self.declaration == Declaration::Values && column.logical == LogicalType::Text;
         if is_open_text && column.readings.time.is_none() {
-            column.readings.number = Some(self.number_type());
+            column.readings.number = Some(self.shapes.number_type());
         }
         column
-    }
-
-    fn number_type(&self) -> ValueType {
-        let floats = self.shapes.count(&[Shape::Float, Shape::FloatText, Shape::FloatCode]);
-        if floats > 0 { ValueType::F64 } else { ValueType::I64 }
     }
 
     /// Whether a number has no other way to be written than as a string: in delimited text, or if every string is a
@@ -222,8 +217,8 @@ impl Evidence<'_> {
         let has = |shapes: &[Shape]| self.shapes.count(shapes) > 0;
         let may_reorder = self.declaration != Declaration::Strings;
         let mut readings = Readings::default();
-        if self.is_mostly(LogicalType::F64) {
-            readings.number = Some(self.number_type());
+        if self.shapes.is_mostly_numeric() {
+            readings.number = Some(self.shapes.number_type());
             readings.has_numeric_extremes = may_reorder && !has(Shape::CODES);
             let has_numbers = has(Shape::NUMBERS) || self.has_only_cells();
             readings.sorts_as_number = readings.has_numeric_extremes && has_numbers;
@@ -366,22 +361,6 @@ impl Warnings<'_> {
         self.cut(Shape::Rounded);
         if logical == LogicalType::Json && conversions.contains(&LogicalType::Json) {
             self.no_arrays(|shape| shape.is_scalar() && shape != Shape::ArrayText);
-        }
-        if logical.is_wide() && conversions.contains(&LogicalType::F64) {
-            let name = self.evidence.name;
-            let count = self.evidence.shapes.count_if(Shape::is_scalar);
-            let message = format!(
-                "{}: {logical} is computed with as f64, which keeps 15 digits; a schema with a decimal of up to 18 \
-                 digits computes exactly",
-                quoted(name)
-            );
-            self.list.push(Warning {
-                column: name.to_owned(),
-                count,
-                example: String::new(),
-                message,
-                dropped_as: None,
-            });
         }
     }
 

@@ -1,4 +1,4 @@
-//! The current typing rules: each rule, and that a scan, a mirror and a file agree.
+//! The typing rules: each rule, and that a scan, a mirror and a file agree.
 
 use super::*;
 use crate::{
@@ -19,7 +19,7 @@ use std::time::Duration;
 type Outcome = (String, String, Vec<String>);
 
 fn statement(sql: &str) -> Statement {
-    Statement::parse_with(sql, &star_columns(), &Bindings::default()).unwrap()
+    Statement::parse(sql, &star_columns(), &Bindings::default()).unwrap()
 }
 
 fn plan(sql: &str, schema: &str, indexes: &[(String, LogicalType)]) -> Plan {
@@ -157,9 +157,6 @@ fn dotted_name_that_hides_a_field_warns() {
     assert!(matches!(&found.2[..], [only] if only.starts_with("`a.b`: 1 value hidden")), "{found:?}");
     assert_eq!(over_collections("SELECT * FROM ks", &rows, &[]).2, found.2);
     assert_eq!(over_file("SELECT a.b FROM ks", &values.map(str::to_owned)).unwrap(), found);
-    let mut profile = scan(&plan("SELECT a.b FROM ks", "", &[]), &values, 1)[0].profile();
-    profile.restrict_to_v5();
-    assert!(!String::from_utf8(profile.encode()).unwrap().contains("Ambiguous"));
 }
 
 #[test]
@@ -196,16 +193,13 @@ fn declared_types_convert_and_warn() {
 }
 
 #[test]
-fn declared_integer_holds_a_whole_float_only_by_the_current_rules() {
+fn declared_integer_holds_a_whole_float() {
     let values = objects(r#"7|7.0|"7e0"|7.5"#);
     let sql = "SELECT count(*) FROM ks WHERE x = 7";
     let indexed = plan(sql, "", &[("x".to_owned(), LogicalType::I64)]);
     assert_eq!(answer(&indexed, &scan(&indexed, &values, 1)).unwrap().1, "3");
-    let released =
-        Plan::new(Statement::parse(sql, &[]).unwrap(), &[], parse_schema("x:i64").unwrap().as_ref()).unwrap();
-    let views = scan(&released, &values, 1);
-    assert_eq!(answer(&released, &views).unwrap().1, "1");
-    assert_eq!(views[0].profile().column(0).others, 3);
+    let declared = plan(sql, "x:i64", &[]);
+    assert_eq!(answer(&declared, &scan(&declared, &values, 1)).unwrap().1, "3");
 }
 
 #[test]

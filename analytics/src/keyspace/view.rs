@@ -1,9 +1,9 @@
 //! Views: an immutable copy of some rows, as the columns of one plan.
 
 use super::{
-    ColumnType, Plan, Profile,
+    ColumnType, Plan, Profile, TypeCounts,
     decode::{ColumnSpec, Decoder, key_text},
-    field::{Bitmap, Target},
+    field::Bitmap,
     segment::{RowKind, Segment, SegmentBuilder, Source},
     selection::Selector,
     shapes::Shapes,
@@ -12,7 +12,6 @@ use crate::{
     chunk::{Chunk, Selection},
     intern::Texts,
     limits::CHUNK_ROWS,
-    query::Rules,
     value::ValueType,
 };
 use std::sync::Arc;
@@ -25,7 +24,6 @@ pub struct View {
     /// One for each column of the plan.
     pub(super) sources: Vec<Source>,
     pub(super) names: Arc<Texts>,
-    pub(super) rules: Rules,
 }
 
 impl View {
@@ -42,7 +40,7 @@ impl View {
                 segment.tally(*source, deleted, shapes);
             }
         }
-        profile.columns = profile.shapes.iter().map(Shapes::type_counts).collect();
+        profile.columns = profile.shapes.iter().map(TypeCounts::of).collect();
         if profile.rows > 0 && profile.columns.iter().any(|counts| counts.total() == 0) {
             profile.names = self.names.iter().map(str::to_owned).collect();
         }
@@ -52,9 +50,7 @@ impl View {
     /// The rows as chunks whose columns have these types, one for each column of the plan.
     #[must_use]
     pub fn chunks(&self, kinds: &[ValueType]) -> Vec<Arc<Chunk>> {
-        let is_current = self.rules != Rules::V4;
-        let targets = kinds.iter().map(|kind| Target { kind: *kind, is_current });
-        let wanted: Vec<(Source, Target)> = self.sources.iter().copied().zip(targets).collect();
+        let wanted: Vec<(Source, ValueType)> = self.sources.iter().copied().zip(kinds.iter().copied()).collect();
         let chunk = |(segment, deleted): &(Arc<Segment>, Option<Arc<Selection>>)| {
             Arc::new(segment.chunk(&wanted, deleted.as_deref()).with_deleted(deleted.clone()))
         };
@@ -84,7 +80,7 @@ impl View {
     #[must_use]
     pub fn columns(&self, indices: impl IntoIterator<Item = usize>) -> View {
         let sources = indices.into_iter().map(|index| self.sources[index]).collect();
-        View { parts: self.parts.clone(), sources, names: self.names.clone(), rules: self.rules }
+        View { parts: self.parts.clone(), sources, names: self.names.clone() }
     }
 
     /// The index of the key column in the plan.
@@ -143,7 +139,6 @@ pub struct Batch {
     decoder: Decoder,
     builder: SegmentBuilder,
     keeps_keys: bool,
-    rules: Rules,
     selector: Arc<Selector>,
     /// The rows of `builder` that the plan does not select.
     deselected: Bitmap,
@@ -160,7 +155,6 @@ impl Batch {
             decoder: Decoder::new(plan.specs().cloned().zip(plan.needs_documents())),
             builder: SegmentBuilder::default(),
             keeps_keys: plan.specs().any(ColumnSpec::is_key),
-            rules: plan.rules(),
             selector: plan.selector().clone(),
             deselected: Bitmap::default(),
             selected_rows: 0,
@@ -231,7 +225,6 @@ impl Batch {
         }
         View {
             parts,
-            rules: self.rules,
             sources: self.decoder.columns().iter().enumerate().map(source).collect(),
             names: Arc::new(self.decoder.names().clone()),
         }

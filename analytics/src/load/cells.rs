@@ -11,15 +11,6 @@ use crate::{
     value::{Value, ValueType},
 };
 
-/// Statistics of a load.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Report {
-    /// The number of rows.
-    pub rows: u64,
-    /// Missing and malformed cells per column.
-    pub columns: Vec<ColumnReport>,
-}
-
 /// Load statistics of one column.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ColumnReport {
@@ -29,14 +20,6 @@ pub struct ColumnReport {
     pub malformed: u64,
     /// The line and text of the first malformed cell.
     pub first_malformed: Option<(u64, String)>,
-}
-
-impl Report {
-    /// Malformed cells, in all columns.
-    #[must_use]
-    pub fn malformed(&self) -> u64 {
-        self.columns.iter().map(|column| column.malformed).sum()
-    }
 }
 
 impl ColumnReport {

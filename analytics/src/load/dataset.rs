@@ -1,7 +1,7 @@
 //! Dataset: the typed columns of a file, and what was noticed while reading it.
 
 use super::{
-    LoadError, Report,
+    LoadError,
     cells::ColumnReport,
     columns::{self, Collection},
     objects,
@@ -9,8 +9,8 @@ use super::{
 use crate::{
     chunk::{Cell, Chunk, Column, Selection, read_chunks},
     keyspace::{
-        ColumnType, Usage,
-        field::{ColumnBuilder, StoredField, Target},
+        ColumnType,
+        field::{ColumnBuilder, StoredField},
         shapes::Shapes,
         typing::{Declaration, Evidence},
     },
@@ -61,8 +61,7 @@ impl FileColumn {
 
     /// The column of each chunk. `chunks` are their sizes.
     fn typed(&self, kind: ValueType, chunks: &[usize]) -> Vec<Column> {
-        let target = Target { kind, is_current: true };
-        self.fields.iter().zip(chunks).map(|(field, rows)| field.column(target, *rows).0).collect()
+        self.fields.iter().zip(chunks).map(|(field, rows)| field.column(kind, *rows).0).collect()
     }
 
     /// Makes a wide decimal an integer if its values allow that, because arithmetic on those is fast. Spark and DuckDB
@@ -113,7 +112,6 @@ pub struct Dataset {
     pub(super) schema: Schema,
     /// Built on first use.
     store: OnceLock<Store>,
-    pub(super) report: Report,
     /// In the order of the file; the schema of JSON is sorted.
     names: Vec<String>,
     warnings: Vec<Warning>,
@@ -159,10 +157,11 @@ impl Dataset {
         }
         collection.warnings.splice(0..0, reader.warnings());
         let mut dataset = Dataset::of(collection, reader.format() == Format::Json)?;
+        let rows = dataset.chunks.iter().sum::<usize>() as u64;
         for index in 0..dataset.columns.len() {
             let Declaration::Fixed(logical) = dataset.columns[index].declaration else { continue };
             if options.schema.as_ref().is_some_and(|schema| schema.find(&dataset.columns[index].name).is_some()) {
-                dataset.columns[index].report.check(&dataset.columns[index].name, logical, dataset.report.rows)?;
+                dataset.columns[index].report.check(&dataset.columns[index].name, logical, rows)?;
             }
             if reader.format() != Format::Delimited {
                 dataset.warn_of_uses(index, logical.into(), &[]);
@@ -178,9 +177,7 @@ impl Dataset {
             columns.sort_by(|one, other| one.name.cmp(&other.name));
         }
         let schema = Schema::of(columns.iter().map(|column| (column.name.as_str(), ValueType::Text)))?;
-        let rows = chunks.iter().sum::<usize>() as u64;
-        let report = Report { rows, columns: columns.iter().map(|column| column.report.clone()).collect() };
-        Ok(Dataset { columns, chunks, deleted: Vec::new(), schema, store: OnceLock::new(), report, names, warnings })
+        Ok(Dataset { columns, chunks, deleted: Vec::new(), schema, store: OnceLock::new(), names, warnings })
     }
 
     fn of_chunks(schema: Schema, chunks: Vec<Arc<Chunk>>) -> Dataset {
@@ -198,7 +195,6 @@ impl Dataset {
             deleted: chunks.iter().map(|chunk| chunk.deleted().cloned().map(Arc::new)).collect(),
             schema: schema.clone(),
             store: OnceLock::new(),
-            report: Report::default(),
             warnings: Vec::new(),
         };
         if !schema.has_logical_types() {
@@ -347,19 +343,17 @@ impl Dataset {
         }
     }
 
-    /// Gives a text column of [`Dataset::store`] numbers, if the usage needs them and at least half of the cells are.
-    /// A column without any value gets the type `expected`.
-    pub fn adapt(&mut self, column: usize, usage: Usage, expected: Option<ValueType>) {
+    /// Gives a text column of [`Dataset::store`] numbers, if at least half of its cells are.
+    pub fn read_as_numbers(&mut self, column: usize) {
         let is_fixed = matches!(self.columns[column].declaration, Declaration::Fixed(_));
         if is_fixed || self.store().schema().fields()[column].kind != ValueType::Text {
             return;
         }
-        let kind = match self.columns[column].shapes(&self.deleted).type_counts().kind(usage) {
-            None => expected.unwrap_or(ValueType::I64),
-            Some(kind @ (ValueType::I64 | ValueType::F64)) if usage >= Usage::Order => kind,
-            Some(_) if usage == Usage::Order => return self.warn_of_text_order(column),
-            Some(_) => return,
-        };
+        let shapes = self.columns[column].shapes(&self.deleted);
+        if !shapes.is_mostly_numeric() {
+            return;
+        }
+        let kind = shapes.number_type();
         self.warn_of_uses(column, kind.into(), &[]);
         let mut fields = self.store().schema().fields().to_vec();
         fields[column].kind = kind;
@@ -373,17 +367,12 @@ impl Dataset {
         self.store = Store::of_chunks(Schema::new(fields).expect("the names are those of a schema"), chunks).into();
     }
 
-    /// Warns if a column that is sorted as text looks like numbers.
-    pub(super) fn warn_of_text_order(&mut self, column: usize) {
-        self.warn_of_uses(column, self.column_type(column, false), &[LogicalType::Text]);
-    }
-
     /// The warning for cells like `$5`, or codes of several widths, that are sorted as text.
     fn text_order_warning(&self, index: usize, shapes: &Shapes) -> Option<String> {
         let column = &self.columns[index];
         let profile = column.profile.as_ref().filter(|_| column.declaration == Declaration::Cells)?;
         let is_amount = |it: &str| it.trim_start_matches(['$', '€', '£', '(', '-', ' ']).starts_with(char::is_numeric);
-        let is_numeric = matches!(shapes.type_counts().kind(Usage::Number), Some(ValueType::I64 | ValueType::F64));
+        let is_numeric = shapes.is_mostly_numeric();
         let is_explained = self.warnings.iter().any(|warning| warning.column.as_ref() == Some(&column.name));
         let cell = match &profile.first_text {
             Some(cell) => Some(cell).filter(|cell| is_numeric || (is_amount(&cell.text) && !is_explained)),

@@ -16,26 +16,12 @@ pub mod key_value;
 mod objects;
 mod run;
 
-pub use cells::Report;
 pub use dataset::Dataset;
 pub use run::Outcome;
 
-use crate::{
-    chunk::{Chunk, DecodeError},
-    reader::{self, ReadError, ReadOptions},
-    schema::Schema,
-    store::Store,
-    value::ValueType,
-};
-use std::{
-    io,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use crate::{chunk::DecodeError, value::ValueType};
+use std::{io, path::PathBuf};
 use thiserror::Error;
-
-/// Not used: types are inferred from all rows.
-pub const SAMPLE_ROWS: usize = 10_000;
 
 /// A file could not be loaded.
 #[derive(Debug, Error)]
@@ -104,66 +90,6 @@ pub enum LoadError {
     /// The column names do not form a valid schema.
     #[error(transparent)]
     Schema(#[from] crate::schema::SchemaError),
-}
-
-/// A file format.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Format {
-    /// Delimiter-separated values, with column names in the first line.
-    Delimited(u8),
-    /// One JSON object per line.
-    JsonLines,
-    /// A chunk file written by `write_chunks`.
-    Chunks,
-}
-
-/// Options of a load.
-#[derive(Clone, Debug, Default)]
-pub struct Options {
-    /// The columns; `None` infers them from the data.
-    pub schema: Option<Schema>,
-    /// The file format; `None` detects it from the name and first bytes.
-    pub format: Option<Format>,
-    /// Strings that mean a missing value, besides the empty string.
-    pub missing: Vec<String>,
-}
-
-/// Reads a file into columns. With a schema, the result has exactly the declared columns. [`Dataset`] has more options,
-/// and warnings.
-///
-/// # Errors
-/// If the file cannot be read or is invalid.
-pub fn load(path: &Path, options: &Options) -> Result<(Store, Report), LoadError> {
-    let (format, delimiter) = match options.format {
-        Some(Format::Delimited(delimiter)) => (Some(reader::Format::Delimited), Some(delimiter)),
-        Some(Format::JsonLines) => (Some(reader::Format::Json), None),
-        Some(Format::Chunks) => (Some(reader::Format::Chunks), None),
-        None => (None, None),
-    };
-    let nulls = options.missing.clone();
-    let schema = options.schema.clone();
-    let read = ReadOptions { format, delimiter, nulls, schema, ..ReadOptions::default() };
-    let invalid =
-        |problem| LoadError::File { path: path.to_owned(), error: io::Error::new(io::ErrorKind::InvalidData, problem) };
-    let mut dataset =
-        Dataset::read(path, &read, options.schema.as_ref().map(|_| &[][..])).map_err(|error| match error {
-            ReadError::Load(error) => error,
-            ReadError::Unreadable { problem, .. } | ReadError::Option(problem) => invalid(problem),
-        })?;
-    let report = std::mem::take(&mut dataset.report);
-    let is_typed = options.schema.as_ref().is_some_and(Schema::has_logical_types);
-    let typed = is_typed.then(|| dataset.typed_store());
-    let store = typed.as_ref().unwrap_or_else(|| dataset.store());
-    // A chunk file has no report, and its own schema.
-    let Some(schema) = options.schema.clone().filter(|_| !report.columns.is_empty()) else {
-        return Ok((Store::of_chunks(Schema::clone(store.schema()), store.chunks()), report));
-    };
-    let indices: Vec<usize> = schema.fields().iter().filter_map(|field| store.schema().find(&field.name)).collect();
-    let select = |chunk: &Arc<Chunk>| {
-        Arc::new(Chunk::new(chunk.id(), chunk.rows(), indices.iter().map(|at| chunk.columns()[*at].clone()).collect()))
-    };
-    let report = Report { rows: report.rows, columns: indices.iter().map(|at| report.columns[*at].clone()).collect() };
-    Ok((Store::of_chunks(schema, store.chunks().iter().map(select).collect()), report))
 }
 
 #[cfg(test)]

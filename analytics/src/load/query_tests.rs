@@ -22,7 +22,7 @@ use std::{fs, path::Path, sync::Arc, time::Duration};
 /// The result as CSV, and the warnings in one text.
 fn query(path: &Path, sql: &str, options: &ReadOptions) -> Result<(String, String), String> {
     let mut dataset = Dataset::read(path, options, None).map_err(|error| error.to_string())?;
-    let statement = Statement::parse_with(sql, dataset.names(), &Bindings::default()).unwrap();
+    let statement = Statement::parse(sql, dataset.names(), &Bindings::default()).unwrap();
     dataset.check(&statement).map_err(|error| error.to_string())?;
     let executor = Executor::on_demand(Cpu::new(1), open_device);
     let outcome = dataset.run(&statement, (&executor, KernelChoice::Cpu), usize::MAX, &|| Duration::ZERO).unwrap();

@@ -9,7 +9,7 @@ use crate::{
     limits::{CHUNK_ROWS, Limits},
     logical::LogicalType,
     query::{
-        CompileOptions, Program, Query, QueryError, Rules, Statement,
+        CompileOptions, Program, Query, QueryError, Statement,
         references::{self, Reference},
     },
     result::ResultSet,
@@ -76,29 +76,18 @@ pub struct Outcome {
 }
 
 impl Dataset {
-    /// Type-checks `statement`, and adds what it changes or drops to the [warnings](Dataset::warnings). For a statement
-    /// of the released rules, it [adapts](Dataset::adapt) the columns to their use.
+    /// Type-checks `statement`, and adds what it changes or drops to the [warnings](Dataset::warnings).
     ///
     /// # Errors
     /// It does not fit the columns; if one of them is text because of some cell, the message names that.
     pub fn check(&mut self, statement: &Statement) -> Result<(), QueryError> {
         let references = self.references(statement)?;
-        if statement.rules() == Rules::V4 {
-            for (column, reference) in &references {
-                self.adapt(*column, reference.usage, reference.expected);
-                if reference.is_sort_key && reference.usage != Usage::Order {
-                    self.warn_of_text_order(*column);
-                }
-            }
-        }
         let types = self.types(statement)?;
         let program = self.compile(statement, &types, CompileOptions::default());
         let mut causes = Vec::new();
         for (column, reference) in &references {
-            if statement.rules() != Rules::V4 {
-                let conversions = program.iter().flat_map(Program::conversions).filter(|it| it.0 == *column);
-                self.warn_of_uses(*column, types[*column], &conversions.map(|it| it.1).collect::<Vec<_>>());
-            }
+            let conversions = program.iter().flat_map(Program::conversions).filter(|it| it.0 == *column);
+            self.warn_of_uses(*column, types[*column], &conversions.map(|it| it.1).collect::<Vec<_>>());
             let is_typed = reference.usage >= Usage::Condition || reference.expected == Some(ValueType::Timestamp);
             if program.is_err() && is_typed && types[*column].logical == LogicalType::Text {
                 causes.extend(self.cause_of_text(&self.schema.fields()[*column].name));
@@ -124,9 +113,6 @@ impl Dataset {
 
     /// The type of each column in a statement. Those that it does not read are untyped.
     fn types(&self, statement: &Statement) -> Result<Vec<ColumnType>, QueryError> {
-        if statement.rules() == Rules::V4 {
-            return Ok(self.store().schema().fields().iter().map(|field| field.kind.into()).collect());
-        }
         // Names that differ in case may mean one column.
         let mut is_only_computed: Vec<Option<bool>> = vec![None; self.schema.len()];
         for (column, reference) in self.references(statement)? {
@@ -162,7 +148,7 @@ impl Dataset {
         clock: Clock<'_>,
     ) -> Result<Outcome, ExecuteError> {
         let types = self.types(statement)?;
-        let rows = if statement.rules() == Rules::V4 { self.store().chunks() } else { self.typed_chunks(&types) };
+        let rows = self.typed_chunks(&types);
         let attempt = |is_approximate: bool| {
             let options = CompileOptions { is_approximate, ..CompileOptions::default() };
             let program = self.compile(statement, &types, options)?;

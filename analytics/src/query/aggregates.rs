@@ -78,8 +78,8 @@ pub enum Finish {
     /// The value of `first` or `last`.
     Entry,
     Joined(Join),
-    /// A sum or an average of scaled integers, as a double.
-    Unscaled(u8),
+    /// The average of integers that have this scale, as a double.
+    ScaledAverage(u8),
     /// A sum or an average of wide decimals, multiplied by `factor`. Two arguments are their [`decimal::halves`].
     WideSum {
         scale: u8,
@@ -108,7 +108,7 @@ pub fn translate(it: &Translator<'_>, syntax: &Syntax, limits: &Limits, is_exact
         return Err(it.mismatch(message, syntax));
     };
     let is_distinct = is_distinct(call);
-    let is_ordered = it.is_current() && ordered::NAMES.split(' ').any(|known| known == name);
+    let is_ordered = ordered::NAMES.split(' ').any(|known| known == name);
     if let FunctionArguments::List(list) = &call.args {
         let is_star = matches!(list.args[..], [FunctionArg::Unnamed(FunctionArgExpr::Wildcard)]) && !is_distinct;
         let has_clause = !list.clauses.is_empty() && (!is_ordered || order_of(call).is_empty());
@@ -170,11 +170,6 @@ fn same_type(function: Function, argument: Typed) -> Call {
 impl Reader<'_> {
     fn refuse(&self, message: &str) -> QueryError {
         self.it.mismatch(message.to_owned(), self.syntax)
-    }
-
-    /// Whether an aggregate of this decimal is a double, as in feature version 5.
-    fn yields(&self, argument: &Typed) -> bool {
-        argument.is_loose && !self.it.has_wide_decimals()
     }
 
     fn read(&self) -> Result<Call, QueryError> {
@@ -241,14 +236,11 @@ impl Reader<'_> {
             }
             "sum" | "avg" | "mean" => {
                 let is_average = self.name != "sum";
-                let mut summand = self.summand()?;
-                if summand.is_decimal() && is_average && self.it.has_wide_decimals() {
+                let summand = self.summand()?;
+                if summand.is_decimal() && is_average {
                     // As doubles, different decimals may be equal.
                     let finish = Finish::WideSum { scale: decimal::scale_of(&summand), factor: 1 };
                     return Ok(Call { finish, ..plain(VALUE_COUNTS, vec![summand.expr], LogicalType::F64) });
-                }
-                if summand.is_decimal() && (is_average || self.yields(&summand)) {
-                    summand = self.number(summand, 0)?;
                 }
                 let call = self.sum(if is_average { Function::Average } else { Function::Sum }, summand)?;
                 match call.finish {
@@ -264,18 +256,16 @@ impl Reader<'_> {
     fn sum(&self, function: Function, summand: Typed) -> Result<Call, QueryError> {
         let is_average = function == Function::Average;
         Ok(match summand.logical {
-            _ if summand.is_null() && self.it.is_current() => same_type(function, summand),
+            _ if summand.is_null() => same_type(function, summand),
             LogicalType::Interval => same_type(function, summand),
-            logical if summand.is_temporal() && is_average && self.it.is_current() => {
+            logical if summand.is_temporal() && is_average => {
                 let result = if summand.is_instant() { LogicalType::Timestamp } else { logical };
                 plain(function, vec![temporal::micros(summand)], result)
             }
-            LogicalType::Decimal { scale, .. }
-                if !decimal::is_wide(&summand) && (is_average || self.yields(&summand)) =>
-            {
-                Call { finish: Finish::Unscaled(scale), ..plain(function, vec![summand.expr], LogicalType::F64) }
+            LogicalType::Decimal { scale, .. } if !decimal::is_wide(&summand) && is_average => {
+                Call { finish: Finish::ScaledAverage(scale), ..plain(function, vec![summand.expr], LogicalType::F64) }
             }
-            LogicalType::Decimal { scale, .. } if !decimal::is_wide(&summand) || self.it.has_wide_decimals() => {
+            LogicalType::Decimal { scale, .. } => {
                 let finish =
                     if decimal::is_wide(&summand) { Finish::WideSum { scale, factor: 1 } } else { Finish::Plain };
                 let logical = LogicalType::Decimal { precision: PRECISION_MAX, scale };
@@ -304,8 +294,8 @@ impl Reader<'_> {
         let rank = if wanted == 1 { 0.5 } else { self.rank()? };
         let mut argument = self.it.as_quantity(self.any(0, wanted)?, self.syntax)?;
         let is_discrete = matches!(finish(rank), Finish::Discrete(_));
-        let is_exact_decimal = argument.is_decimal() && !self.yields(&argument) && is_discrete && self.is_exact;
-        if argument.is_instant() || is_exact_decimal || (argument.is_null() && self.it.is_current()) {
+        let is_exact_decimal = argument.is_decimal() && is_discrete && self.is_exact;
+        if argument.is_instant() || is_exact_decimal || argument.is_null() {
             if argument.is_instant() && !is_discrete {
                 argument.logical = LogicalType::Timestamp;
             }
@@ -474,9 +464,8 @@ impl Call {
                 return self.wide_sum(states, scale, factor).ok_or_else(overflow);
             }
             (Finish::Entry, State::Extreme { best: Value::Text(entry), .. }) => ordered::value_of(entry, kind),
-            (&Finish::Unscaled(scale), State::Whole { count: count @ 1.., sum }) => {
-                let divisor = if self.function == Function::Average { *count as f64 } else { 1.0 };
-                Some(Value::F64(*sum as f64 / (divisor * 10_f64.powi(scale.into()))))
+            (&Finish::ScaledAverage(scale), State::Whole { count: count @ 1.., sum }) => {
+                Some(Value::F64(*sum as f64 / (*count as f64 * 10_f64.powi(scale.into()))))
             }
             (&Finish::Ranked(logical), _) => Some(written_pairs(state.finish(&self.function), logical)),
             (&Finish::PopulationVariance { is_root }, State::Moments(moments)) => {

@@ -38,15 +38,6 @@ pub fn names() -> impl Iterator<Item = &'static str> {
     BUILTINS.iter().flat_map(|builtin| builtin.names.split(' '))
 }
 
-/// As [`named`], for the functions that the released rules lack.
-pub fn current_named(name: &str) -> impl Iterator<Item = &'static Builtin> {
-    CURRENT_BUILTINS.iter().filter(move |builtin| builtin.names.split(' ').any(|known| known == name))
-}
-
-pub fn current_names() -> impl Iterator<Item = &'static str> {
-    CURRENT_BUILTINS.iter().flat_map(|builtin| builtin.names.split(' '))
-}
-
 /// Refuses to make a text longer by `growth` bytes if the result would be too long.
 pub fn check_growth(text: &str, growth: usize) -> Result<(), String> {
     if growth > 0 && text.len() + growth > GROWN_BYTES_MAX {
@@ -132,9 +123,6 @@ static BUILTINS: &[Builtin] = &[
         midnight(NaiveDate::from_ymd_opt(integer(&it[0]).try_into().ok()?, part(1)?, part(2)?)?)
     }),
     of("add_interval", &[Timestamp, I64, Text], Timestamp, |it| add(&it[0], integer(&it[1]), text(&it[2]))),
-];
-
-static CURRENT_BUILTINS: &[Builtin] = &[
     of("pi", &[], F64, |_| float(std::f64::consts::PI)),
     of("cbrt", &[F64], F64, |it| float(number(&it[0]).cbrt())),
     of("sin", &[F64], F64, |it| float(number(&it[0]).sin())),

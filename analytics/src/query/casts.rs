@@ -5,7 +5,6 @@ use super::{
     computed::Operation,
     decimal, documents,
     functions::builtin,
-    syntax::is_date,
     translate::Translator,
     typed::{Translated, Typed, integer_in, text_in},
 };
@@ -17,7 +16,7 @@ use crate::{
 };
 use sqlparser::ast::{CastKind, DataType, ExactNumberInfo, Expr as Syntax, Spanned as _};
 
-/// The type that a name stands for. A decimal of the released rules is a double.
+/// The type that a name stands for. A decimal gives a double here, because [`digits_of`] reads its precision.
 pub fn target_of(data_type: &DataType) -> Option<LogicalType> {
     let name = data_type.to_string().to_lowercase();
     Some(match name.split(['(', ' ']).next().unwrap_or_default() {
@@ -50,26 +49,17 @@ pub fn cast(it: &Translator<'_>, expr: &Syntax, data_type: &DataType, kind: &Cas
     let cast = Cast { it, is_try, syntax };
     let source = operand.logical;
     let refuse = || it.mismatch(format!("there is no cast from {source} to {data_type}"), syntax);
-    let is_known = |target: &LogicalType| it.is_current() || !matches!(target, Time | Interval | Json);
-    let target = target_of(data_type).filter(is_known).ok_or_else(refuse)?;
-    if !it.is_current() && (source, target) == (Timestamp, Text) && is_date(expr) {
-        return builtin(it, "strftime", vec![operand, Typed::of_text("%F")], syntax);
-    }
+    let target = target_of(data_type).ok_or_else(refuse)?;
     let Some((precision, scale)) = digits_of(data_type) else {
         return cast.convert(operand, target)?.ok_or_else(refuse);
     };
     let exact = u8::try_from(precision).ok().zip(u8::try_from(scale).ok());
     let exact = exact.and_then(|(precision, scale)| LogicalType::decimal(precision, scale));
     it.context.has_decimal_type.set(true);
-    let is_useful = |exact: &LogicalType| {
-        it.has_wide_decimals() || (it.is_current() && !(exact.is_wide() && matches!(source, I64 | F64)))
-    };
-    match exact.filter(is_useful) {
+    match exact {
         Some(exact) => cast.convert(operand, exact)?.ok_or_else(refuse),
         None => {
-            if it.is_current() {
-                decimal::warn_of_doubles(it);
-            }
+            decimal::warn_of_doubles(it);
             let float = cast.convert(operand, F64)?.ok_or_else(refuse)?;
             builtin(it, "round", vec![float, Value::I64(scale).into()], syntax)
         }
@@ -88,7 +78,7 @@ impl Cast<'_> {
         let Cast { it, is_try, syntax } = *self;
         let through = |operand: Translated| self.convert(operand?, target);
         let converted = match (operand.logical, target) {
-            _ if operand.is_null() && (it.is_current() || target != Date) => {
+            _ if operand.is_null() => {
                 let null = it.computed(Operation::Coalesce, vec![operand], target.physical(), syntax)?;
                 Typed::new(null, target).loose(matches!(target, Decimal { .. }))
             }

@@ -116,7 +116,7 @@ fn aligned(
             one = it.as_temporal(one, time, left)?;
         } else if one.logical == Bool {
             let flag = cast(&Value::Text(text.into()), ValueType::Bool);
-            other = flag.or_else(|| parse(text, Bool).filter(|_| it.is_current())).map_or(other, Typed::from);
+            other = flag.or_else(|| parse(text, Bool)).map_or(other, Typed::from);
         } else if one.is_number() {
             other = it.number(text.trim()).unwrap_or(other);
         }
@@ -170,10 +170,10 @@ fn texts(
 pub fn in_list(it: &Translator<'_>, expr: &Syntax, list: &[Syntax], syntax: &Syntax) -> Result<Expr, QueryError> {
     let operand = it.expr(expr)?;
     let is_text = operand.logical == Text && !it.readings(&operand).sorts_as_time;
-    if it.is_current() && list.is_empty() {
+    if list.is_empty() {
         return Ok(Expr::Constant(Value::Bool(false)));
     }
-    if it.is_current() && list.len() >= SET_ITEMS_MIN {
+    if list.len() >= SET_ITEMS_MIN {
         let items = list.iter().map(|item| it.expr(item)).collect::<Result<Vec<Typed>, _>>()?;
         let logical = items[0].logical;
         let value = |item: Typed| item.expr.constant().filter(|_| item.logical == logical && !item.is_null()).cloned();
@@ -222,13 +222,12 @@ pub fn like(
         return Err(QueryError::Limit { what: "the bytes of a pattern", limit: "query_bytes_max", limit_value });
     }
     match (&text.expr, wanted.constant_text(), escape) {
-        (_, _, Some(_)) if !it.is_current() => Err(it.unknown(syntax)),
         (_, _, Some(escape)) => patterns::like_with_escape(it, text, wanted, it.expr(escape)?, ignores_case, syntax),
         (Expr::Column { index, .. }, Some(pattern), _) if text.logical == Text => {
             let test = StringPredicate::Like { pattern: pattern.to_owned(), ignores_case };
             Ok(Expr::Text { column: *index, test }.into())
         }
-        _ if it.is_current() && (text.logical == Text || text.is_null()) => {
+        _ if text.logical == Text || text.is_null() => {
             it.map(vec![text, it.text_operand(wanted, pattern)?], Bool, syntax, move |values| {
                 let most = patterns::PATTERN_BYTES_MAX;
                 if text_in(&values[1]).len() > most {

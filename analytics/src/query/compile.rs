@@ -1,7 +1,7 @@
 //! Compilation of a [`Statement`] against a schema into a [`Program`].
 
 use super::{
-    Aggregate, Expr, Function, Program, Query, QueryError, Rules, Statement,
+    Aggregate, Expr, Function, Program, Query, QueryError, Statement,
     aggregates::{self, Call, is_aggregate},
     computed::{Operation, ROW_NUMBER},
     names::Resolver,
@@ -91,10 +91,7 @@ impl Statement {
     /// It names a column, or an expression is invalid or fails.
     pub fn evaluate(&self) -> Result<ResultSet, QueryError> {
         let schema = Schema::of([("", ValueType::I64)]).expect("one column is a schema");
-        // No other node takes part.
-        let mut statement = self.clone();
-        statement.is_v6 = self.rules() == Rules::V5;
-        let program = statement.compile(&schema, CompileOptions::default())?;
+        let program = self.compile(&schema, CompileOptions::default())?;
         let mut row = Builder::new([ValueType::I64]);
         row.push(0, Cell::Missing);
         row.end_row();
@@ -131,9 +128,8 @@ impl<'a> Compiler<'a> {
         }
         let mut outputs = Vec::new();
         for item in &statement.items {
-            let output =
-                self.output(&item.term, !statement.selects_rows, |it, syntax| it.settled(it.expr(syntax)?, syntax))?;
-            let logical = (statement.rules() == Rules::V5 && !output.is_null()).then_some(output.logical);
+            let output = self.output(&item.term, true, |it, syntax| it.expr(syntax))?;
+            let logical = if output.is_null() { None } else { Some(output.logical) };
             let is_element = output.logical == LogicalType::Json && output.is_loose;
             outputs.push(Output { expr: output.expr, logical, is_element, is_loose: output.is_loose });
         }
@@ -144,9 +140,7 @@ impl<'a> Compiler<'a> {
         let having = having.transpose()?.map(|having| having.expr);
         let mut order = Vec::new();
         for key in &statement.order {
-            let sees_aliases = !key.is_item || !statement.selects_rows;
-            let expr =
-                self.output(&key.term, sees_aliases, |it, syntax| it.sort_key(it.expr(syntax)?, false, syntax))?.expr;
+            let expr = self.output(&key.term, true, |it, syntax| it.sort_key(it.expr(syntax)?, false, syntax))?.expr;
             order.push(SortKey { expr, is_descending: key.is_descending, nulls_first: key.nulls_first });
         }
         let names = statement.items.iter().map(|item| self.name_of(item)).collect();
@@ -183,9 +177,7 @@ impl<'a> Compiler<'a> {
     /// A text that is equal for two spellings of a group expression.
     fn normalized(&self, syntax: &Syntax) -> String {
         let text = normalized(syntax);
-        let Some(table) = self.statement.table_name().filter(|_| self.statement.rules() == Rules::V5) else {
-            return text;
-        };
+        let Some(table) = self.statement.table_name() else { return text };
         let mut qualified = Vec::new();
         let mut pending = vec![syntax];
         while let Some(node) = pending.pop() {
@@ -227,31 +219,17 @@ impl<'a> Compiler<'a> {
         if index == keys.len() {
             keys.push(column);
         }
-        Ok(self.input(&key, index))
-    }
-
-    /// An input of the expressions over groups. Under the current rules, a null stays one that fits any type.
-    fn input(&self, value: &Typed, index: usize) -> Typed {
-        if value.is_null() && self.statement.rules() == Rules::V5 { Typed::null() } else { value.at(index) }
+        Ok(group_input(&key, index))
     }
 
     /// An expression over the key and the aggregates of a group. Without aggregates every row is a group.
     fn output(&self, term: &Term, sees_aliases: bool, translate: Translate) -> Translated {
         if self.statement.selects_rows {
-            let resolve = |_: &Translator<'_>, syntax: &Syntax| {
-                let aliased = self.statement.aliased(syntax).filter(|_| sees_aliases);
-                aliased.map(|item| self.over_rows(item.part).expr(&item.syntax)).transpose()
-            };
-            let translator = Translator { resolve: Some(&resolve), ..self.over_rows(term.part) };
-            return self.key(translate(&translator, &term.syntax)?, term);
+            return self.key(translate(&self.over_rows(term.part), &term.syntax)?, term);
         }
         let is_having = self.statement.having.as_ref().is_some_and(|having| std::ptr::eq(having, term));
         let resolve = |it: &Translator<'_>, syntax: &Syntax| {
-            if is_having && self.statement.is_v6 {
-                self.resolve_in_having(it, syntax)
-            } else {
-                self.resolve(it, syntax, sees_aliases)
-            }
+            if is_having { self.resolve_in_having(it, syntax) } else { self.resolve(it, syntax, sees_aliases) }
         };
         let translator = Translator { scope: &self.outputs, resolve: Some(&resolve), ..self.over_rows(term.part) };
         translate(&translator, &term.syntax)
@@ -270,11 +248,7 @@ impl<'a> Compiler<'a> {
         let item = self.statement.aliased(syntax);
         if let Some(item) = if sees_aliases { item } else { item.and(self.statement.earlier_item(it.part, &name)) } {
             // With `DISTINCT`, DuckDB sorts by the column of an arbitrary row.
-            if self.statement.is_distinct
-                && it.is_current()
-                && !item.has_aggregate()
-                && it.existing(&name.value).is_some()
-            {
+            if self.statement.is_distinct && !item.has_aggregate() && it.existing(&name.value).is_some() {
                 it.warn(&format!("{}: this is the alias, not the column; rename the alias", quoted(&name.value)));
             }
             return self.output(item, false, |it, syntax| it.expr(syntax)).map(Some);
@@ -334,10 +308,8 @@ impl<'a> Compiler<'a> {
                 let rows = self.over_rows(it.part);
                 let mut call = aggregates::translate(&rows, syntax, &Limits::default(), !self.options.is_approximate)?;
                 // The kernels read text and null only from columns.
-                let is_constant = |argument: &&mut Expr| match argument.constant() {
-                    Some(Value::Missing) => it.is_current(),
-                    constant => matches!(constant, Some(Value::Text(_))),
-                };
+                let is_constant =
+                    |argument: &&mut Expr| matches!(argument.constant(), Some(Value::Missing | Value::Text(_)));
                 for argument in call.arguments.iter_mut().filter(is_constant) {
                     let kind = argument.kind();
                     let index = rows.push_column(Operation::Coalesce, vec![argument.clone()], kind, syntax);
@@ -347,8 +319,13 @@ impl<'a> Compiler<'a> {
                 self.calls.borrow().len() - 1
             }
         };
-        Ok(self.input(&self.calls.borrow()[index].1.result, self.keys.borrow().len() + index))
+        Ok(group_input(&self.calls.borrow()[index].1.result, self.keys.borrow().len() + index))
     }
+}
+
+/// An input of the expressions over groups. A null stays a constant, so that it still fits any type.
+fn group_input(value: &Typed, index: usize) -> Typed {
+    if value.is_null() { Typed::null() } else { value.at(index) }
 }
 
 type Translate = for<'t> fn(&Translator<'t>, &Syntax) -> Translated;

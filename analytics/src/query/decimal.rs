@@ -4,11 +4,10 @@
 //!
 //! Wide decimals are computed row by row, in 128 bits.
 //!
-//! **Invariant.** A result is exact, fails with an overflow, or is a double with a warning. A plan of feature version
-//! 5, which must equal that of an older node, has doubles from 19 digits on.
+//! **Invariant.** A result is exact, fails with an overflow, or is a double with a warning.
 //!
-//! Constants and casts are *loose*: they are computed exactly, and become doubles only in the result, because
-//! released programs expect that type.
+//! Constants and casts are *loose*: they are computed exactly, and become doubles only in the result, so that
+//! `n * 0.5` is a number for a caller that uses no decimals.
 
 use super::{
     Arithmetic, Comparison, Expr, QueryError,
@@ -102,10 +101,10 @@ fn is_strict(number: &Typed) -> bool {
     number.is_decimal() && !number.is_loose
 }
 
-/// Whether the result of these operands is strict: one is, and none is a double in feature version 5.
-fn are_strict<'a>(it: &Translator<'_>, operands: impl IntoIterator<Item = &'a Typed> + Copy) -> bool {
+/// Whether the result of these operands is strict: one is, and none is a loose decimal that is computed in 128 bits.
+fn are_strict<'a>(operands: impl IntoIterator<Item = &'a Typed> + Copy) -> bool {
     let is_double = |operand: &Typed| operand.is_loose && is_wide(operand) && operand.expr.constant().is_none();
-    operands.into_iter().any(is_strict) && !(it.has_wide_decimals() && operands.into_iter().any(is_double))
+    operands.into_iter().any(is_strict) && !operands.into_iter().any(is_double)
 }
 
 /// A scaled number as a value of `kind`, if that holds it.
@@ -146,24 +145,11 @@ pub fn to_float(it: &Translator<'_>, number: Typed, syntax: &Syntax) -> Result<E
     if !is_wide(&number) {
         return Ok(it.operate(Arithmetic::Divide, Expr::ToFloat(Box::new(number.expr)), unit, syntax));
     }
-    match number.source {
-        _ if it.has_wide_decimals() => {}
-        Some(_) => it.record(&number, LogicalType::F64),
-        None if is_strict(&number) => warn_of_doubles(it),
-        None => {}
-    }
     it.apply(vec![number], ValueType::F64, syntax, move |values| Ok(nearest_float(&values[0], scale)))
 }
 
 pub fn warn_of_doubles(it: &Translator<'_>) {
-    if it.has_wide_decimals() {
-        it.warn("decimals that do not fit 38 digits are computed as doubles, which keep 15: use fewer digits");
-        return;
-    }
-    it.warn(
-        "decimals that may exceed 18 digits are computed as doubles, which keep 15, until the cluster is finalized to \
-         feature version 6",
-    );
+    it.warn("decimals that do not fit 38 digits are computed as doubles, which keep 15: use fewer digits");
 }
 
 /// Warns that `operation`, which has no exact form, makes a double of a decimal.
@@ -237,10 +223,7 @@ pub fn compare(
     }
     // No integer lies between a short constant and its double.
     let is_short = usize::from(other.whole + other.scale) <= FLOAT_DIGITS;
-    if left.logical == LogicalType::I64 && is_constant && right.is_loose && (is_short || !it.has_wide_decimals()) {
-        if !is_short {
-            warn_of_doubles(it);
-        }
+    if left.logical == LogicalType::I64 && is_constant && right.is_loose && is_short {
         return Ok(None);
     }
     let exact = it.apply(vec![left.clone(), right.clone()], ValueType::Bool, syntax, move |values| {
@@ -275,7 +258,7 @@ pub fn arithmetic(
         Arithmetic::Divide | Arithmetic::DivideWhole => return Ok(None),
     };
     let scales = if operator == Arithmetic::Multiply { [one.scale, other.scale] } else { [digits.scale; 2] };
-    let is_strict = are_strict(it, [left, right]);
+    let is_strict = are_strict([left, right]);
     let compute = move |first: &Value, second: &Value| {
         let first = rescaled(unscaled(first)?, one.scale, scales[0], Rounding::HalfAway)?;
         let second = rescaled(unscaled(second)?, other.scale, scales[1], Rounding::HalfAway)?;
@@ -286,24 +269,20 @@ pub fn arithmetic(
             _ => first.checked_rem(second),
         }
     };
-    if let (Some(first), Some(second)) = (left.expr.constant(), right.expr.constant()) {
-        if let Some(folded) = compute(first, second).and_then(|number| constant(number, digits.scale)) {
-            return Ok(Some(folded.loose(!is_strict)));
-        }
-        if !it.has_wide_decimals() {
-            warn_of_doubles(it);
-            return Ok(None);
-        }
+    if let (Some(first), Some(second)) = (left.expr.constant(), right.expr.constant())
+        && let Some(folded) = compute(first, second).and_then(|number| constant(number, digits.scale))
+    {
+        return Ok(Some(folded.loose(!is_strict)));
     }
     let has_room = !is_wide(left) && !is_wide(right) && digits.scale <= ROOMY_SCALE_MAX;
     // The risk of an overflow pays only where the kernels would do all of the work.
-    let prefers_kernels = !it.has_wide_decimals() || (it.is_of_schema(&left.expr) && it.is_of_schema(&right.expr));
-    let [first, second] = [(left, scales[0]), (right, scales[1])];
+    let prefers_kernels = it.is_of_schema(&left.expr) && it.is_of_schema(&right.expr);
     if digits.is_narrow() || (is_strict && has_room && prefers_kernels) {
-        let [first, second] = [first, second].map(|(side, scale)| scaled_up(it, side.clone(), scale, syntax));
+        let first = scaled_up(it, left.clone(), scales[0], syntax);
+        let second = scaled_up(it, right.clone(), scales[1], syntax);
         return Ok(Some(Typed::new(it.operate(operator, first, second, syntax), digits.logical()).loose(!is_strict)));
     }
-    if it.has_wide_decimals() && digits.scale <= PRECISION_MAX {
+    if digits.scale <= PRECISION_MAX {
         let wide = it.apply(vec![left.clone(), right.clone()], ValueType::Text, syntax, move |values| {
             if operator == Arithmetic::Remainder && unscaled(&values[1]) == Some(0) {
                 return Ok(Value::Missing);
@@ -321,23 +300,7 @@ pub fn arithmetic(
         return Ok(Some(Typed::new(wide, digits.logical()).loose(!is_strict)));
     }
     warn_of_doubles(it);
-    if !has_room {
-        return Ok(None);
-    }
-    // Doubles hold the scaled integers exactly up to 2^53 and never overflow, so `3 * 0.1` is the double of 0.3.
-    let unit = |digits: u8| Expr::Constant(Value::F64(10_f64.powi(digits.into())));
-    let [first, second] = [first, second].map(|(side, scale)| {
-        let float = match &side.expr {
-            Expr::Constant(Value::I64(number)) => Expr::Constant(Value::F64(*number as f64)),
-            expr => Expr::ToFloat(Box::new(expr.clone())),
-        };
-        match scale - scale_of(side) {
-            0 => float,
-            more => it.operate(Arithmetic::Multiply, float, unit(more), syntax),
-        }
-    });
-    let scaled = it.operate(operator, first, second, syntax);
-    Ok(Some(it.operate(Arithmetic::Divide, scaled, unit(digits.scale), syntax).into()))
+    Ok(None)
 }
 
 /// Alternatives as one decimal type; `None` if they are doubles.
@@ -347,17 +310,9 @@ pub fn unify(it: &Translator<'_>, operands: &[Typed], syntax: &Syntax) -> Result
         let Some(more) = Digits::of(operand) else { return Ok(None) };
         digits = digits.covering(more);
     }
-    let is_strict = are_strict(it, operands);
-    if !it.has_wide_decimals() && !is_strict && !digits.is_narrow() {
-        warn_of_doubles(it);
-        return Ok(None);
-    }
+    let is_strict = are_strict(operands);
     let fits = |own: Digits| own.scale == digits.scale || Digits { scale: digits.scale, ..own }.is_narrow();
-    let all_fit = if it.has_wide_decimals() {
-        operands.iter().filter(|operand| !operand.is_null()).filter_map(Digits::of).all(fits)
-    } else {
-        digits.is_narrow() || digits.scale <= ROOMY_SCALE_MAX
-    };
+    let all_fit = operands.iter().filter(|operand| !operand.is_null()).filter_map(Digits::of).all(fits);
     let has_room = all_fit && !operands.iter().any(is_wide);
     let convert = |operand: &Typed| {
         let expr = match operand.clone() {
@@ -393,7 +348,7 @@ pub fn round(it: &Translator<'_>, number: Typed, scale: u8, rounding: Rounding, 
     }
     let is_loose = number.is_loose;
     // A sum of narrow decimals may exceed 64 bits.
-    let kind = if it.has_wide_decimals() && precision == PRECISION_MAX { ValueType::Text } else { number.expr.kind() };
+    let kind = if precision == PRECISION_MAX { ValueType::Text } else { number.expr.kind() };
     let rounded = rescale(it, number, scale, rounding, kind, syntax)?;
     Ok(Typed::new(rounded, LogicalType::Decimal { precision, scale }).loose(is_loose))
 }
@@ -453,9 +408,8 @@ pub fn cast(it: &Translator<'_>, operand: Typed, target: LogicalType, is_try: bo
     };
     let source = operand.logical;
     let from = scale_of(&operand);
-    let is_exact = it.has_wide_decimals();
-    // `powi` rounds more than once.
-    let unit = if is_exact { 10_i128.pow(scale.into()) as f64 } else { 10_f64.powi(scale.into()) };
+    // The power is computed in integers, because `powi` rounds more than once.
+    let unit = 10_i128.pow(scale.into()) as f64;
     let is_strict = is_strict(&operand) || (source == LogicalType::Text && target.is_wide());
     // More digits before the point do not make an i64 wide.
     let stays_narrow =
@@ -470,10 +424,9 @@ pub fn cast(it: &Translator<'_>, operand: Typed, target: LogicalType, is_try: bo
                 let exact = (scale..=PRECISION_MAX).find_map(|from| Some((parse_decimal(text, from)?, from)));
                 match exact {
                     Some((number, from)) => rescaled(number, from, scale, Rounding::HalfAway),
-                    None if is_exact => parse_rounded(text, scale).or_else(|| {
+                    None => parse_rounded(text, scale).or_else(|| {
                         text.parse().ok().and_then(of_float).filter(|number| usize::from(count(*number)) < FLOAT_DIGITS)
                     }),
-                    None => text.parse().ok().and_then(of_float),
                 }
             }
             (_, value) => unscaled(value).and_then(|number| rescaled(number, from, scale, Rounding::HalfAway)),

@@ -1,4 +1,4 @@
-//! The SQL dialect of the current rules: DuckDB's, corrected where `sqlparser` reads it differently.
+//! The SQL dialect: DuckDB's, corrected where `sqlparser` reads it differently.
 //!
 //! `doc -> 'a'` is not a lambda, `count_if(x = 1)` has no named argument, and `||` binds less tightly than `+`.
 
@@ -10,7 +10,7 @@ use sqlparser::{
 use std::any::TypeId;
 
 #[derive(Debug)]
-pub struct CurrentDialect;
+pub struct KvorumDialect;
 
 /// Takes these answers from DuckDB's dialect.
 macro_rules! as_in_duckdb {
@@ -21,7 +21,7 @@ macro_rules! as_in_duckdb {
     };
 }
 
-impl Dialect for CurrentDialect {
+impl Dialect for KvorumDialect {
     fn dialect(&self) -> TypeId {
         DuckDbDialect {}.dialect()
     }

@@ -18,7 +18,7 @@ use crate::{
 };
 use sqlparser::ast::{AccessExpr, Expr as Syntax, Subscript};
 
-/// The functions of this file that the released rules lack.
+/// The functions that this file translates.
 pub const NAMES: &str = "json_extract json_extract_string json_array_length json_type json_keys json_valid to_json \
     array_length list_contains array_contains list_has array_has list_extract list_element array_to_string \
     string_split str_split string_to_array split list_sum list_avg list_min list_max";

@@ -8,7 +8,7 @@ use super::{
     computed::Operation,
     decimal::{self, Rounding},
     documents, ordered, patterns,
-    syntax::{call_of, string_of},
+    syntax::string_of,
     temporal,
     translate::{Operand, Translator, nearest},
     typed::{Translated, Typed, text_in},
@@ -22,18 +22,18 @@ use crate::{
 use sqlparser::ast::{BinaryOperator, CaseWhen, Expr as Syntax, FunctionArguments, Spanned as _};
 
 /// Functions that are translated here and are not in the table of built-in functions.
-const SPECIAL: &str = "abs year month day hour date_part coalesce ifnull nullif if greatest least concat mod";
+const SPECIAL: &str = "abs year month day hour date_part coalesce ifnull nullif if greatest least concat concat_ws mod";
 
-/// The functions that the released rules lack.
-fn current_names() -> impl Iterator<Item = &'static str> {
-    let lists = ["concat_ws", documents::NAMES, patterns::NAMES, temporal::NAMES, ordered::NAMES];
-    lists.into_iter().flat_map(|list| list.split(' ')).chain(builtins::current_names())
+/// The names of all functions and aggregates.
+fn known_names() -> impl Iterator<Item = &'static str> {
+    let lists = [SPECIAL, documents::NAMES, patterns::NAMES, temporal::NAMES, ordered::NAMES];
+    lists.into_iter().flat_map(|list| list.split(' ')).chain(builtins::names()).chain(aggregates::names())
 }
 
-/// Whether the released rules refuse this node, whatever the types of its operands.
-pub fn is_current_only(syntax: &Syntax) -> bool {
+/// Whether this node is no function call, and yet is computed row by row like one.
+pub fn is_costly_syntax(syntax: &Syntax) -> bool {
     use BinaryOperator::{Arrow, LongArrow, PGRegexIMatch, PGRegexMatch, PGRegexNotIMatch, PGRegexNotMatch};
-    let is_new_type = |data_type| {
+    let is_parsed_type = |data_type| {
         matches!(casts::target_of(data_type), Some(LogicalType::Time | LogicalType::Interval | LogicalType::Json))
     };
     match syntax {
@@ -48,9 +48,9 @@ pub fn is_current_only(syntax: &Syntax) -> bool {
             op: Arrow | LongArrow | PGRegexMatch | PGRegexIMatch | PGRegexNotMatch | PGRegexNotIMatch,
             ..
         } => true,
-        Syntax::Cast { data_type, .. } => is_new_type(data_type),
-        Syntax::TypedString(typed) => is_new_type(&typed.data_type),
-        _ => call_of(syntax).is_some_and(|(name, _)| current_names().any(|known| known == name)),
+        Syntax::Cast { data_type, .. } => is_parsed_type(data_type),
+        Syntax::TypedString(typed) => is_parsed_type(&typed.data_type),
+        _ => false,
     }
 }
 
@@ -76,13 +76,12 @@ pub fn call(it: &Translator<'_>, name: &str, arguments: &[&Syntax], syntax: &Syn
         },
         ("date_add", [time, step]) => match temporal::shift(it, Arithmetic::Add, time, step, syntax)? {
             Some(moved) => Ok(moved),
-            None if it.is_current() => {
+            None => {
                 let time = Operand { typed: time_operand(it, time)?, syntax: time };
                 it.arithmetic(Arithmetic::Add, time, Operand { typed: it.expr(step)?, syntax: step }, syntax)
             }
-            None => Err(it.unknown(syntax)),
         },
-        ("time_bucket", [width, time]) if it.is_current() => temporal::bucket(it, width, time, syntax),
+        ("time_bucket", [width, time]) => temporal::bucket(it, width, time, syntax),
         ("mod", [left, right]) => {
             let left = Operand { typed: it.expr(left)?, syntax: left };
             it.arithmetic(Arithmetic::Remainder, left, Operand { typed: it.expr(right)?, syntax: right }, syntax)
@@ -102,7 +101,7 @@ fn time_operand(it: &Translator<'_>, syntax: &Syntax) -> Translated {
 
 fn checked_time(it: &Translator<'_>, operand: Typed, syntax: &Syntax) -> Translated {
     match it.as_temporal(operand, LogicalType::Timestamp, syntax)? {
-        time if time.is_temporal() || (time.is_null() && it.is_current()) => Ok(time),
+        time if time.is_temporal() || time.is_null() => Ok(time),
         other => Err(it.mismatch(format!("`{syntax}` is {}, not a timestamp", other.logical), syntax)),
     }
 }
@@ -116,14 +115,12 @@ fn of_operands(
     arguments: &[&Syntax],
     syntax: &Syntax,
 ) -> Translated {
-    if it.is_current() {
-        let special = documents::call(it, name, &operands, syntax)
-            .or_else(|| temporal::call(it, name, &operands, syntax))
-            .or_else(|| patterns::call(it, name, &operands, syntax).transpose())
-            .or_else(|| rounded(it, name, &operands, syntax));
-        if let Some(special) = special {
-            return special;
-        }
+    let special = documents::call(it, name, &operands, syntax)
+        .or_else(|| temporal::call(it, name, &operands, syntax))
+        .or_else(|| patterns::call(it, name, &operands, syntax).transpose())
+        .or_else(|| rounded(it, name, &operands, syntax));
+    if let Some(special) = special {
+        return special;
     }
     let part = |part| match checked_time(it, operands[0].clone(), arguments[0])? {
         null if null.is_null() => Ok(null),
@@ -132,7 +129,7 @@ fn of_operands(
     };
     match (name, arguments) {
         ("abs", [argument]) => match it.as_quantity(operands[0].clone(), argument)? {
-            null if null.is_null() && it.is_current() => Ok(null),
+            null if null.is_null() => Ok(null),
             wide if decimal::is_wide(&wide) => decimal::wide_absolute(it, wide, syntax),
             inner if inner.is_number() || inner.logical == LogicalType::Interval => {
                 let expr = Expr::Absolute(Box::new(inner.expr), it.place(syntax.span().start));
@@ -162,7 +159,7 @@ fn of_operands(
             one_of(it, Operation::Extreme { is_max: name == "greatest" }, Vec::new(), candidates, syntax)
         }
         ("concat", [_, ..]) => concat(it, operands, true, syntax),
-        ("concat_ws", [_, _, ..]) if it.is_current() => {
+        ("concat_ws", [_, _, ..]) => {
             let texts = operands.into_iter().map(|operand| it.written(operand, syntax)).collect::<Result<_, _>>()?;
             let join = Operation::with_nulls(|values| {
                 let texts: Vec<String> = values[1..].iter().filter(|value| !value.is_missing()).map(text_of).collect();
@@ -175,7 +172,7 @@ fn of_operands(
             });
             it.computed(join, texts, ValueType::Text, syntax).map(Typed::from)
         }
-        ("years" | "months" | "weeks" | "days" | "hours" | "minutes" | "seconds", [_]) if it.is_current() => {
+        ("years" | "months" | "weeks" | "days" | "hours" | "minutes" | "seconds", [_]) => {
             of_operands(it, &name[..name.len() - 1], operands, arguments, syntax)
         }
         _ => builtin(it, name, operands, syntax),
@@ -193,17 +190,12 @@ fn rounded(it: &Translator<'_>, name: &str, operands: &[Typed], syntax: &Syntax)
     }
     let (scale, rounding) = match (name, rest) {
         ("round", []) => (0, Rounding::HalfAway),
-        ("round" | "trunc", [Typed { expr: Expr::Constant(Value::I64(scale)), logical: LogicalType::I64, .. }])
-            if it.has_wide_decimals() =>
-        {
+        ("round" | "trunc", [Typed { expr: Expr::Constant(Value::I64(scale)), logical: LogicalType::I64, .. }]) => {
             let rounding = if name == "round" { Rounding::HalfAway } else { Rounding::TowardsZero };
             if *scale < 0 {
                 return Some(decimal::round_whole(it, number.clone(), scale.unsigned_abs(), rounding, syntax));
             }
             (u8::try_from(*scale).unwrap_or(u8::MAX), rounding)
-        }
-        ("round", [Typed { expr: Expr::Constant(Value::I64(scale)), logical: LogicalType::I64, .. }]) => {
-            (u8::try_from(*scale).ok()?, Rounding::HalfAway)
         }
         ("round", [_]) => {
             decimal::warn_of_inexact(it, number, "`round` to a varying number of digits");
@@ -258,8 +250,7 @@ fn coerce(it: &Translator<'_>, operand: Typed, kind: ValueType, syntax: &Syntax)
 
 /// The first signature of a built-in function that takes these operands.
 pub fn builtin(it: &Translator<'_>, name: &str, operands: Vec<Typed>, syntax: &Syntax) -> Translated {
-    let current = builtins::current_named(name).filter(|_| it.is_current());
-    let signatures: Vec<&'static Builtin> = builtins::named(name).chain(current).collect();
+    let signatures: Vec<&'static Builtin> = builtins::named(name).collect();
     let taking = |is_last_resort| {
         signatures.iter().copied().find(|builtin| {
             let mut pairs = operands.iter().zip(builtin.parameters);
@@ -268,37 +259,34 @@ pub fn builtin(it: &Translator<'_>, name: &str, operands: Vec<Typed>, syntax: &S
         })
     };
     if let Some(builtin) = taking(false).or_else(|| taking(true)) {
-        if it.is_current() && operands.iter().any(Typed::is_null) {
+        if operands.iter().any(Typed::is_null) {
             return Ok(Typed::null());
         }
         let operands =
             operands.into_iter().zip(builtin.parameters).map(|(operand, kind)| coerce(it, operand, *kind, syntax));
         let operation = Operation::Builtin(name.to_owned(), builtin);
         let expr = it.computed(operation, operands.collect::<Result<_, _>>()?, builtin.result, syntax)?;
-        let is_date = it.is_current() && matches!(name, "date" | "make_date" | "last_day");
+        let is_date = matches!(name, "date" | "make_date" | "last_day");
         return Ok(if is_date { Typed::new(expr, LogicalType::Date) } else { expr.into() });
     }
     let list = |words: Vec<String>| format!("({})", words.join(", "));
-    let mut known: Vec<&str> = builtins::names().chain(SPECIAL.split(' ')).chain(aggregates::names()).collect();
-    known.extend(current_names().filter(|_| it.is_current()));
+    let known: Vec<&str> = known_names().collect();
     let message = match nearest(name, &known) {
         _ if !signatures.is_empty() => {
             let taken = signatures.iter().map(|it| list(it.parameters.iter().map(ToString::to_string).collect()));
             let given = list(operands.iter().map(|operand| operand.logical.word()).collect());
             let mut message = format!("`{name}` takes {}, not {given}", taken.collect::<Vec<_>>().join(" or "));
             // The values that a lookup finds can give a column another type than its user expects.
-            if it.is_current()
-                && let [operand] = &operands[..]
+            if let [operand] = &operands[..]
                 && let Some(column) = it.column_name(operand)
             {
                 message += &format!(": cast the column `{column}`, or declare its type");
             }
             message
         }
-        Some(same) if same == name && it.is_current() => {
+        Some(same) if same == name => {
             format!("`{name}` does not take {}", list(operands.iter().map(|operand| operand.logical.word()).collect()))
         }
-        Some(same) if same == name => format!("`{name}` does not take {} arguments", operands.len()),
         Some(nearest) => format!("there is no function or aggregate `{name}`; did you mean `{nearest}`?"),
         None => format!("there is no function or aggregate `{name}`; docs/guide/analytics.md lists them"),
     };
@@ -357,7 +345,7 @@ fn one_of(
         let message = format!("`{syntax}` mixes {} and {}: cast one of them", first.logical, other.logical);
         return Err(it.mismatch(message, syntax));
     }
-    if first.is_null() && it.is_current() {
+    if first.is_null() {
         return Ok(first);
     }
     // With no other value than those of one column, it can be read as that column can.

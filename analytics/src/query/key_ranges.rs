@@ -4,7 +4,7 @@
 //! escaped form.
 
 use super::{
-    Comparison, Rules, Statement,
+    Comparison, Statement,
     syntax::{bare, call_of, column_name, comparison_of, digits_of, string_of},
 };
 use crate::{
@@ -49,7 +49,7 @@ pub(crate) fn of_statement(statement: &Statement) -> Ranges {
 
 /// Whether the filter has only conditions on the key, such that the matching rows are the first of the ranges.
 pub(crate) fn is_exact(statement: &Statement) -> bool {
-    statement.rules() == Rules::V5 && exact_conjuncts(statement) == statement.conjuncts().len()
+    exact_conjuncts(statement) == statement.conjuncts().len()
 }
 
 /// How many conditions of the filter hold for every UTF-8 key that is in the ranges and below the [`upper_bound`].

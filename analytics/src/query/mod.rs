@@ -39,8 +39,6 @@ mod program;
 mod prune;
 pub(crate) mod references;
 mod refusal;
-#[cfg(test)]
-mod released_tests;
 pub(crate) mod rows;
 mod select;
 mod statement;
@@ -68,25 +66,6 @@ pub use text::{StringPredicate, TextTest};
 use crate::value::ValueType;
 use std::fmt;
 use thiserror::Error;
-
-/// The rules by which a statement is read and typed. All nodes that run one query must use the same.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Rules {
-    /// Those of feature version 4 and earlier: five types, no parameters and no clock.
-    #[default]
-    Released,
-    /// Those of feature version 5.
-    Current,
-}
-
-/// The variants by their feature version. Their own names are released, and a constant cannot replace a variant.
-impl Rules {
-    /// [`Rules::Released`].
-    pub const V4: Rules = Rules::Released;
-    /// [`Rules::Current`].
-    pub const V5: Rules = Rules::Current;
-}
 
 /// A position in the text of a query.
 #[derive(Clone, Debug, PartialEq, Eq)]

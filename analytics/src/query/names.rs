@@ -4,7 +4,7 @@
 //! is read as an optional column, and is resolved when the shards have agreed on which columns exist.
 
 use super::{
-    Rules, Statement,
+    Statement,
     statement::Term,
     syntax::{bare, column_name, find, operands},
 };
@@ -22,9 +22,6 @@ impl<'a, F: Fn(&str) -> bool> Resolver<'a, F> {
     /// The expressions that make a group.
     pub fn groups(&self) -> Vec<&'a Term> {
         let statement = self.statement;
-        if !statement.is_v6 {
-            return statement.groups.iter().collect();
-        }
         if statement.groups_by_all {
             return statement.items.iter().map(|item| &item.term).filter(|term| !self.is_aggregated(term)).collect();
         }
@@ -54,32 +51,18 @@ impl<'a, F: Fn(&str) -> bool> Resolver<'a, F> {
     pub fn warnings(&self) -> Vec<String> {
         let statement = self.statement;
         let mut warnings = Vec::new();
-        if statement.rules() == Rules::V4 {
-            return warnings;
-        }
-        warnings.extend(statement.changed_name.as_deref().map(upgrade_warning));
         for term in statement.terms() {
             let mut pending = vec![&term.syntax];
             while let Some(syntax) = pending.pop() {
                 pending.extend(operands(syntax));
-                warnings.extend(column_name(syntax).and_then(|name| self.warning(term, &name)));
+                warnings.extend(column_name(syntax).and_then(|name| self.warning(&name)));
             }
         }
         warnings
     }
 
-    fn warning(&self, term: &Term, name: &Ident) -> Option<String> {
+    fn warning(&self, name: &Ident) -> Option<String> {
         let statement = self.statement;
-        if !statement.is_v6
-            && let Some(item) = statement.earlier_item(term.part, name)
-        {
-            let is_item = statement.items.iter().any(|other| std::ptr::eq(&raw const other.term, term));
-            let may_be_group = statement.groups_by_all && is_item && item.has_aggregate() && !term.has_aggregate();
-            let is_alias = !(self.exists)(&name.value);
-            if may_be_group || (is_alias && statement.changes_in_v6(name)) {
-                return Some(upgrade_warning(&name.value));
-            }
-        }
         let (table, column) = name.value.split_once('.')?;
         let is_of_table = statement.is_qualified(name) && statement.table_name()?.eq_ignore_ascii_case(table);
         if !(is_of_table && (self.exists)(&name.value) && (self.exists)(column)) {
@@ -91,12 +74,4 @@ impl<'a, F: Fn(&str) -> bool> Resolver<'a, F> {
             quoted(column)
         ))
     }
-}
-
-fn upgrade_warning(name: &str) -> String {
-    format!(
-        "{}: before feature version 6 this means the first alias of that name, even if a column or a later alias has \
-         it too; rename the alias, or run `kvctl cluster upgrade finalize`",
-        quoted(name)
-    )
 }

@@ -40,7 +40,7 @@ pub enum Parameter {
 ///
 /// let mut bindings = Bindings::at(1_704_067_200_000_000);
 /// bindings.positional.push(Parameter::Text("O'Hara".into()));
-/// Statement::parse_with("SELECT count(*) FROM users WHERE name = ? AND joined < now()", &[], &bindings)?;
+/// Statement::parse("SELECT count(*) FROM users WHERE name = ? AND joined < now()", &[], &bindings)?;
 /// # Ok::<(), kvorum_analytics::query::QueryError>(())
 /// ```
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -52,9 +52,6 @@ pub struct Bindings {
     pub positional: Vec<Parameter>,
     /// The values of `$name`, by the name without its `$`.
     pub named: BTreeMap<String, Parameter>,
-    /// Plan as a node of feature version 5 does, so that partial results merge with its own. Decimals of more than 18
-    /// digits are then computed as doubles, and a qualified name may mean an alias.
-    pub is_version_5: bool,
 }
 
 impl Bindings {

@@ -3,15 +3,15 @@
 //! **Invariant.** No input causes a panic: its length and nesting depth are bounded.
 
 use super::{
-    Aggregate, Expr, Query, QueryError, Rules, SourceLocation, Statement,
+    Aggregate, Expr, Query, QueryError, SourceLocation, Statement,
     aggregates::{self, Finish},
-    dialect::CurrentDialect,
+    dialect::KvorumDialect,
     translate::{Context, Scope, Translator},
 };
 use crate::{limits::Limits, schema::Schema};
 use sqlparser::{
     ast::{SelectItem, Spanned as _},
-    dialect::{Dialect, DuckDbDialect},
+    dialect::DuckDbDialect,
     parser::{Parser, ParserError},
     tokenizer::{Location, Token, TokenWithSpan, Tokenizer},
 };
@@ -110,7 +110,7 @@ pub(super) fn parsed<T>(
     limits: &Limits,
     read: impl FnOnce(&mut Parser<'_>) -> Result<T, ParserError>,
 ) -> Result<T, QueryError> {
-    parsed_tokens(part, text, tokens(part, text, limits)?, limits, Rules::V4, read)
+    parsed_tokens(part, text, tokens(part, text, limits)?, limits, read)
 }
 
 pub(super) fn parsed_tokens<T>(
@@ -118,11 +118,10 @@ pub(super) fn parsed_tokens<T>(
     text: &str,
     tokens: Vec<TokenWithSpan>,
     limits: &Limits,
-    rules: Rules,
     read: impl FnOnce(&mut Parser<'_>) -> Result<T, ParserError>,
 ) -> Result<T, QueryError> {
-    let dialect: &dyn Dialect = if rules == Rules::V4 { &DuckDbDialect {} } else { &CurrentDialect };
-    let mut parser = Parser::new(dialect).with_recursion_limit(limits.depth_max).with_tokens_with_locations(tokens);
+    let mut parser =
+        Parser::new(&KvorumDialect).with_recursion_limit(limits.depth_max).with_tokens_with_locations(tokens);
     let outcome = read(&mut parser);
     let next = parser.peek_token();
     let place = || location_in(part, text, next.span.start);
@@ -288,7 +287,8 @@ mod tests {
             ("count()", Some("late and\n  month + origin > 5"), None, "where, line 2, column 11: `origin` is text"),
             ("count()", Some("at > 'yesterday'"), None, "where, line 1, column 6: `yesterday` is not a timestamp"),
             ("count()", Some("origin = 'JFK"), None, "where, line 1, column 10"),
-            ("count()", Some("delay = 99999999999999999999"), None, "does not fit in 64 bits"),
+            ("count()", Some(&format!("delay = {}", "9".repeat(39))), None, "does not fit in 64 bits"),
+            ("sum(delay * 1.5)", None, None, "is not computed by the kernels alone"),
             ("count()", None, Some("month + 1"), "group by, line 1, column 1: groups are made by columns"),
             ("count()", None, Some("month, month"), "group by, line 1, column 8: this column is named twice"),
             ("count()", Some(&"(".repeat(500)), None, "the levels of an expression exceed the limit depth_max (50)"),

@@ -73,20 +73,18 @@ pub fn collect(statement: &Statement, columns_max: usize) -> Result<Vec<Referenc
         collector.part = term.part;
         collector.walk(&term.syntax, context, false, sees_aliases)
     };
-    statement.items.iter().try_for_each(|item| walk(&item.term, ANY, !statement.selects_rows))?;
+    statement.items.iter().try_for_each(|item| walk(&item.term, ANY, true))?;
     statement.filter.iter().try_for_each(|term| walk(term, CONDITION, false))?;
     statement.groups.iter().try_for_each(|term| walk(term, ANY, false))?;
     statement.having.iter().try_for_each(|term| walk(term, CONDITION, true))?;
-    statement.order.iter().try_for_each(|key| walk(&key.term, ANY, !key.is_item || !statement.selects_rows))?;
-    if statement.is_v6 {
-        // Here it matters whether a column has the name of an alias.
-        collector.reads_aliases = true;
-        let items = statement.items.iter().filter(|_| statement.groups_by_all).map(|item| &item.term);
-        let keys = statement.order.iter().filter(|key| statement.is_distinct && !key.is_item).map(|key| &key.term);
-        for term in items.chain(keys).filter(|term| !term.has_aggregate()) {
-            collector.part = term.part;
-            collector.walk(&term.syntax, ANY, false, true)?;
-        }
+    statement.order.iter().try_for_each(|key| walk(&key.term, ANY, true))?;
+    // In `GROUP BY ALL` and in the order of a `DISTINCT`, it matters whether a column has the name of an alias.
+    collector.reads_aliases = true;
+    let items = statement.items.iter().filter(|_| statement.groups_by_all).map(|item| &item.term);
+    let keys = statement.order.iter().filter(|key| statement.is_distinct && !key.is_item).map(|key| &key.term);
+    for term in items.chain(keys).filter(|term| !term.has_aggregate()) {
+        collector.part = term.part;
+        collector.walk(&term.syntax, ANY, false, true)?;
     }
     for name in statement.order.iter().filter_map(|key| column_name(&key.term.syntax)) {
         collector.references.iter_mut().for_each(|reference| reference.is_sort_key |= reference.name == name.value);

@@ -1,7 +1,7 @@
 //! Reads the text of a `SELECT` or of its clauses into syntax trees, and refuses the forms that are out of scope.
 
 use super::{
-    Bindings, QueryError, Rules, Table,
+    Bindings, QueryError, Table,
     bind::{Binder, is_placeholder},
     parse::{parsed_tokens, source_location, tokens},
     refusal::{not_supported, tables_in},
@@ -22,8 +22,9 @@ use std::collections::BTreeSet;
 
 /// Reads the parts of one statement.
 pub struct Reader<'a> {
-    /// `None` under the released rules.
-    pub current: Option<(&'a Bindings, Binder<'a>)>,
+    /// The instant of `now()`.
+    pub now: i64,
+    pub binder: Binder<'a>,
     /// Where the parts of the dotted names of a `SELECT` start.
     pub qualified: BTreeSet<Location>,
     /// Those of a `SELECT` and its subqueries, for a refusal.
@@ -32,34 +33,20 @@ pub struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    pub fn new(bindings: Option<&'a Bindings>, terms_max: usize) -> Reader<'a> {
-        let current = bindings.map(|bindings| (bindings, Binder::new(bindings)));
-        Reader { current, qualified: BTreeSet::new(), tables: Vec::new(), terms_max }
-    }
-
-    /// Whether names are resolved as from feature version 6.
-    pub fn is_v6(&self) -> bool {
-        self.current.as_ref().is_some_and(|(bindings, _)| !bindings.is_version_5)
-    }
-
-    pub fn rules(&self) -> Rules {
-        if self.current.is_some() { Rules::V5 } else { Rules::V4 }
+    pub fn new(bindings: &'a Bindings, terms_max: usize) -> Reader<'a> {
+        let binder = Binder::new(bindings);
+        Reader { now: bindings.now, binder, qualified: BTreeSet::new(), tables: Vec::new(), terms_max }
     }
 
     fn tokens(&mut self, part: &'static str, text: &str) -> Result<Vec<TokenWithSpan>, QueryError> {
         let tokens = tokens(part, text, &Limits::default())?;
         check_terms(&tokens, part, self.terms_max)?;
-        Ok(match &mut self.current {
-            Some((_, binder)) => binder.number(tokens),
-            None => tokens,
-        })
+        Ok(self.binder.number(tokens))
     }
 
     /// An expression with its parameters bound.
     pub fn term(&mut self, mut syntax: Syntax, part: &'static str) -> Result<Term, QueryError> {
-        if let Some((_, binder)) = &mut self.current {
-            binder.bind(&mut syntax, part)?;
-        }
+        self.binder.bind(&mut syntax, part)?;
         Ok(Term { syntax, part })
     }
 
@@ -97,7 +84,7 @@ impl<'a> Reader<'a> {
             return Ok(None);
         }
         let tokens = self.tokens(part, text)?;
-        parsed_tokens(part, text, tokens, &Limits::default(), self.rules(), read).map(Some)
+        parsed_tokens(part, text, tokens, &Limits::default(), read).map(Some)
     }
 
     pub fn condition(&mut self, part: &'static str, text: &str) -> Result<Option<Term>, QueryError> {
@@ -114,9 +101,8 @@ impl<'a> Reader<'a> {
     pub fn select(&mut self, text: &str) -> Result<(ast::Query, ast::Select, Option<Table>), QueryError> {
         let tokens = self.tokens(QUERY, text)?;
         self.qualified = beside_periods(&tokens);
-        let rules = self.rules();
         let read = |tokens| {
-            parsed_tokens(QUERY, text, tokens, &Limits::default(), rules, |parser| {
+            parsed_tokens(QUERY, text, tokens, &Limits::default(), |parser| {
                 let query = parser.parse_query()?;
                 while parser.consume_token(&Token::SemiColon) {}
                 Ok(*query)
@@ -124,14 +110,12 @@ impl<'a> Reader<'a> {
         };
         let mut query = read(tokens.clone())?;
         self.tables = tables_in(&tokens);
-        let (table, alias) = table_of(select_of(&query, rules, &self.tables)?, &self.tables)?;
+        let (table, alias) = table_of(select_of(&query, &self.tables)?, &self.tables)?;
         if let Some(alias) = alias {
             query = read(without_qualifier(tokens, &alias))?;
         }
-        if let Some((_, binder)) = &mut self.current {
-            binder.table = table.as_ref().map(|table| table.short_name().to_owned());
-        }
-        let select = select_of(&query, rules, &self.tables)?.clone();
+        self.binder.table = table.as_ref().map(|table| table.short_name().to_owned());
+        let select = select_of(&query, &self.tables)?.clone();
         Ok((query, select, table))
     }
 }
@@ -186,7 +170,7 @@ fn check_terms(tokens: &[TokenWithSpan], part: &'static str, terms_max: usize) -
     Ok(())
 }
 
-fn select_of<'q>(query: &'q ast::Query, rules: Rules, tables: &[Table]) -> Result<&'q ast::Select, QueryError> {
+fn select_of<'q>(query: &'q ast::Query, tables: &[Table]) -> Result<&'q ast::Select, QueryError> {
     let refuse = |what| Err(not_supported(what, source_location(QUERY, query.span().start), tables));
     let select = match &*query.body {
         _ if query.with.is_some() => return refuse("WITH clauses and other subqueries"),
@@ -206,7 +190,7 @@ fn select_of<'q>(query: &'q ast::Query, rules: Rules, tables: &[Table]) -> Resul
         select.projection.is_empty(),
     ];
     let has_limit = matches!(query.limit_clause, Some(LimitClause::LimitOffset { limit: Some(_), .. }));
-    let is_odd = |fetch: &ast::Fetch| rules == Rules::V4 || fetch.with_ties || fetch.percent || has_limit;
+    let is_odd = |fetch: &ast::Fetch| fetch.with_ties || fetch.percent || has_limit;
     match () {
         () if select.top.is_some() || query.fetch.as_ref().is_some_and(is_odd) => refuse("TOP and FETCH (write LIMIT)"),
         () if select.qualify.is_some() || !select.named_window.is_empty() => refuse("window functions"),

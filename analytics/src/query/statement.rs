@@ -5,7 +5,7 @@
 //! through `Statement::items_named`. What depends on the columns is left to `names.rs`.
 
 use super::{
-    Bindings, QueryError, Rules, SourceLocation, aggregates,
+    Bindings, QueryError, SourceLocation, aggregates,
     parse::source_location,
     references,
     refusal::not_supported,
@@ -70,7 +70,7 @@ pub struct Outline {
     pub table: Option<Table>,
     /// Whether it selects `*`.
     pub has_wildcard: bool,
-    /// As [`Statement::reads_no_table`] under the current rules.
+    /// As [`Statement::reads_no_table`].
     pub reads_no_table: bool,
 }
 
@@ -91,7 +91,7 @@ pub(crate) struct Item {
 #[derive(Clone, Debug)]
 pub(crate) struct SortTerm {
     pub term: Term,
-    /// Whether the term is that of an item, in which without aggregates no alias is visible.
+    /// Whether the key was written as the position or the alias of an item.
     pub is_item: bool,
     pub is_descending: bool,
     pub nulls_first: bool,
@@ -100,26 +100,20 @@ pub(crate) struct SortTerm {
 /// A parsed query.
 ///
 /// ```
-/// use kvorum_analytics::query::{Statement, Table};
+/// use kvorum_analytics::query::{Bindings, Statement, Table};
 ///
 /// let text = "SELECT carrier, count(*) FROM demo GROUP BY 1 ORDER BY 2 DESC LIMIT 5";
 /// assert_eq!(Statement::outline(text)?.table, Some(Table::Keyspace("demo".into())));
-/// assert!(Statement::parse(text, &[]).is_ok());
+/// assert!(Statement::parse(text, &[], &Bindings::default()).is_ok());
 /// # Ok::<(), kvorum_analytics::query::QueryError>(())
 /// ```
 #[derive(Clone, Debug, Default)]
 pub struct Statement {
     table: Option<Table>,
-    pub(crate) rules: Rules,
-    /// The instant of `now()`.
+    /// The instant of `now()`; `None` for a [`Query`](super::Query) that is parsed on its own.
     pub(crate) now: Option<i64>,
-    has_parameters: bool,
-    /// Whether names and decimals follow feature version 6.
-    pub(crate) is_v6: bool,
     /// Where the names start that were written with a qualifier or a path.
     qualified: BTreeSet<Location>,
-    /// Before feature version 6: a key of `GROUP BY` or `ORDER BY` that this version may read differently.
-    pub(crate) changed_name: Option<String>,
     /// The names that some use shows to be columns. They go before aliases even if no row that is read has them.
     pub(crate) required_columns: BTreeSet<String>,
     /// Whether it has `GROUP BY ALL`. Then `groups` has only the items that are groups whichever columns exist.
@@ -144,33 +138,17 @@ impl Statement {
     /// Names and operators in one expression of a query over a keyspace; bounds the depth of its tree.
     pub const TERMS_MAX: usize = 512;
 
-    /// Parses separate clauses, each expression with at most `terms_max` names and operators.
+    /// Parses separate clauses, each expression with at most `terms_max` names and operators. Question marks count in
+    /// the order of the fields of [`Clauses`].
     ///
     /// # Errors
-    /// A syntax error, an unsupported construct, or a query that is too large.
-    pub fn of_clauses(clauses: Clauses<'_>, terms_max: usize) -> Result<Statement, QueryError> {
-        Statement::read_clauses(clauses, Reader::new(None, terms_max))
-    }
-
-    /// As [`Statement::of_clauses`], by the current rules. Question marks count in the order of the fields of
-    /// [`Clauses`].
-    ///
-    /// # Errors
-    /// As [`Statement::parse_with`].
-    pub fn of_clauses_with(
-        clauses: Clauses<'_>,
-        terms_max: usize,
-        bindings: &Bindings,
-    ) -> Result<Statement, QueryError> {
-        Statement::read_clauses(clauses, Reader::new(Some(bindings), terms_max))
-    }
-
-    fn read_clauses(clauses: Clauses<'_>, mut reader: Reader<'_>) -> Result<Statement, QueryError> {
+    /// As [`Statement::parse`].
+    pub fn of_clauses(clauses: Clauses<'_>, terms_max: usize, bindings: &Bindings) -> Result<Statement, QueryError> {
+        let mut reader = Reader::new(bindings, terms_max);
         let Clauses { aggregates, filter, group_by, having, order_by, limit } = clauses;
         let bytes = [aggregates, filter, group_by, having, order_by].iter().map(|text| text.len()).sum();
         let items = reader.items("aggregates", aggregates)?;
-        let mut statement = Statement { items, limit, bytes, rules: reader.rules(), ..Statement::default() };
-        statement.is_v6 = reader.is_v6();
+        let mut statement = Statement { items, limit, bytes, ..Statement::default() };
         if statement.items.is_empty() {
             let message = "expected an aggregate such as count(), found the end".to_owned();
             return Err(QueryError::Syntax {
@@ -210,7 +188,7 @@ impl Statement {
         let described = super::described_select(text);
         let text = described.as_deref().unwrap_or(text);
         let bindings = Bindings::default();
-        let (query, select, table) = Reader::new(Some(&bindings), Statement::TERMS_MAX).select(text)?;
+        let (query, select, table) = Reader::new(&bindings, Statement::TERMS_MAX).select(text)?;
         let is_wildcard =
             |item: &SelectItem| matches!(item, SelectItem::Wildcard(_) | SelectItem::QualifiedWildcard(..));
         let has_wildcard = select.projection.iter().any(is_wildcard);
@@ -236,27 +214,16 @@ impl Statement {
         Ok(Outline { table, has_wildcard, reads_no_table })
     }
 
-    /// Parses one `SELECT`, in which `*` stands for `columns`, by the [released rules](Rules::V4).
+    /// Parses one `SELECT`, in which `*` stands for `columns`.
     ///
     /// # Errors
-    /// A syntax error, an unsupported construct such as a join, or a query that is too large.
-    pub fn parse(text: &str, columns: &[String]) -> Result<Statement, QueryError> {
-        Statement::read(text, columns, Reader::new(None, Statement::TERMS_MAX))
-    }
-
-    /// As [`Statement::parse`], by the current rules.
-    ///
-    /// # Errors
-    /// As [`Statement::parse`]; or a parameter has no value, a value has no parameter, or the values are too large.
-    pub fn parse_with(text: &str, columns: &[String], bindings: &Bindings) -> Result<Statement, QueryError> {
-        Statement::read(text, columns, Reader::new(Some(bindings), Statement::TERMS_MAX))
-    }
-
-    fn read(text: &str, columns: &[String], mut reader: Reader<'_>) -> Result<Statement, QueryError> {
+    /// A syntax error, an unsupported construct such as a join, or a query that is too large. Also if a parameter has
+    /// no value, a value has no parameter, or the values are too large.
+    pub fn parse(text: &str, columns: &[String], bindings: &Bindings) -> Result<Statement, QueryError> {
+        let mut reader = Reader::new(bindings, Statement::TERMS_MAX);
         let (query, select, table) = reader.select(text)?;
         let term = |syntax| Term { syntax, part: QUERY };
-        let mut statement = Statement { table, rules: reader.rules(), bytes: text.len(), ..Statement::default() };
-        statement.is_v6 = reader.is_v6();
+        let mut statement = Statement { table, bytes: text.len(), ..Statement::default() };
         statement.qualified = std::mem::take(&mut reader.qualified);
         statement.filter = select.selection.map(|syntax| reader.term(syntax, QUERY)).transpose()?;
         statement.having = select.having.map(|syntax| reader.term(syntax, QUERY)).transpose()?;
@@ -318,10 +285,9 @@ impl Statement {
 
     /// The columns that `*`, `table.*` or `* EXCLUDE (…)` stands for.
     fn expand<'c>(&self, item: &SelectItem, columns: &'c [String]) -> Option<Vec<&'c String>> {
-        let is_current = self.rules == Rules::V5;
         let options = match item {
             SelectItem::Wildcard(options) => options,
-            SelectItem::QualifiedWildcard(SelectItemQualifiedWildcardKind::ObjectName(name), options) if is_current => {
+            SelectItem::QualifiedWildcard(SelectItemQualifiedWildcardKind::ObjectName(name), options) => {
                 let [name] = &name.0[..] else { return None };
                 self.table_name()?.eq_ignore_ascii_case(&name.as_ident()?.value).then_some(options)?
             }
@@ -329,7 +295,6 @@ impl Statement {
         };
         let excluded = match &options.opt_exclude {
             None => &[],
-            Some(_) if !is_current => return None,
             Some(ExcludeSelectItem::Single(name)) => std::slice::from_ref(name),
             Some(ExcludeSelectItem::Multiple(names)) => &names[..],
         };
@@ -348,30 +313,17 @@ impl Statement {
         (is_plain && !kept.is_empty()).then_some(kept)
     }
 
-    /// The rules that it was read by.
-    #[must_use]
-    pub fn rules(&self) -> Rules {
-        self.rules
-    }
-
     /// Whether it is one row of constants, like `SELECT 1 + 1`, which [`Statement::evaluate`] computes. A statement
-    /// without `FROM` that aggregates or names a column reads the default keyspace, as every one does under the
-    /// released rules.
+    /// without `FROM` that aggregates or names a column reads the default keyspace.
     #[must_use]
     pub fn reads_no_table(&self) -> bool {
         let aliases: Vec<&Ident> = self.items.iter().filter_map(|item| item.alias.as_ref()).collect();
         let has_rows = || self.terms().any(|term| needs_rows(&term.syntax, &aliases));
-        self.rules == Rules::V5 && self.table.is_none() && !self.is_of_clauses() && !has_rows()
+        self.table.is_none() && !self.is_of_clauses() && !has_rows()
     }
 
     fn is_of_clauses(&self) -> bool {
         self.items.iter().any(|item| item.term.part != QUERY)
-    }
-
-    /// Whether it has parameters, syntax or functions that the released rules refuse for any types.
-    #[must_use]
-    pub fn needs_current_rules(&self) -> bool {
-        self.has_parameters || self.has_node(super::functions::is_current_only)
     }
 
     /// The name that can qualify a column: that of the keyspace, or of the file without folder and extensions.
@@ -382,7 +334,7 @@ impl Statement {
     /// What a name in `part` means if no row has a column of that name: the item that it is an alias of, or the column
     /// that it qualifies with the table's name.
     pub(crate) fn fallback(&self, part: &'static str, name: &Ident) -> Option<Term> {
-        if self.rules == Rules::V4 || self.required_columns.contains(&name.value) {
+        if self.required_columns.contains(&name.value) {
             return None;
         }
         if let Some(item) = self.earlier_item(part, name).filter(|item| !item.has_aggregate()) {
@@ -401,31 +353,22 @@ impl Statement {
             let Some(alias) = &item.alias else { return false };
             if part == item.term.part { alias.span.start < name.span.start } else { part == "where" }
         };
-        self.items_named(name).into_iter().find(is_meant).map(|item| &item.term).filter(|_| self.rules == Rules::V5)
+        self.items_named(name).into_iter().find(is_meant).map(|item| &item.term)
     }
 
     /// The items that `name` may be the alias of, in order of preference. A qualified name is never an alias, and of
     /// two equal aliases the later counts.
     fn items_named(&self, name: &Ident) -> Vec<&Item> {
-        if self.is_v6 && self.is_qualified(name) {
+        if self.is_qualified(name) {
             return Vec::new();
         }
         let has_name = |item: &&Item| item.alias.as_ref().is_some_and(|it| it.value.eq_ignore_ascii_case(&name.value));
-        let mut items: Vec<&Item> = self.items.iter().filter(has_name).collect();
-        if self.is_v6 {
-            items.reverse();
-        }
-        items
+        self.items.iter().rev().filter(has_name).collect()
     }
 
     /// Whether `name` was written with a qualifier or a path.
     pub(crate) fn is_qualified(&self, name: &Ident) -> bool {
         self.qualified.contains(&name.span.start)
-    }
-
-    /// Whether feature version 6 will not read `name` as the alias that it is now.
-    pub(crate) fn changes_in_v6(&self, name: &Ident) -> bool {
-        !self.is_v6 && (self.is_qualified(name) || self.items_named(name).len() > 1)
     }
 
     /// Bounds the work and the depth of whatever follows aliases.
@@ -506,7 +449,7 @@ impl Statement {
                 true
             }
             Syntax::Function(call) if call.filter.is_some() || aggregates::is_distinct(call) => true,
-            _ if self.rules == Rules::V5 && super::functions::is_current_only(node) => true,
+            _ if super::functions::is_costly_syntax(node) => true,
             _ => call_of(node).is_some_and(|(name, _)| !SIMPLE.contains(&name.as_str())),
         };
         self.selects_rows
@@ -532,7 +475,7 @@ impl Statement {
             };
             if !term.has_aggregate() && find(&term.syntax, &is_aggregated).is_none() {
                 plain.push(term.clone());
-            } else if let (Some(alias), Rules::V5) = (alias, self.rules) {
+            } else if let Some(alias) = alias {
                 aggregated.push(&alias.value);
             }
         }
@@ -541,17 +484,14 @@ impl Statement {
 
     fn checked(mut self, reader: Reader<'_>) -> Result<Statement, QueryError> {
         for term in self.terms() {
-            if let Some((what, node)) = find(&term.syntax, &|node| Some((unsupported(node, self.rules)?, node))) {
+            if let Some((what, node)) = find(&term.syntax, &|node| Some((unsupported(node)?, node))) {
                 return Err(not_supported(what, source_location(term.part, node.span().start), &reader.tables));
             }
         }
-        if let Some((bindings, binder)) = reader.current {
-            self.now = Some(bindings.now);
-            self.has_parameters = !bindings.positional.is_empty() || !bindings.named.is_empty();
-            self.bytes += binder.finish()?;
-            self.check_aliases()?;
-        }
-        if self.is_v6 && self.items.iter().any(|item| item.alias.is_some()) {
+        self.now = Some(reader.now);
+        self.bytes += reader.binder.finish()?;
+        self.check_aliases()?;
+        if self.items.iter().any(|item| item.alias.is_some()) {
             // The plan refuses too many columns, by a limit of its own.
             let columns = references::collect(&self, COLUMNS_MAX).unwrap_or_default();
             let required = columns.into_iter().filter(|it| !it.is_optional && it.in_place_of.is_none());
@@ -570,7 +510,7 @@ impl Statement {
     /// exist only if the item itself uses it, as in `x // 10 as x`.
     pub(crate) fn aliased(&self, syntax: &Syntax) -> Option<&Term> {
         // Without groups, [`Statement::fallback`] decides by the columns that exist.
-        if self.rules == Rules::V5 && self.selects_rows {
+        if self.selects_rows {
             return None;
         }
         let term = &self.item_named(syntax)?.term;
@@ -597,7 +537,6 @@ impl Statement {
         let mut counts = BTreeMap::<String, usize>::new();
         for term in &written {
             let group = self.group_term(term.clone())?;
-            self.note_changed_name(term, &group);
             *counts.entry(normalized(&group.syntax)).or_default() += 1;
             groups.push(group);
         }
@@ -605,25 +544,12 @@ impl Statement {
             if self.aliased(&term.syntax).is_some() {
                 *counts.entry(normalized(&group.syntax)).or_default() -= 1;
                 if is_determined(&group.syntax, &counts) {
-                    if self.is_v6 {
-                        *group = term;
-                    } else {
-                        self.changed_name = column_name(bare(&term.syntax)).map(|name| name.value);
-                    }
+                    *group = term;
                 }
                 *counts.entry(normalized(&group.syntax)).or_default() += 1;
             }
         }
         Ok(groups)
-    }
-
-    fn note_changed_name(&mut self, written: &Term, resolved: &Term) {
-        if let Some(name) = column_name(bare(&written.syntax))
-            && self.changes_in_v6(&name)
-            && normalized(&written.syntax) != normalized(&resolved.syntax)
-        {
-            self.changed_name = Some(name.value);
-        }
     }
 
     fn group_term(&mut self, term: Term) -> Result<Term, QueryError> {
@@ -646,9 +572,6 @@ impl Statement {
             return Err(term.refuse("an order is ASC or DESC"));
         }
         let item = self.item_at(&term)?.or_else(|| Some(&self.item_named(&term.syntax)?.term)).cloned();
-        if let Some(item) = &item {
-            self.note_changed_name(&term, item);
-        }
         let is_item = item.is_some();
         let term = item.map_or(Ok(term), |item| self.copied(item))?;
         let is_descending = options.sort == Some(OrderBySort::Desc);

@@ -1,8 +1,8 @@
 //! Helpers over the parser's tree: operands, function calls, and the constructs that are refused by name.
 
-use super::{Comparison, Rules};
+use super::Comparison;
 use sqlparser::ast::{
-    AccessExpr, BinaryOperator, CeilFloorKind, DataType, DateTimeField, Expr as Syntax, FunctionArg, FunctionArgExpr,
+    AccessExpr, BinaryOperator, CeilFloorKind, DateTimeField, Expr as Syntax, FunctionArg, FunctionArgExpr,
     FunctionArgumentClause, FunctionArguments, Ident, OrderByExpr, Subscript, TrimWhereField, Value as Literal,
 };
 
@@ -105,10 +105,9 @@ pub fn find<'a, T>(syntax: &'a Syntax, test: &impl Fn(&'a Syntax) -> Option<T>) 
 }
 
 /// The plural name of an SQL feature that is out of scope, if this node is one.
-pub fn unsupported(syntax: &Syntax, rules: Rules) -> Option<&'static str> {
+pub fn unsupported(syntax: &Syntax) -> Option<&'static str> {
     match syntax {
         Syntax::Subquery(_) | Syntax::InSubquery { .. } | Syntax::Exists { .. } => Some("subqueries"),
-        Syntax::AnyOp { .. } | Syntax::AllOp { .. } if rules == Rules::V4 => Some("ANY, ALL and subqueries"),
         Syntax::Function(call) if matches!(call.args, FunctionArguments::Subquery(_)) => Some("subqueries"),
         Syntax::Function(call) if call.over.is_some() => Some("window functions"),
         Syntax::Function(call) if call.name.to_string().eq_ignore_ascii_case("unnest") => Some("calls of unnest"),
@@ -158,18 +157,6 @@ pub fn bare(mut syntax: &Syntax) -> &Syntax {
         syntax = inner;
     }
     syntax
-}
-
-/// Whether the expression is written as a date. A date is stored as its midnight, but differences of dates are days.
-pub fn is_date(syntax: &Syntax) -> bool {
-    match bare(syntax) {
-        Syntax::Cast { data_type, .. } => *data_type == DataType::Date,
-        Syntax::TypedString(typed) => typed.data_type == DataType::Date,
-        other => call_of(other).is_some_and(|(name, arguments)| match name.as_str() {
-            "min" | "max" | "coalesce" | "greatest" | "least" => arguments.first().is_some_and(|it| is_date(it)),
-            name => matches!(name, "date" | "make_date" | "last_day"),
-        }),
-    }
 }
 
 /// A text that is equal for expressions that differ only in letter case or in the quoting of names.

@@ -4,7 +4,7 @@
 
 use super::{
     Arithmetic, Expr, QueryError, functions,
-    syntax::{bare, digits_of, is_date, string_of},
+    syntax::{bare, digits_of, string_of},
     translate::Translator,
     typed::{Translated, Typed, integer_in},
 };
@@ -15,7 +15,7 @@ use crate::{
 };
 use sqlparser::ast::{self, Expr as Syntax};
 
-/// The functions of this file that the released rules lack.
+/// The functions that this file translates.
 pub const NAMES: &str = "now today current_date current_timestamp current_time localtimestamp get_current_timestamp \
     time_bucket to_weeks to_days to_hours to_minutes to_seconds to_milliseconds to_microseconds";
 
@@ -78,9 +78,6 @@ pub fn shift(
     right: &Syntax,
     syntax: &Syntax,
 ) -> Result<Option<Typed>, QueryError> {
-    if !it.is_current() {
-        return released_shift(it, operator == Arithmetic::Add, left, right, syntax);
-    }
     let (time, interval, written) = match (bare(left), bare(right)) {
         (_, Syntax::Interval(interval)) => (left, interval, right),
         (Syntax::Interval(interval), _) if operator == Arithmetic::Add => (right, interval, left),
@@ -121,10 +118,6 @@ pub fn arithmetic(
         })
     };
     Ok(Some(match (left.logical, operator, right.logical) {
-        (Timestamp, Subtract, Timestamp) if !it.is_current() => {
-            let [one, other] = [left, right].map(|side| Expr::Micros(Box::new(side.expr.clone())));
-            it.operate(Subtract, one, other, syntax).into()
-        }
         (Date, Subtract, Date) => {
             it.context.date_differences.set(it.context.date_differences.get() + 1);
             it.operate(DivideWhole, of_micros(Subtract), integer(DAY_MICROS), syntax).into()
@@ -164,7 +157,7 @@ pub fn arithmetic(
     }))
 }
 
-/// Warns of `(b - a) / 86400e6` and `b - a > 86400e6` on dates, which are right under the released rules.
+/// Warns of `(b - a) / 86400e6` and `b - a > 86400e6` on dates, which take their difference for microseconds.
 /// `earlier_differences` is the count of differences of dates before the operands were translated.
 #[inline(never)]
 pub fn warn_of_days(it: &Translator<'_>, earlier_differences: usize, right: &Syntax) {
@@ -261,57 +254,4 @@ pub fn call(it: &Translator<'_>, name: &str, operands: &[Typed], syntax: &Syntax
         }
         _ => None,
     }
-}
-
-/// Under the released rules, only the syntax tells dates and intervals.
-fn released_shift(
-    it: &Translator<'_>,
-    is_sum: bool,
-    left: &Syntax,
-    right: &Syntax,
-    syntax: &Syntax,
-) -> Result<Option<Typed>, QueryError> {
-    let (time, steps) = match (left, right) {
-        (time, Syntax::Interval(interval)) => (time, released_steps(it, interval, right)?),
-        (Syntax::Interval(interval), time) if is_sum => (time, released_steps(it, interval, left)?),
-        _ if !is_sum && is_date(left) && is_date(right) => {
-            let [one, other] = [it.expr(left)?, it.expr(right)?].map(|date| Expr::Micros(Box::new(date.expr)));
-            let micros = it.operate(Arithmetic::Subtract, one, other, syntax);
-            return Ok(Some(it.operate(Arithmetic::DivideWhole, micros, integer(DAY_MICROS), syntax).into()));
-        }
-        _ if is_date(left) => match it.expr(right)? {
-            days if days.logical == I64 => (left, vec![(days.expr, "day".to_owned())]),
-            _ => return Ok(None),
-        },
-        _ => return Ok(None),
-    };
-    let mut moved = it.as_temporal(it.expr(time)?, Timestamp, time)?;
-    if moved.logical != Timestamp {
-        return Err(it.mismatch(format!("`{time}` is {}, not a timestamp", moved.logical), time));
-    }
-    for (count, unit) in steps {
-        let count = if is_sum { count } else { it.operate(Arithmetic::Subtract, integer(0), count, syntax) };
-        moved = functions::builtin(it, "add_interval", vec![moved, count.into(), Typed::of_text(&unit)], syntax)?;
-    }
-    Ok(Some(moved))
-}
-
-/// The counts and units of `interval 7 day` or `interval '1 day 2 hours'`.
-fn released_steps(
-    it: &Translator<'_>,
-    interval: &ast::Interval,
-    syntax: &Syntax,
-) -> Result<Vec<(Expr, String)>, QueryError> {
-    let unit = interval.leading_field.as_ref().map(ToString::to_string).unwrap_or_default();
-    let steps: Option<Vec<(Expr, String)>> = match string_of(&interval.value) {
-        Some(text) => {
-            let words: Vec<&str> = text.split_whitespace().chain(unit.split_whitespace()).collect();
-            words.chunks(2).map(|pair| Some((integer(pair[0].parse().ok()?), (*pair.get(1)?).into()))).collect()
-        }
-        None => Some(vec![(it.expr(&interval.value)?.expr, unit)]),
-    };
-    let is_step = |(count, unit): &(Expr, String)| count.kind() == I64.physical() && Unit::named(unit).is_some();
-    let is_valid = |steps: &Vec<_>| (1..=10).contains(&steps.len()) && steps.iter().all(is_step);
-    let steps = steps.filter(|steps| interval.last_field.is_none() && is_valid(steps));
-    steps.ok_or_else(|| it.mismatch(format!("`{syntax}` is no whole number of units, like interval 7 day"), syntax))
 }

@@ -36,8 +36,8 @@ fn run(statement: Statement, rows: &[&str]) -> Result<(ResultSet, Vec<String>), 
         let warnings = result.warnings().iter().map(ToString::to_string).collect();
         return Ok((result, warnings));
     }
-    let schema = Schema::parse(SCHEMA).ok().filter(|_| statement.rules() == Rules::V5);
-    let plan = Plan::new(statement, &[], schema.as_ref())?;
+    let schema = Schema::parse(SCHEMA).expect("the schema is valid");
+    let plan = Plan::new(statement, &[], Some(&schema))?;
     let mut profile = Profile::default();
     let mut views = Vec::new();
     for (index, row) in rows.iter().enumerate() {
@@ -82,7 +82,7 @@ fn shown(outcome: Result<(ResultSet, Vec<String>), QueryError>) -> String {
 }
 
 fn ask_with(text: &str, bindings: &Bindings, rows: &[&str]) -> String {
-    shown(Statement::parse_with(text, &[], bindings).and_then(|statement| run(statement, rows)))
+    shown(Statement::parse(text, &[], bindings).and_then(|statement| run(statement, rows)))
 }
 
 fn ask(text: &str) -> String {
@@ -234,21 +234,8 @@ fn common_decimal_queries_need_only_the_kernels() {
     let schema = Schema::parse("n:i64, price:decimal(15,2), tax:decimal(15,2)").unwrap();
     let text =
         "select sum(n * 1.5), sum(price * (1 - tax) * (1 + tax)) from ks where n * 1.5 > 4 and tax < 0.06 + 0.01";
-    let statement = Statement::parse_with(text, &[], &Bindings::at(NOW)).unwrap();
+    let statement = Statement::parse(text, &[], &Bindings::at(NOW)).unwrap();
     assert_eq!(statement.compile(&schema, CompileOptions::default()).unwrap().query().columns(), [0, 1, 2]);
-}
-
-#[test]
-fn decimals_of_version_5_are_doubles_with_a_warning() {
-    let bindings = Bindings { is_version_5: true, ..Bindings::at(NOW) };
-    for (item, expected) in [
-        ("sum(wide)", "3.0 ! `wide`: decimal(38,18) is computed with as f64"),
-        ("max(rate::decimal(18, 2) * 0.5)", "0.04 ! decimals that may exceed 18 digits"),
-        ("max(n::decimal(38, 2))", "10.0 ! decimals that may exceed 18 digits"),
-    ] {
-        let answer = ask_with(&format!("select {item} from ks"), &bindings, &ROWS);
-        assert!(answer.starts_with(expected), "{item}: {answer}");
-    }
 }
 
 #[test]
@@ -343,7 +330,7 @@ fn a_column_goes_before_an_alias_or_the_name_of_the_table() {
         ("select month(ks.ordered), count(*) from ks group by month(ordered)", "1|3"),
         ("select coupon.code from coupon", "X; null; null"),
     ]);
-    let statement = Statement::parse_with("select ks.id from ks", &[], &Bindings::default()).unwrap();
+    let statement = Statement::parse("select ks.id from ks", &[], &Bindings::default()).unwrap();
     assert_eq!(run(statement, &ROWS).unwrap().0.names(), ["id"]);
     let chain = |item: fn(usize) -> String| (0..200).map(item).collect::<Vec<_>>().join(", ");
     check_contains(&[
@@ -387,23 +374,6 @@ fn aliases_hide_columns_only_where_they_do_in_duckdb() {
 }
 
 #[test]
-fn names_keep_their_meaning_until_the_upgrade_is_finalized() {
-    let bindings = Bindings { is_version_5: true, ..Bindings::default() };
-    let answer = ask_with("select -n as n from ks o order by o.n", &bindings, &ROWS);
-    assert!(answer.starts_with("-10; -3; 7 ! `n`: before feature version 6"), "{answer}");
-    for text in [
-        "select sum(id) as n, n from ks group by all",
-        "select day(ordered) as id, count(*) from ks group by ordered, id",
-        "select id as x, n as x from ks order by x",
-        "select id as x, n as x from ks where x > 5",
-    ] {
-        assert!(ask_with(text, &bindings, &ROWS).contains("before feature version 6"), "{text}");
-    }
-    let grouped = Statement::parse_with("select day(ordered) as d from ks group by ordered, d", &[], &bindings);
-    assert_eq!(grouped.unwrap().columns().unwrap(), ["ordered"]);
-}
-
-#[test]
 fn a_column_of_nulls_fits_any_use() {
     check(&[
         (
@@ -424,9 +394,8 @@ fn constants_need_no_table() {
         [("select 1 as a, a", true), ("select count(*)", false), ("select n", false), ("select 1 from ks", false)]
     {
         assert_eq!(Statement::outline(text).unwrap().reads_no_table, reads_no_table, "{text}");
-        let statement = Statement::parse_with(text, &[], &Bindings::default()).unwrap();
+        let statement = Statement::parse(text, &[], &Bindings::default()).unwrap();
         assert_eq!(statement.reads_no_table(), reads_no_table, "{text}");
-        assert!(!Statement::parse(text, &[]).unwrap().reads_no_table());
     }
 }
 
@@ -493,7 +462,7 @@ fn parameters_round_trip_through_json() {
 #[test]
 fn key_ranges_and_equalities_see_parameters() {
     let text = "select n from ks where _key = 'user/' || ? and email in ? and ? = n";
-    let statement = Statement::parse_with(text, &[], &bindings(&json!([7, ["a", null], -1]))).unwrap();
+    let statement = Statement::parse(text, &[], &bindings(&json!([7, ["a", null], -1]))).unwrap();
     let range = KeyRange { start: b"user/7".to_vec(), end: Some(b"user/7\0".to_vec()) };
     assert_eq!(key_ranges::of_statement(&statement), Some(vec![range]));
     let expected =
@@ -527,25 +496,8 @@ fn other_spellings_of_duckdb_are_read() {
     let outline = Statement::outline("select t.* from read_parquet('a/t.parquet')").unwrap();
     assert_eq!((outline.table, outline.has_wildcard), (Some(Table::File("a/t.parquet".into())), true));
     let columns = ["id", "user.age", "username"].map(str::to_owned);
-    let statement = Statement::parse_with("select t.* exclude (user) from t", &columns, &Bindings::default());
+    let statement = Statement::parse("select t.* exclude (user) from t", &columns, &Bindings::default());
     assert_eq!(statement.unwrap().columns().unwrap(), ["id", "username"]);
-}
-
-#[test]
-fn released_rules_keep_their_answers_and_refuse_what_is_new() {
-    let released = |items: &str| {
-        shown(Statement::parse(&format!("select {items} from ks"), &[]).and_then(|statement| run(statement, &ROWS)))
-    };
-    assert_eq!(
-        released("max(shipped - ordered), max(ordered), 0.1 + 0.2"),
-        "864000000000|2024-01-05T00:00:00Z|0.30000000000000004"
-    );
-    assert_eq!(released("max(shipped::date - ordered::date), max(cast(at::date as varchar))"), "10|2024-01-31");
-    for items in ["now()", "name ~ 'a'", "name->>'a'", "name[1]", "string_agg(name)", "at::time", "pi()"] {
-        assert!(released(items).starts_with("error: "), "{items}");
-        let statement = Statement::parse_with(&format!("select {items}"), &[], &Bindings::default());
-        assert!(statement.unwrap().needs_current_rules(), "{items}");
-    }
 }
 
 #[test]
@@ -605,7 +557,7 @@ proptest! {
         ][..]),
     ) {
         let text = format!("select {}", query.replace('X', &expression));
-        let statement = Statement::parse_with(&text, &[], &Bindings::at(NOW));
+        let statement = Statement::parse(&text, &[], &Bindings::at(NOW));
         if let Ok((result, _)) = statement.and_then(|statement| run(statement, &ROWS)) {
             prop_assert!(result.write_arrow(Vec::new()).is_ok());
             for (index, logical) in result.types().iter().enumerate().filter_map(|(index, it)| Some((index, (*it)?))) {

@@ -8,7 +8,7 @@
 //! **Invariant.** Unsupported syntax is rejected with an error that names it and its location.
 
 use super::{
-    Arithmetic, Comparison, Expr, QueryError, Rules, SourceLocation, Statement, casts,
+    Arithmetic, Comparison, Expr, QueryError, SourceLocation, Statement, casts,
     compare::{self, compare, unknown_truth},
     computed::{Computed, ComputedColumns, Operation},
     decimal::{self, Multiple},
@@ -159,15 +159,6 @@ impl Translator<'_> {
         self.mismatch(format!("`{syntax}` is not supported here"), syntax)
     }
 
-    pub fn is_current(&self) -> bool {
-        self.context.statement.rules() == Rules::V5
-    }
-
-    /// Whether decimals are computed with up to 38 digits.
-    pub fn has_wide_decimals(&self) -> bool {
-        self.context.statement.is_v6
-    }
-
     /// Whether it reads no computed column, group or aggregate.
     pub fn is_of_schema(&self, expr: &Expr) -> bool {
         let mut columns = Vec::new();
@@ -214,11 +205,9 @@ impl Translator<'_> {
             Syntax::Case { operand, conditions, else_result, .. } => {
                 functions::case(self, operand.as_deref(), conditions, else_result.as_deref(), syntax)
             }
-            Syntax::Interval(interval) if self.is_current() => temporal::interval(self, interval, syntax),
-            Syntax::Array(array) if self.is_current() => documents::array(self, self.all(&array.elem)?, syntax),
-            Syntax::CompoundFieldAccess { root, access_chain } if self.is_current() => {
-                documents::access(self, root, access_chain, syntax)
-            }
+            Syntax::Interval(interval) => temporal::interval(self, interval, syntax),
+            Syntax::Array(array) => documents::array(self, self.all(&array.elem)?, syntax),
+            Syntax::CompoundFieldAccess { root, access_chain } => documents::access(self, root, access_chain, syntax),
             _ => match (column_name(syntax), call_of(syntax)) {
                 (Some(name), _) => self.column(&name),
                 (_, Some((name, arguments))) => functions::call(self, &name, &arguments, syntax),
@@ -250,12 +239,10 @@ impl Translator<'_> {
                 let ignores_case = matches!(syntax, Syntax::ILike { .. });
                 (*negated, compare::like(self, expr, pattern, escape_char.as_deref(), ignores_case, syntax).map(truth))
             }
-            Syntax::SimilarTo { negated, expr, pattern, escape_char: None } if self.is_current() => {
+            Syntax::SimilarTo { negated, expr, pattern, escape_char: None } => {
                 (*negated, patterns::matches(self, self.expr(expr)?, self.expr(pattern)?, "", true, syntax).map(truth))
             }
-            Syntax::AnyOp { left, compare_op, right, .. } | Syntax::AllOp { left, compare_op, right }
-                if self.is_current() =>
-            {
+            Syntax::AnyOp { left, compare_op, right, .. } | Syntax::AllOp { left, compare_op, right } => {
                 let operator = comparison_of(compare_op).ok_or_else(|| self.unknown(syntax))?;
                 let is_all = matches!(syntax, Syntax::AllOp { .. });
                 let test = documents::quantified(self, operator, is_all, self.expr(left)?, self.expr(right)?, syntax);
@@ -277,7 +264,7 @@ impl Translator<'_> {
 
     fn checked_condition(&self, operand: Typed, syntax: &Syntax) -> Result<Expr, QueryError> {
         match self.as_bool(operand, syntax)? {
-            null if null.is_null() => Ok(if self.is_current() { unknown_truth() } else { null.expr }),
+            null if null.is_null() => Ok(unknown_truth()),
             condition if condition.logical == LogicalType::Bool => Ok(condition.expr),
             other => {
                 Err(self.mismatch(format!("`{syntax}` is {}, where true or false is needed", other.logical), syntax))
@@ -288,7 +275,7 @@ impl Translator<'_> {
     pub fn filter(&self, syntax: &Syntax) -> Result<Expr, QueryError> {
         match self.as_bool(self.expr(syntax)?, syntax)? {
             filter if filter.logical == LogicalType::Bool => Ok(filter.expr),
-            null if null.is_null() && self.is_current() => Ok(Expr::Constant(Value::Bool(false))),
+            null if null.is_null() => Ok(Expr::Constant(Value::Bool(false))),
             other => {
                 let message = format!("a filter is true or false, and `{syntax}` is {}", other.logical);
                 Err(self.mismatch(message, syntax))
@@ -373,9 +360,9 @@ impl Translator<'_> {
         Ok(Typed::new(self.apply(arguments, logical.physical(), syntax, function)?, logical))
     }
 
-    /// An operator of the kernels. The current rules fold constants.
+    /// An operator of the kernels. Constants are folded.
     pub fn operate(&self, operator: Arithmetic, left: Expr, right: Expr, syntax: &Syntax) -> Expr {
-        let is_constant = self.is_current() && left.constant().is_some() && right.constant().is_some();
+        let is_constant = left.constant().is_some() && right.constant().is_some();
         let place = self.place(syntax.span().start);
         let expr = Expr::Arithmetic { operator, left: Box::new(left), right: Box::new(right), place };
         match is_constant.then(|| expr.evaluate(&|_| Ok(Value::Missing))) {
@@ -392,7 +379,7 @@ impl Translator<'_> {
 
     fn is_missing(&self, inner: &Syntax) -> Result<Expr, QueryError> {
         Ok(match self.expr(inner)?.expr {
-            Expr::Constant(value) if self.is_current() => Expr::Constant(Value::Bool(value.is_missing())),
+            Expr::Constant(value) => Expr::Constant(Value::Bool(value.is_missing())),
             expr => Expr::IsMissing(Box::new(expr)),
         })
     }
@@ -430,21 +417,20 @@ impl Translator<'_> {
             self.context.has_decimal_type.set(true);
         }
         Ok(match self.context.readings.get(index) {
-            _ if !self.is_current() => column.into(),
             Some(readings) if readings.is_untyped => Typed::null(),
             _ => Typed { source: Some(index), ..Typed::new(column, self.schema.logical(index)) },
         })
     }
 
-    /// The constant that digits are. Under the current rules it is exact unless it has an exponent.
+    /// The constant that digits are. It is exact unless it has an exponent.
     pub fn number(&self, digits: &str) -> Option<Typed> {
-        let digits = if self.is_current() { digits.replace('_', "") } else { digits.to_owned() };
+        let digits = digits.replace('_', "");
         if let Ok(integer) = digits.parse() {
             return Some(Value::I64(integer).into());
         }
-        let exact = (self.is_current() && !digits.contains(['e', 'E'])).then(|| decimal::literal(&digits));
+        let exact = if digits.contains(['e', 'E']) { None } else { decimal::literal(&digits) };
         let float = digits.parse().ok().filter(|_| digits.contains(['.', 'e', 'E']));
-        exact.flatten().or(float.map(|float| Value::F64(Value::canonical(float)).into()))
+        exact.or(float.map(|float| Value::F64(Value::canonical(float)).into()))
     }
 
     fn number_literal(&self, digits: &str, syntax: &Syntax) -> Translated {
@@ -468,7 +454,7 @@ impl Translator<'_> {
                 let time = self.temporal_literal(text, LogicalType::Timestamp, syntax)?;
                 functions::builtin(self, "date", vec![time], syntax)
             }
-            Some(LogicalType::Time) if self.is_current() => self.temporal_literal(text, LogicalType::Time, syntax),
+            Some(LogicalType::Time) => self.temporal_literal(text, LogicalType::Time, syntax),
             _ => self.temporal_literal(text, LogicalType::Timestamp, syntax),
         }
     }
@@ -549,10 +535,10 @@ impl Translator<'_> {
             BinaryOperator::BitwiseXor | BinaryOperator::PGExp => {
                 Err(self.mismatch("there is no operator `^`: write pow(x, y)".to_owned(), syntax))
             }
-            BinaryOperator::Arrow | BinaryOperator::LongArrow if self.is_current() => {
+            BinaryOperator::Arrow | BinaryOperator::LongArrow => {
                 documents::extract(self, one, other, *operator == BinaryOperator::LongArrow, syntax)
             }
-            PGRegexMatch | PGRegexIMatch | PGRegexNotMatch | PGRegexNotIMatch if self.is_current() => {
+            PGRegexMatch | PGRegexIMatch | PGRegexNotMatch | PGRegexNotIMatch => {
                 let options = if matches!(operator, PGRegexIMatch | PGRegexNotIMatch) { "i" } else { "" };
                 let test = truth(patterns::matches(self, one, other, options, false, syntax)?);
                 Ok(negated_if(matches!(operator, PGRegexNotMatch | PGRegexNotIMatch), test).into())
@@ -570,7 +556,7 @@ impl Translator<'_> {
     ) -> Translated {
         let Operand { typed: one, syntax: left } = left;
         let Operand { typed: other, syntax: right } = right;
-        if self.is_current() && (one.is_null() || other.is_null()) {
+        if one.is_null() || other.is_null() {
             return Ok(Typed::null());
         }
         for (operand, beside) in [(&one, &other), (&other, &one)] {
@@ -583,7 +569,7 @@ impl Translator<'_> {
         // Text that is subtracted from an instant, or an instant from it, is one too.
         let quantity = |operand: Typed, beside: &Typed, side| {
             let is_open = operand.is_dynamic() || operand.constant_text().is_some();
-            if self.is_current() && is_open && beside.is_instant() && operator == Arithmetic::Subtract {
+            if is_open && beside.is_instant() && operator == Arithmetic::Subtract {
                 let is_date = operand.constant_text().is_some_and(|text| text.len() == 10);
                 let instant = self.as_temporal(operand, LogicalType::Timestamp, side)?;
                 return Ok(if is_date { Typed::new(instant.expr, LogicalType::Date) } else { instant });

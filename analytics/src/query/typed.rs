@@ -1,7 +1,6 @@
 //! Expressions with their logical types, and the implicit conversions that a use applies to its operand.
 //!
-//! Each conversion returns its operand unchanged if it does not apply; the caller then checks the type. Under the
-//! released rules every logical type is a physical one, and no column has readings.
+//! Each conversion returns its operand unchanged if it does not apply; the caller then checks the type.
 //!
 //! **Invariant.** A conversion that can drop a value of a column is recorded, so that the caller can warn of it. Any
 //! other fails the query.
@@ -133,7 +132,7 @@ impl Translator<'_> {
 
     /// Notes that a use reads the operand's column, if it has one, as `logical`.
     pub fn record(&self, operand: &Typed, logical: LogicalType) {
-        if let (Some(column), true) = (operand.source, self.is_current()) {
+        if let Some(column) = operand.source {
             self.context.conversions.borrow_mut().insert((column, logical));
         }
     }
@@ -295,13 +294,5 @@ impl Translator<'_> {
             expr if expr.kind() == ValueType::F64 => expr,
             expr => Expr::ToFloat(Box::new(expr)),
         })
-    }
-
-    /// As a column of the result, where a loose decimal of feature version 5 is a double.
-    pub fn settled(&self, operand: Typed, syntax: &Syntax) -> Translated {
-        if operand.is_decimal() && operand.is_loose && !self.has_wide_decimals() {
-            return self.float(operand, syntax).map(Typed::from);
-        }
-        Ok(operand)
     }
 }

@@ -11,8 +11,9 @@ use kvorum_analytics::{
     executor::{Executor, KernelChoice},
     kernel::Cpu,
     limits::Limits,
-    load::{Options, load},
+    load::Dataset,
     query::{Query, Text},
+    reader::ReadOptions,
     store::Store,
     value::Value,
 };
@@ -90,10 +91,9 @@ fn check(store: &Store, expected: &Json, choices: &[KernelChoice]) {
 
 #[test]
 fn results_match_recorded_duckdb_results() {
-    let (store, report) = load(&sample(), &Options::default()).unwrap();
-    assert_eq!(report.malformed(), 0);
+    let flights = Dataset::read(&sample(), &ReadOptions::default(), None).unwrap();
     check(
-        &store,
+        flights.store(),
         &json(&test_dir().join("expected.json")),
         &[KernelChoice::Scalar, KernelChoice::Cpu, KernelChoice::Auto],
     );
@@ -110,6 +110,6 @@ fn results_match_live_duckdb_if_installed() {
     let file = std::env::var("KVORUM_FLIGHTS").map_or_else(|_| sample(), PathBuf::from);
     let out = Command::new(&python).arg(test_dir().join("ask.py")).arg(&file).output().unwrap();
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
-    let (store, _) = load(&file, &Options::default()).unwrap();
-    check(&store, &serde_json::from_slice(&out.stdout).unwrap(), &[KernelChoice::Scalar, KernelChoice::Cpu]);
+    let flights = Dataset::read(&file, &ReadOptions::default(), None).unwrap();
+    check(flights.store(), &serde_json::from_slice(&out.stdout).unwrap(), &[KernelChoice::Scalar, KernelChoice::Cpu]);
 }

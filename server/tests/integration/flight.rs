@@ -1,7 +1,7 @@
 //! Arrow Flight end to end: loads rows with `DoPut`, and reads them back from every endpoint of `GetFlightInfo`.
 
 use crate::{
-    cluster::{CLUSTER, Cluster, FAST_ELECTIONS, Kvd, http, program::kvctl, wait_until},
+    cluster::{Cluster, http, program::kvctl},
     txn_library::start,
 };
 use arrow_array::{ArrayRef, Int64Array, RecordBatch, StringArray, cast::AsArray as _, types::Int64Type};
@@ -9,7 +9,7 @@ use arrow_ipc::{reader::StreamReader, root_as_message, writer::StreamWriter};
 use futures::{TryStreamExt as _, stream};
 use prost::Message;
 use serde_json::{Value, json};
-use std::{collections::BTreeMap, fs, path::Path, process::Command, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 use tonic::{Request, Status, client::Grpc, transport::Channel};
 use tonic_prost::ProstCodec;
 
@@ -228,39 +228,19 @@ async fn lookup_uses_its_index_and_shows_whole_transactions() {
 }
 
 #[tokio::test]
-async fn tickets_keep_the_released_rules_until_the_cluster_is_finalized() {
-    let root = tempfile::tempdir().unwrap();
-    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/6dbf6f1.tar.gz");
-    assert!(Command::new("tar").arg("-xzf").arg(archive).current_dir(root.path()).status().unwrap().success());
-    let id = fs::read_to_string(root.path().join("cluster.id")).unwrap();
-    let mut cluster = Cluster::prepare(root, 3);
-    for node in &cluster.nodes {
-        fs::rename(cluster.root().join(format!("data{}", node.id)), node.data()).unwrap();
-        node.configure(&cluster.configuration(FAST_ELECTIONS).replace(CLUSTER, id.trim()));
-    }
-    cluster.nodes.iter_mut().for_each(Kvd::start);
-    let put = ["put", "flight/1", r#"{"n":7,"day":"2024-01-31","tags":[1]}"#];
-    wait_until("a write", async || (kvctl(&cluster, &put).await.code == 0).then_some(())).await;
+async fn ticket_carries_the_types_and_bindings_of_its_plan() {
+    let cluster = Cluster::start(1).await;
+    kvctl(&cluster, &["put", "flight/1", r#"{"n":7,"day":"2024-01-31","tags":[1]}"#]).await.ok();
     let node = || cluster.nodes[0].channel();
-    let command = json!({ "keyspace": "default", "prefix": "flight/", "columns": ["n", "day", "tags"] });
-    let mut with_parameter = command.clone();
-    with_parameter["filter"] = "n = ?".into();
-    with_parameter["parameters"] = json!([7]);
+    let command =
+        json!({ "keyspace": "default", "columns": ["n", "day", "tags"], "filter": "n = ?", "parameters": [7] });
+    let mut planned = tickets(node(), &command).await.unwrap();
+    assert_eq!(planned[0]["columns"], json!([["n", "i64"], ["day", "date"], ["tags", "json"]]));
+    assert_eq!(sum(node(), &planned).await.unwrap().0, 7);
 
-    let released = tickets(node(), &command).await.unwrap();
-    let members: Vec<&String> = released[0].as_object().unwrap().keys().collect();
-    assert!(members.len() == 4 && released[0]["read"].get("parameters").is_none(), "{}", released[0]);
-    assert_eq!(released[0]["columns"], json!([["n", "i64"], ["day", "timestamp"], ["tags", "json"]]));
-    let refusal = tickets(node(), &with_parameter).await.unwrap_err();
-    assert!(refusal.message().contains("kvctl cluster upgrade finalize"), "{refusal}");
-
-    let current = wait_until("the current rules", async || {
-        kvctl(&cluster, &["cluster", "upgrade", "finalize"]).await;
-        tickets(node(), &with_parameter).await.ok()
-    })
-    .await;
-    assert_eq!(current[0]["columns"][1], json!(["day", "date"]));
-    for tickets in [released, current] {
-        assert_eq!(sum(node(), &tickets).await.unwrap().0, 7);
-    }
+    // During a rolling upgrade, a node of 0.1.1 needs this member to make the same plan.
+    assert_eq!(planned[0]["bindings"]["is_version_6"], true);
+    planned[0]["bindings"]["is_version_6"] = false.into();
+    let refusal = sum(node(), &planned).await.unwrap_err();
+    assert!(refusal.message().contains("below feature version 6"), "{refusal}");
 }

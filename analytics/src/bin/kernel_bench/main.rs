@@ -28,8 +28,9 @@ use kvorum_analytics::{
     correlate::{Measure, Series, matrix_by_loop},
     kernel::{Cpu, Kernel as _, RowScan, TopN},
     limits::Limits,
-    load::{Options, load},
+    load::Dataset,
     query::{Query, Text},
+    reader::ReadOptions,
     value::{Value, ValueType},
 };
 use std::{
@@ -241,7 +242,8 @@ fn measure_matrix(path: &Path, threads: usize, rounds: usize) -> Result<(), Fail
 }
 
 fn correlate(path: &Path, threads: usize) -> Result<(), Failure> {
-    let (store, _) = load(path, &Options::default())?;
+    let dataset = Dataset::read(path, &ReadOptions::default(), None)?;
+    let store = dataset.store();
     let fields = store.schema().fields().iter().enumerate();
     let columns: Vec<(usize, &str)> = fields
         .filter(|(_, field)| matches!(field.kind, ValueType::I64 | ValueType::F64))

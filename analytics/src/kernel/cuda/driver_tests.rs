@@ -192,7 +192,7 @@ fn passes_the_suite(compiler: &str) {
     // The operators that the suite leaves out.
     for (aggregates, filter) in [
         ("max(y % 3), min(y // 7), max(abs(x) - y), min(wide // far), max(wide % half)", "not (x <= y) or few >= 0.5"),
-        ("sum(id - far), max(byte * 1.5), histogram(x, -10, 10, 5), count(at)", "x = few or x < y and byte <> 3"),
+        ("sum(id - far), max(byte * 1.5e0), histogram(x, -10, 10, 5), count(at)", "x = few or x < y and byte <> 3"),
     ] {
         let text = Text { aggregates, filter: Some(filter), groups: None };
         assert_eq!(scan_with(&cuda, text).unwrap(), scan_with(&Scalar, text).unwrap());

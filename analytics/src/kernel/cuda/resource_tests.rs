@@ -5,7 +5,7 @@ use crate::{
     executor::{Executor, KernelChoice},
     kernel::{Cpu, sample, suite},
     load::Dataset,
-    query::{Statement, Text},
+    query::{Bindings, Statement, Text},
     reader::ReadOptions,
 };
 use std::{collections::BTreeSet, path::Path, process::Command};
@@ -150,7 +150,7 @@ fn analyst_queries() -> Vec<Case> {
     let executor = Executor::new(Cpu::new(1), Ok(recorder.clone()));
     let mut cases = Vec::new();
     for text in statements.lines() {
-        let statement = Statement::parse(text, flights.names()).unwrap();
+        let statement = Statement::parse(text, flights.names(), &Bindings::default()).unwrap();
         flights.check(&statement).unwrap();
         flights.run(&statement, (&executor, KernelChoice::Cuda), usize::MAX, &Duration::default).unwrap();
         cases.extend(recorder.sources.lock().unwrap().drain(..).map(|source| (text.to_owned(), source, MEDIUM)));

@@ -8,7 +8,6 @@ use crate::{
 };
 use kvorum_analytics::{
     correlate::{Backend, Matrix, Measure as Of, Series},
-    keyspace::Usage,
     load::Dataset,
     result::ResultSet,
     schema::Schema,
@@ -135,7 +134,7 @@ fn columns(dataset: &mut Dataset, correlate: &Correlate) -> anyhow::Result<Vec<(
     let candidates = [named, declared].into_iter().find(|it| it.len() > usize::from(!is_chosen));
     let mut columns = Vec::new();
     for index in candidates.unwrap_or_else(|| (0..schema.len()).collect()) {
-        dataset.adapt(index, Usage::Number, Some(ValueType::Text));
+        dataset.read_as_numbers(index);
         let field = &dataset.store().schema().fields()[index];
         let cause = if field.kind == ValueType::Text { dataset.cause_of_text(&field.name) } else { None };
         match cause {

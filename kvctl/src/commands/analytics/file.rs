@@ -109,11 +109,11 @@ fn load(
     needs_all: bool,
 ) -> anyhow::Result<(Statement, Dataset)> {
     let statement = match request {
-        Request::Clauses(clauses) => Statement::of_clauses_with(clauses, TERMS_MAX, bindings),
-        Request::Sql(text, false) => Statement::parse_with(text, &[], bindings),
+        Request::Clauses(clauses) => Statement::of_clauses(clauses, TERMS_MAX, bindings),
+        Request::Sql(text, false) => Statement::parse(text, &[], bindings),
         Request::Sql(text, true) => {
             let dataset = read(path, reading, None)?;
-            return Ok((Statement::parse_with(text, dataset.names(), bindings).map_err(usage)?, dataset));
+            return Ok((Statement::parse(text, dataset.names(), bindings).map_err(usage)?, dataset));
         }
     };
     let statement = statement.map_err(usage)?;

@@ -70,7 +70,7 @@ pub struct Read {
     /// As `collections`, and with streams.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub streams: bool,
-    /// In a ticket, a snapshot id. Older nodes refuse a field that they do not know, even if it is null.
+    /// In a ticket, a snapshot id.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
     prefix: Option<Octets>,
@@ -98,9 +98,7 @@ pub struct Ticket {
     /// The snapshot that the plan took by default. Unlike `read.at`, the read goes on without it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<String>,
-    /// Absent if the read has the released typing rules, which older nodes know too.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub bindings: Option<TicketBindings>,
+    pub bindings: TicketBindings,
     /// Whether it stands for all shards, which are read through an index.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lookup: bool,
@@ -113,7 +111,8 @@ pub struct TicketBindings {
     now_micros: i64,
     /// The id, field and type of each.
     indexes: Vec<(u64, String, String)>,
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    /// As in [`live::QueryBindings`].
+    #[serde(default)]
     is_version_6: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     quorum_zone: Option<String>,
@@ -132,17 +131,17 @@ impl TicketBindings {
 }
 
 impl Ticket {
-    /// `None` selects the released rules.
-    pub fn query_bindings(&self) -> Option<live::QueryBindings> {
-        let TicketBindings { now_micros, indexes, is_version_6, quorum_zone } = self.bindings.clone()?;
+    /// What the shard plans the filter with.
+    pub fn query_bindings(&self) -> live::QueryBindings {
+        let TicketBindings { now_micros, indexes, is_version_6, quorum_zone } = self.bindings.clone();
         let indexes = indexes.into_iter().map(|(index, field, r#type)| proto::IndexedField { index, field, r#type });
-        Some(live::QueryBindings {
+        live::QueryBindings {
             parameters: self.read.parameters(),
             now_micros,
             indexes: indexes.collect(),
             is_version_6,
             quorum_zone,
-        })
+        }
     }
 }
 

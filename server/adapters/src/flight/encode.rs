@@ -18,15 +18,14 @@ use kvorum_analytics::{
     LogicalType, Value, ValueType,
     chunk::{Chunk, Column},
     keyspace::{ColumnType, KEY_COLUMN, Plan, Profile, View, Warning, parse_schema},
-    query::{Clauses, Rules, Statement},
     result::{DocumentType, arrow_array, arrow_type},
-    schema::{self, ColumnSource, Schema},
+    schema::Schema,
 };
 use kvorum_api::{Refused, proto};
 use kvorum_server_core::{
     frontend::{ReadOptions, convert::from_proto},
     services::query::{
-        NO_AGGREGATES, QueryFailure,
+        QueryFailure,
         coordinator::Notices,
         isolation::Scope,
         parse,
@@ -134,44 +133,27 @@ impl Layout {
         let invalid = || malformed("ticket", "has invalid columns: take the tickets from GetFlightInfo");
         let Ticket { read, columns, .. } = ticket;
         let names: Vec<String> = columns.iter().map(|(name, _)| name.clone()).collect();
-        let mut fields = declared(read)?.map_or_else(Vec::new, |schema| schema.fields().to_vec());
-        let bindings = ticket.query_bindings();
+        let fields = declared(read)?.map_or_else(Vec::new, |schema| schema.fields().to_vec());
+        let mut bindings = ticket.query_bindings();
+        let indexes = wire::indexes(&bindings);
+        let mut request = read.query()?;
+        let filter = parse::plan(&request, &read.keyspace, &bindings)?;
+        // Documents are sent as they are stored, not compacted. Declaring a column as text does that, but would change
+        // the meaning of a filter that uses it.
         let mut as_stored: Vec<String> = Vec::new();
-        let plan = if let Some(mut bindings) = bindings.clone() {
-            let mut request = read.query()?;
-            let filter = parse::plan(&request, &read.keyspace, Some(&bindings))?;
-            // Released clients get documents as they are stored, not compacted. Declaring a column as text does that,
-            // but would change the meaning of a filter that uses it.
-            for (name, word) in columns {
-                let is_declared = fields.iter().any(|field| field.name == *name);
-                if word == JSON && !is_declared && filter.names().all(|other| other != name.as_str()) {
-                    let text = ValueType::Text.word().to_owned();
-                    bindings.indexes.push(proto::IndexedField { index: 0, field: name.clone(), r#type: text });
-                    as_stored.push(name.clone());
-                }
+        for (name, word) in columns {
+            let is_declared = fields.iter().any(|field| field.name == *name);
+            if word == JSON && !is_declared && filter.names().all(|other| other != name.as_str()) {
+                let text = ValueType::Text.word().to_owned();
+                bindings.indexes.push(proto::IndexedField { index: 0, field: name.clone(), r#type: text });
+                as_stored.push(name.clone());
             }
-            request.rows.get_or_insert_default().select = names;
-            parse::plan(&request, &read.keyspace, Some(&bindings))?
-        } else {
-            // By the released rules, only a column that is declared as text holds objects and arrays.
-            for (name, _) in columns.iter().filter(|(_, kind)| kind == JSON) {
-                fields.push(schema::Field { name: name.clone(), kind: ValueType::Text, origin: ColumnSource::Field });
-            }
-            let declared =
-                if fields.is_empty() { None } else { Some(Schema::new(fields.clone()).map_err(|_| invalid())?) };
-            let mut clauses = Clauses::default();
-            clauses.aggregates = NO_AGGREGATES;
-            clauses.filter = &read.filter;
-            Plan::new(Statement::of_clauses(clauses, Statement::TERMS_MAX)?, &names, declared.as_ref())?
-        };
-        let indexes = wire::indexes(bindings.as_ref());
+        }
+        request.rows.get_or_insert_default().select = names;
+        let plan = parse::plan(&request, &read.keyspace, &bindings)?;
         let output = |(name, word): &(String, String)| {
-            let kind = match &bindings {
-                _ if name == KEY_COLUMN || as_stored.contains(name) => ValueType::Text.into(),
-                Some(_) => ColumnType::from_word(word)?,
-                None if word == JSON => ValueType::Text.into(),
-                None => ValueType::ALL.into_iter().find(|kind| kind.word() == word)?.into(),
-            };
+            let is_text = name == KEY_COLUMN || as_stored.contains(name);
+            let kind = if is_text { ColumnType::from(ValueType::Text) } else { ColumnType::from_word(word)? };
             let index = plan.names().position(|it| it == name)?;
             let is_declared = fields.iter().any(|it| it.name == *name) || indexes.iter().any(|it| it.field == *name);
             let nested = ticket.nested.get(name).cloned();
@@ -209,7 +191,7 @@ impl Layout {
         ipc::batch_message(&batch)
     }
 
-    /// A batch without rows. Released clients expect `not_json` and `mismatched` in all metadata.
+    /// A batch without rows. All metadata has the members `not_json` and `mismatched`.
     fn metadata_message(&self, metadata: &serde_json::Value) -> FlightData {
         let arrays = self.schema.fields().iter().map(|field| new_empty_array(field.data_type()));
         FlightData { app_metadata: metadata.to_string().into(), ..self.message(arrays.collect()) }
@@ -249,10 +231,8 @@ impl Layout {
         for (name, _, count) in notices.mismatches {
             *mismatched.entry(name).or_default() += count;
         }
-        let mut metadata = json!({ "not_json": not_json, "mismatched": mismatched });
-        if self.plan.rules() != Rules::V4 {
-            metadata["warnings"] = notices.warnings.iter().map(warning_json).collect();
-        }
+        let warnings: Vec<_> = notices.warnings.iter().map(warning_json).collect();
+        let metadata = json!({ "not_json": not_json, "mismatched": mismatched, "warnings": warnings });
         Some(self.metadata_message(&metadata))
     }
 
@@ -284,12 +264,7 @@ impl Layout {
     fn check_types(&self, profile: &Profile) -> Result<(), QueryFailure> {
         let found = self.plan.types(profile, &[]);
         for output in self.outputs.iter().filter(|output| !output.is_declared) {
-            let is_held = if self.plan.rules() == Rules::V4 {
-                profile.column(output.index).mismatched(output.kind.physical()) == 0
-            } else {
-                output.holds(found[output.index])
-            };
-            if !is_held {
+            if !output.holds(found[output.index]) {
                 return Err(QueryFailure::Invalid(format!(
                     "`{}` has got values that are not {} since the read was planned: read again, or declare its type \
                      in the schema",

@@ -7,7 +7,7 @@
 use super::{
     COMMAND_BYTES_MAX,
     command::{Read, Ticket, TicketBindings, malformed, scope_json},
-    encode::{self, JSON, Layout},
+    encode::{self, Layout},
     get::document_types,
     holds::TICKET_KEEP,
     lookup,
@@ -15,8 +15,7 @@ use super::{
 };
 use kvorum_analytics::{
     LogicalType, ValueType,
-    keyspace::{ColumnType, KEY_COLUMN, Plan, Profile, Table, TypeCounts, Usage, VALUE_COLUMN},
-    query::Rules,
+    keyspace::{ColumnType, KEY_COLUMN, Plan, Profile, Table, TypeCounts, VALUE_COLUMN},
     schema::Schema,
 };
 use kvorum_api::{
@@ -34,7 +33,6 @@ use kvorum_server_core::{
         dispatch::PreparedQuery,
         isolation::Scope,
         shard::entry_kind,
-        wire,
     },
 };
 use serde::de::IgnoredAny;
@@ -62,7 +60,7 @@ pub enum Purpose {
 struct Source<'a> {
     queries: &'a Arc<Queries>,
     at: Option<SnapshotId>,
-    bindings: Option<QueryBindings>,
+    bindings: QueryBindings,
     /// Whether the filter selects rows before their types are counted.
     selects_rows: bool,
 }
@@ -70,9 +68,7 @@ struct Source<'a> {
 impl Source<'_> {
     async fn prepare(&self, request: ShardQueryRequest) -> Result<PreparedQuery, QueryFailure> {
         let mut bindings = self.bindings.clone();
-        if let Some(bindings) = &mut bindings
-            && request.rows.as_ref().is_none_or(|rows| rows.filter.is_empty())
-        {
+        if request.rows.as_ref().is_none_or(|rows| rows.filter.is_empty()) {
             bindings.parameters.clear();
         }
         let mut prepared = PreparedQuery::with_bindings(self.queries.clone(), request, bindings).await?;
@@ -83,7 +79,6 @@ impl Source<'_> {
 
 /// The type counts of all shards, by column name.
 struct Counts {
-    rules: Rules,
     profile: Profile,
     columns: BTreeMap<String, (TypeCounts, ColumnType)>,
 }
@@ -108,14 +103,13 @@ impl Counts {
         for (index, (name, kind)) in plan.names().zip(plan.types(&profile, &[])).enumerate() {
             columns.insert(name.to_owned(), (profile.column(index), kind));
         }
-        Ok(Counts { rules: plan.rules(), profile, columns })
+        Ok(Counts { profile, columns })
     }
 
     fn column(&self, name: &str) -> TypeCounts {
         self.columns.get(name).map(|(counts, _)| *counts).unwrap_or_default()
     }
 
-    /// By the current rules.
     fn column_type(&self, name: &str) -> ColumnType {
         self.columns.get(name).map_or(ValueType::Text.into(), |(_, kind)| *kind)
     }
@@ -130,10 +124,7 @@ impl Counts {
         profile.not_json = self.profile.not_json;
         profile.names.clone_from(&self.profile.names);
         profile.columns = plan.names().map(|name| self.column(name)).collect();
-        let kinds = plan.resolve_types(&profile)?;
-        if self.rules == Rules::V4 {
-            return Ok(kinds);
-        }
+        plan.resolve_types(&profile)?;
         Ok(plan.names().map(|name| self.column_type(name)).collect())
     }
 
@@ -143,22 +134,12 @@ impl Counts {
     }
 
     /// The type of a column of the output, as a ticket has it.
-    fn word_of(&self, name: &str, declared: Option<&Schema>) -> String {
-        if self.rules != Rules::V4 {
-            let mut kind = self.column_type(name);
-            if kind.readings.is_untyped {
-                kind.logical = LogicalType::Text;
-            }
-            return kind.word();
+    fn word_of(&self, name: &str) -> String {
+        let mut kind = self.column_type(name);
+        if kind.readings.is_untyped {
+            kind.logical = LogicalType::Text;
         }
-        let field = declared.and_then(|schema| schema.fields().iter().find(|field| field.name == name));
-        let word = match (field, self.column(name)) {
-            (Some(field), _) => field.kind.word(),
-            _ if name == KEY_COLUMN => ValueType::Text.word(),
-            (None, counts) if counts.others > 0 => JSON,
-            (None, counts) => counts.kind(Usage::Label).unwrap_or(ValueType::Text).word(),
-        };
-        word.to_owned()
+        kind.word()
     }
 }
 
@@ -306,12 +287,12 @@ async fn plan_in(
         Some(names) => (Counts::of(&source, &read, &names).await?, names),
         None => discover(&source, &read, declared_names).await?,
     };
-    let columns = names.iter().map(|name| (name.clone(), counts.word_of(name, declared.as_ref()))).collect();
+    let columns = names.iter().map(|name| (name.clone(), counts.word_of(name))).collect();
     let snapshot = scope.snapshot().filter(|_| read.at.is_none()).map(SnapshotId::to_string);
     let kinds = counts.resolve(filter)?;
     coordinator::check_types(&queries.runner, filter, &kinds).await?;
-    let filter_types = kinds.iter().map(|kind| wire::word(*kind, filter.rules())).collect();
-    let bindings = prepared.bindings.as_ref().map(TicketBindings::of);
+    let filter_types = kinds.iter().map(|kind| kind.word()).collect();
+    let bindings = TicketBindings::of(&prepared.bindings);
     let nested = BTreeMap::new();
     let mut ticket = Ticket { shard: 0, read, filter_types, columns, nested, snapshot, bindings, lookup: false };
     if ticket.read.nested {
@@ -355,7 +336,7 @@ async fn discover(
     names = checked(names)?;
     let mut counts = Counts::of(source, read, &[&names[..], &[ABSENT_FIELD.to_owned()]].concat()).await?;
     let known = names.len();
-    if counts.column(VALUE_COLUMN).kind(Usage::Label).is_some() && !names.iter().any(|name| name == VALUE_COLUMN) {
+    if counts.column(VALUE_COLUMN).scalars > 0 && !names.iter().any(|name| name == VALUE_COLUMN) {
         names.insert(1, VALUE_COLUMN.to_owned());
     }
     for name in &counts.profile.names {

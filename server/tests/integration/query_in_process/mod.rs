@@ -113,7 +113,7 @@ impl SnapshotSource for RacedShards {
 }
 
 fn sum_of(column: &str, executor: KernelChoice) -> Task {
-    let statement = Statement::parse_with(&format!("select sum({column})"), &[], &Bindings::default()).unwrap();
+    let statement = Statement::parse(&format!("select sum({column})"), &[], &Bindings::default()).unwrap();
     let plan = Arc::new(Plan::new(statement, &[], None).unwrap());
     Task { plan, job: Job::Aggregate, kinds: Vec::new(), executor, level: ReadLevel::Linearizable, at: None }
 }
@@ -347,7 +347,7 @@ async fn rows_are_selected_by_the_reported_kernel_also_at_a_snapshot_and_after_t
     fixture.delete(199..200).await;
     let check = async |clauses: &str, at: Option<SnapshotId>, expected: [i64; 2]| {
         let text = format!("select a from ks {clauses} limit 2");
-        let statement = Statement::parse_with(&text, &[], &Bindings::default()).unwrap();
+        let statement = Statement::parse(&text, &[], &Bindings::default()).unwrap();
         let plan = Arc::new(Plan::new(statement, &[], None).unwrap());
         let task = Task { plan, at, ..sum_of("a", KernelChoice::Cuda) };
         let mut result = coordinator::aggregate(&fixture.runner, &fixture, task).await.unwrap();

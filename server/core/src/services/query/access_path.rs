@@ -11,7 +11,7 @@ use super::{
 use bytes::Bytes;
 use kvorum_analytics::{
     keyspace::{KeyLimit, Plan},
-    query::{KeyRange, Rules},
+    query::KeyRange,
 };
 use kvorum_api::{Mode, PlacementRange, ReadError, ReadLevel, Receipt, Sharding, limits::INDEX_TERMS_MAX};
 use kvorum_consensus::{
@@ -72,10 +72,6 @@ pub(super) enum KeySelection {
 
 impl KeySelection {
     pub fn of(plan: &Plan, sharding: Sharding) -> KeySelection {
-        // By the released rules every row counts towards the types.
-        if plan.rules() != Rules::V5 {
-            return KeySelection::All;
-        }
         let Some(ranges) = plan.key_ranges() else { return KeySelection::All };
         let placement = |range: KeyRange| PlacementRange { start: range.start.into(), end: range.end.map(Bytes::from) };
         let ranges: Vec<PlacementRange> = ranges.into_iter().map(placement).collect();

@@ -24,7 +24,7 @@ use futures::{
 };
 use kvorum_analytics::{
     keyspace::star_needs_names,
-    query::{Rules, Statement, described_select},
+    query::{Statement, described_select},
 };
 use kvorum_api::{
     KeyspaceId, ReadAt, ReadLevel, Refused, live,
@@ -278,7 +278,6 @@ struct Answer {
     result: AggregateResult,
     scope: Scope,
     keyspace: KeyspaceId,
-    rules: Rules,
     locality: Locality,
 }
 
@@ -298,8 +297,8 @@ async fn send_aggregate(
 ) -> Result<(), QueryFailure> {
     let form = options.form;
     let answer = aggregate_across_pauses(queries.clone(), request, options).await?;
-    let Answer { result, scope, keyspace, rules, locality } = answer;
-    for mut reply in wire::aggregate_replies(&result, keyspace, rules, form) {
+    let Answer { result, scope, keyspace, locality } = answer;
+    for mut reply in wire::aggregate_replies(&result, keyspace, form) {
         if let Some(summary) = reply.result.as_mut().and_then(|part| part.summary.as_mut()) {
             label_receipts(&mut summary.shards, &locality);
             reply.scope = Some(scope.clone().into());
@@ -366,7 +365,6 @@ async fn aggregate(
         None => None,
     };
     let keyspace = prepared.resolved.keyspace_id();
-    let rules = prepared.task.plan.rules();
     let (mut result, scope) = match prepared.constant.take() {
         Some(answer) => {
             let scope = prepared.task.at.clone().map_or(Scope::Whole, Scope::Snapshot);
@@ -378,7 +376,7 @@ async fn aggregate(
         result.answer = result.answer.description();
     }
     metrics::aggregate_answered(&scope);
-    Ok(Answer { result, scope, keyspace, rules, locality })
+    Ok(Answer { result, scope, keyspace, locality })
 }
 
 fn label_receipts(reports: &mut [proto::ShardReport], locality: &Locality) {
@@ -502,19 +500,16 @@ async fn run_shard(
     sender: Sender<proto::ShardTaskReply>,
 ) -> Result<(), QueryFailure> {
     let query: proto::ShardQueryRequest = live::convert(&request.query.unwrap_or_default());
-    let mut prepared = PreparedQuery::with_bindings(queries.clone(), query, request.bindings).await?;
+    let mut prepared =
+        PreparedQuery::with_bindings(queries.clone(), query, request.bindings.unwrap_or_default()).await?;
     if !request.snapshot.is_empty() {
         let moment = Moment::of_id(&queries.frontend, &request.snapshot, &prepared.resolved.keyspace);
         prepared.task.at = Some(moment.map_err(QueryFailure::Snapshot)?.id);
     }
     let mut output = prepared.run_named_shard().await?;
-    if !prepared.bindings.as_ref().is_some_and(|bindings| bindings.is_version_6) {
-        output.profile.restrict_to_v5();
-    }
     let keyspace = prepared.resolved.keyspace_id();
     let is_large = output.payload.is_large();
-    let rules = prepared.task.plan.rules();
-    let encode = move || (wire::shard_replies(&mut output, keyspace, rules), output);
+    let encode = move || (wire::shard_replies(&mut output, keyspace), output);
     let (replies, _reserved) = queries.runner.pool().run_if(is_large, encode).await;
     for reply in replies {
         send(&sender, reply).await;

@@ -18,7 +18,6 @@ use kvorum_analytics::{
     aggregate::{Merger, Partial},
     keyspace::{ColumnType, Plan, Profile, Usage, Warning},
     limits::Limits,
-    query::Rules,
     result::ResultSet,
 };
 use kvorum_api::{KeyspaceId, Receipt, proto};
@@ -50,7 +49,7 @@ pub struct Notices {
     pub not_json: u64,
     /// A column, its type, and how many of its values count as null because they have another.
     pub mismatches: Vec<(String, ValueType, u64)>,
-    /// By the current rules: the mismatches and all other changes. By the released rules there are none.
+    /// The mismatches and all other changes.
     pub warnings: Vec<Warning>,
 }
 
@@ -59,10 +58,6 @@ impl Notices {
     #[must_use]
     pub fn new(plan: &Plan, profile: &Profile, kinds: &[ColumnType]) -> Notices {
         let not_json = if plan.reads_json() { profile.not_json } else { 0 };
-        if plan.rules() == Rules::V4 {
-            let kinds: Vec<ValueType> = kinds.iter().map(|kind| kind.physical()).collect();
-            return Notices { not_json, mismatches: plan.mismatches(profile, &kinds), warnings: Vec::new() };
-        }
         let warnings = plan.warnings(profile, kinds);
         let mismatch = |it: &Warning| Some((it.column.clone(), it.dropped_as?.physical(), it.count));
         Notices { not_json, mismatches: warnings.iter().filter_map(mismatch).collect(), warnings }
@@ -206,7 +201,8 @@ fn merge(
     let partial = partial.unwrap_or_else(|| Partial::new(query));
     // The rows take over the partial's reservation.
     let partial_bytes = partial.bytes();
-    // For compatibility, a result within the configured or the released count of groups costs no more than they do.
+    // A result within the configured or the default count of groups is charged no more than its groups, so that a
+    // query whose groups fit into memory does not fail in its last step.
     let is_bounded_by_count = runner.config().groups_max < usize::MAX || partial.len() <= Limits::default().groups_max;
     let charge_max =
         if is_bounded_by_count { partial_bytes.max(partial.len() * bound.group_bytes()) } else { usize::MAX };

@@ -25,7 +25,7 @@ use crate::{
     services::snapshot::{self, Moment},
 };
 use kvorum_analytics::{
-    keyspace::{Plan, Profile},
+    keyspace::{ColumnType, Plan, Profile},
     query::KeyRange,
     result::ResultSet,
 };
@@ -48,8 +48,8 @@ pub struct PreparedQuery {
     /// With the level that is in force.
     scan: ScanRequest,
     pub task: Task,
-    /// What every shard plans the text with; `None` = by the released rules.
-    pub bindings: Option<live::QueryBindings>,
+    /// What every shard plans the text with.
+    pub bindings: live::QueryBindings,
     /// The result, if the statement reads no rows.
     pub(super) constant: Option<ResultSet>,
 }
@@ -58,7 +58,7 @@ pub struct PreparedQuery {
 enum BindingSource {
     /// This node fixes them, for these parameters.
     Coordinator(Vec<proto::QueryParameter>, Locality),
-    Given(Option<live::QueryBindings>),
+    Given(live::QueryBindings),
 }
 
 impl PreparedQuery {
@@ -81,7 +81,7 @@ impl PreparedQuery {
     pub async fn with_bindings(
         queries: Arc<Queries>,
         request: proto::ShardQueryRequest,
-        bindings: Option<live::QueryBindings>,
+        bindings: live::QueryBindings,
     ) -> Result<PreparedQuery, QueryFailure> {
         PreparedQuery::prepare(queries, request, BindingSource::Given(bindings)).await
     }
@@ -99,7 +99,7 @@ impl PreparedQuery {
         scan.header.locality = match &source {
             BindingSource::Coordinator(_, locality) => locality.clone(),
             BindingSource::Given(bindings) => {
-                let zone = bindings.as_ref().and_then(|bindings| bindings.quorum_zone.as_deref());
+                let zone = bindings.quorum_zone.as_deref();
                 Locality { zone: zone.map(Arc::from), is_local_quorum: zone.is_some() }
             }
         };
@@ -139,22 +139,18 @@ impl PreparedQuery {
         let name = keyspace.name.clone();
         let (parsed, bindings) = match source {
             BindingSource::Given(bindings) => {
-                let (plan, bindings) = pool.run(move || (parse::plan(&text, &name, bindings.as_ref()), bindings)).await;
+                let (plan, bindings) = pool.run(move || (parse::plan(&text, &name, &bindings), bindings)).await;
                 (Parsed { plan: plan?, constant: None }, bindings)
             }
             BindingSource::Coordinator(parameters, _) => {
-                let support = resolved.table.map.require(Feature::QueryRules);
-                let is_version_6 = resolved.table.map.has(Feature::WideDecimals);
-                let mut bindings =
-                    wire::bindings(parameters, frontend.node.stamp(), &keyspace.options.indexes, is_version_6);
+                let mut bindings = wire::bindings(parameters, frontend.node.stamp(), &keyspace.options.indexes);
                 if resolved.locality.is_local_quorum {
-                    resolved.table.map.require(Feature::ZoneReplicas).map_err(|it| it.malformed("level"))?;
                     let own = zone_of(&resolved.table.map, frontend.id);
                     bindings.quorum_zone = Some(resolved.locality.zone.as_deref().unwrap_or(own).to_owned());
                 }
-                let job = move || (parse::for_coordinator(&text, &name, &bindings, support), bindings);
+                let job = move || (parse::for_coordinator(&text, &name, &bindings), bindings);
                 let (parsed, bindings) = pool.run(job).await;
-                (parsed?, if support.is_ok() { Some(bindings) } else { None })
+                (parsed?, bindings)
             }
         };
         // A filtered scan has its own order and limit.
@@ -348,7 +344,7 @@ impl PreparedQuery {
             sharding: keyspace.row.sharding,
             range: part.range,
             keys: (!wanted.is_unfiltered()).then(|| Arc::new(move |key: &_| wanted.matches(key)) as KeyFilter),
-            indexes: wire::indexes(self.bindings.as_ref()),
+            indexes: wire::indexes(&self.bindings),
             context: self.resolved.context(&part.route, part.route.row.epoch, self.replica_timeout() / 2),
         })
     }
@@ -365,8 +361,7 @@ impl PreparedQuery {
         let unavailable = |why: String| QueryFailure::ShardUnavailable { shard, why };
         let mut request = self.request.clone();
         request.rows.get_or_insert_default().scan = Some(to_proto::scan(&self.scan_of(shard, task)));
-        let word = |kind| wire::word(kind, task.plan.rules());
-        request.types = task.kinds.iter().map(|kind| kind.map(word).unwrap_or_default()).collect();
+        request.types = task.kinds.iter().map(|kind| kind.map(ColumnType::word).unwrap_or_default()).collect();
         request.set_job(match task.job {
             Job::Aggregate => shard_query_request::Job::Aggregate,
             Job::Profile => shard_query_request::Job::Profile,
@@ -378,7 +373,7 @@ impl PreparedQuery {
         let start = route.row.range.start.clone();
         let snapshot = task.at.as_ref().map(SnapshotId::to_string).unwrap_or_default();
         let query = Some(live::convert(&request));
-        let request = live::ShardTaskRequest { query, snapshot, bindings: self.bindings.clone() };
+        let request = live::ShardTaskRequest { query, snapshot, bindings: Some(self.bindings.clone()) };
         let replies = client.run_live_shard_task(keyspace, start, request, preferred, self.replica_timeout()).await;
         let replies = replies.map_err(|failure| match failure {
             failure if let Some(split) = QueryFailure::of_remote_split(shard, &failure) => split,

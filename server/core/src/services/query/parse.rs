@@ -1,19 +1,19 @@
-//! Makes the plan of a request, by the rules that every node of the cluster knows.
+//! Makes the plan of a request.
 //!
-//! Each shard parses the text itself. A request with bindings is planned by the current rules, and one without by the
-//! released rules, which are the only ones until the cluster is finalized. All of this needs the stack of the pool.
+//! Each shard parses the text itself, with the bindings that the coordinator has fixed. All of this needs the stack of
+//! the pool.
 //!
 //! **Invariant.** A request and its bindings give the same plan on every node.
 
 use super::{QueryFailure, wire};
 use kvorum_analytics::{
     LogicalType,
-    keyspace::{self, Plan, Profile, parse_schema},
+    keyspace::{self, Plan, parse_schema},
     query::{Bindings, Clauses, Parameter, Statement, Table, described_select},
     result::ResultSet,
     schema::Schema,
 };
-use kvorum_api::{Feature, Stamp, feature::NotFinalized, live, proto};
+use kvorum_api::{Stamp, live, proto};
 use kvorum_storage::index::IndexSpec;
 
 /// What a coordinator makes of a request.
@@ -40,9 +40,9 @@ pub fn target(text: &str, parameters: &[proto::QueryParameter], now: Stamp) -> R
         let problem = "FROM must name a keyspace, without a schema before it; for a file, use `kvctl query` or DuckDB";
         return Err(QueryFailure::Invalid(problem.to_owned()));
     }
-    let bindings = read_bindings(&wire::bindings(parameters.to_vec(), now, &[], true))?;
+    let bindings = read_bindings(&wire::bindings(parameters.to_vec(), now, &[]))?;
     let described = described_select(text);
-    let rows = Statement::parse_with(described.as_deref().unwrap_or(text), &[], &bindings)?.evaluate()?;
+    let rows = Statement::parse(described.as_deref().unwrap_or(text), &[], &bindings)?.evaluate()?;
     Ok(Target::Constant(if described.is_some() { rows.description() } else { rows }))
 }
 
@@ -50,46 +50,20 @@ pub fn target(text: &str, parameters: &[proto::QueryParameter], now: Stamp) -> R
 pub fn plan(
     request: &proto::ShardQueryRequest,
     keyspace: &str,
-    bindings: Option<&live::QueryBindings>,
+    bindings: &live::QueryBindings,
 ) -> Result<Plan, QueryFailure> {
     plan_of(statement(request, keyspace, bindings)?, request, bindings)
 }
 
-/// As [`plan`]. Without the cluster's `support` for the current rules it uses the released ones, and refuses what
-/// only the current ones can answer.
+/// As [`plan`], and computes the result of a statement that reads no rows.
 pub(super) fn for_coordinator(
     request: &proto::ShardQueryRequest,
     keyspace: &str,
     bindings: &live::QueryBindings,
-    support: Result<(), NotFinalized>,
 ) -> Result<Parsed, QueryFailure> {
-    let current = statement(request, keyspace, Some(bindings));
-    let constant = match &current {
-        Ok(statement) if !request.statement.is_empty() && statement.reads_no_table() => Some(statement.evaluate()?),
-        _ => None,
-    };
-    let not_finalized = match support {
-        Err(not_finalized) if constant.is_none() => not_finalized,
-        _ => return Ok(Parsed { plan: plan_of(current?, request, Some(bindings))?, constant }),
-    };
-    if !bindings.parameters.is_empty() {
-        return Err(QueryFailure::Invalid(not_finalized.to_string()));
-    }
-    if schema(request)?.is_some_and(|schema| schema.has_logical_types()) {
-        let refusal = NotFinalized { feature: Feature::LogicalTypes, ..not_finalized };
-        return Err(QueryFailure::Invalid(refusal.to_string()));
-    }
-    let refusal = match (plan(request, keyspace, None), current) {
-        (Err(QueryFailure::Invalid(refusal)), Ok(_)) => refusal,
-        (Ok(plan), Ok(current)) if current.needs_current_rules() => {
-            match plan.bind(&plan.kinds(&Profile::default(), &[])) {
-                Ok(_) => return Ok(Parsed { plan, constant }),
-                Err(refusal) => refusal.to_string(),
-            }
-        }
-        (plan, _) => return Ok(Parsed { plan: plan?, constant }),
-    };
-    Err(QueryFailure::Invalid(format!("{refusal}. To run the query as written, {not_finalized}")))
+    let statement = statement(request, keyspace, bindings)?;
+    let constant = if statement.reads_no_table() { Some(statement.evaluate()?) } else { None };
+    Ok(Parsed { plan: plan_of(statement, request, bindings)?, constant })
 }
 
 /// The field and type of each index whose type this build knows.
@@ -105,7 +79,7 @@ fn schema(request: &proto::ShardQueryRequest) -> Result<Option<Schema>, QueryFai
 fn plan_of(
     statement: Statement,
     request: &proto::ShardQueryRequest,
-    bindings: Option<&live::QueryBindings>,
+    bindings: &live::QueryBindings,
 ) -> Result<Plan, QueryFailure> {
     let select = request.rows.as_ref().map_or(&[][..], |rows| &rows.select);
     let indexes = index_types(&wire::indexes(bindings));
@@ -116,7 +90,7 @@ fn plan_of(
 fn statement(
     request: &proto::ShardQueryRequest,
     keyspace: &str,
-    bindings: Option<&live::QueryBindings>,
+    bindings: &live::QueryBindings,
 ) -> Result<Statement, QueryFailure> {
     let mut clauses = Clauses::default();
     clauses.aggregates = &request.aggregates;
@@ -125,19 +99,15 @@ fn statement(
     clauses.having = &request.having;
     clauses.order_by = &request.order_by;
     clauses.limit = request.limit;
-    let bindings = bindings.map(read_bindings).transpose()?;
-    let statement = match (request.statement.as_str(), &bindings) {
-        ("", None) => Statement::of_clauses(clauses, Statement::TERMS_MAX)?,
-        ("", Some(bindings)) => Statement::of_clauses_with(clauses, Statement::TERMS_MAX, bindings)?,
+    let bindings = read_bindings(bindings)?;
+    let statement = match request.statement.as_str() {
+        "" => Statement::of_clauses(clauses, Statement::TERMS_MAX, &bindings)?,
         _ if clauses != Clauses::default() => {
             let problem = "a statement is a whole query: leave the other clauses empty";
             return Err(QueryFailure::Invalid(problem.to_owned()));
         }
-        (text, None) => Statement::parse(text, &request.star_columns)?,
-        (text, Some(bindings)) if request.star_columns.is_empty() => {
-            Statement::parse_with(text, &keyspace::star_columns(), bindings)?
-        }
-        (text, Some(bindings)) => Statement::parse_with(text, &request.star_columns, bindings)?,
+        text if request.star_columns.is_empty() => Statement::parse(text, &keyspace::star_columns(), &bindings)?,
+        text => Statement::parse(text, &request.star_columns, &bindings)?,
     };
     if statement.table().is_some_and(|table| *table != Table::Keyspace(keyspace.to_owned())) {
         return Err(QueryFailure::Invalid(format!("FROM must name the keyspace of the request, {keyspace}")));
@@ -146,8 +116,12 @@ fn statement(
 }
 
 fn read_bindings(message: &live::QueryBindings) -> Result<Bindings, QueryFailure> {
+    // The sender would merge this node's partial result with those of a different plan.
+    if !message.is_version_6 {
+        let problem = "the query was planned below feature version 6: run it again on an upgraded node";
+        return Err(QueryFailure::Invalid(problem.to_owned()));
+    }
     let mut bindings = Bindings::at(message.now_micros);
-    bindings.is_version_5 = !message.is_version_6;
     for (index, parameter) in message.parameters.iter().enumerate() {
         let invalid = |problem: String| QueryFailure::Invalid(format!("parameter {}: {problem}", index + 1));
         let json = serde_json::from_str(&parameter.json).map_err(|error| invalid(format!("not JSON: {error}")))?;
@@ -159,4 +133,17 @@ fn read_bindings(message: &live::QueryBindings) -> Result<Bindings, QueryFailure
         }
     }
     Ok(bindings)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn request_that_was_planned_below_version_6_is_refused() {
+        let request = proto::ShardQueryRequest { aggregates: "sum(n)".to_owned(), ..Default::default() };
+        let refusal = plan(&request, "shop", &live::QueryBindings::default()).unwrap_err();
+        assert!(refusal.to_string().contains("below feature version 6"), "{refusal}");
+        assert!(plan(&request, "shop", &wire::bindings(Vec::new(), Stamp::default(), &[])).is_ok());
+    }
 }

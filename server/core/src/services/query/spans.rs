@@ -158,7 +158,7 @@ mod tests {
             ("ключ", "WHERE _key <= 'ключ05000!' ORDER BY _key DESC", 5_000),
         ] {
             let sql = format!("SELECT _key {clauses} LIMIT 10");
-            let statement = Statement::parse_with(&sql, &[], &Bindings::default()).unwrap();
+            let statement = Statement::parse(&sql, &[], &Bindings::default()).unwrap();
             let limit = Plan::new(statement, &[], None).unwrap().with_ordered_keys().key_limit().cloned().unwrap();
             let keys: Vec<Bytes> = (0..20_000).map(|number| format!("{prefix}{number:05}").into()).collect();
             let first_key = keys[first].clone();

@@ -12,8 +12,7 @@ use bytes::Bytes;
 use kvorum_analytics::{
     LogicalType, Value, ValueType,
     executor::KernelChoice,
-    keyspace::{ColumnType, Profile, TypeCounts},
-    query::Rules,
+    keyspace::{ColumnType, Profile},
 };
 use kvorum_api::{
     KeyspaceId, Receipt, Refused, ShardId, Stamp,
@@ -53,29 +52,15 @@ pub fn choice(executor: i32) -> Result<KernelChoice, Refused> {
 
 /// An empty word is `None`.
 pub fn kinds(words: &[String]) -> Result<Vec<Option<ColumnType>>, Refused> {
-    let kind = |word: &String| match ValueType::ALL.into_iter().find(|kind| kind.word() == word) {
-        Some(physical) => Ok(Some(physical.into())),
-        None if word.is_empty() => Ok(None),
-        None => match ColumnType::from_word(word) {
-            Some(kind) => Ok(Some(kind)),
-            None => Err(unknown("types", word.chars().take(32).collect::<String>())),
-        },
+    let kind = |word: &String| match ColumnType::from_word(word) {
+        None if !word.is_empty() => Err(unknown("types", word.chars().take(32).collect::<String>())),
+        kind => Ok(kind),
     };
     words.iter().map(kind).collect()
 }
 
-/// The inverse of [`kinds`], in a word that every node with these rules knows.
-pub fn word(kind: ColumnType, rules: Rules) -> String {
-    if rules == Rules::V4 { kind.physical().word().to_owned() } else { kind.word() }
-}
-
 /// What a coordinator fixes for a query that starts at `now`.
-pub fn bindings(
-    parameters: Vec<proto::QueryParameter>,
-    now: Stamp,
-    indexes: &[IndexSpec],
-    is_version_6: bool,
-) -> live::QueryBindings {
+pub fn bindings(parameters: Vec<proto::QueryParameter>, now: Stamp, indexes: &[IndexSpec]) -> live::QueryBindings {
     let field = |index: &IndexSpec| proto::IndexedField {
         index: index.id,
         field: index.field.clone(),
@@ -86,14 +71,14 @@ pub fn bindings(
         parameters,
         now_micros: now.ms() as i64 * 1_000,
         indexes: indexes.iter().map(field).collect(),
-        is_version_6,
+        is_version_6: true,
     }
 }
 
 /// The indexes that a query was planned with.
-pub fn indexes(bindings: Option<&live::QueryBindings>) -> Vec<IndexSpec> {
+pub fn indexes(bindings: &live::QueryBindings) -> Vec<IndexSpec> {
     let spec = |it: &proto::IndexedField| IndexSpec { id: it.index, field: it.field.clone(), kind: it.r#type.clone() };
-    bindings.iter().flat_map(|bindings| &bindings.indexes).map(spec).collect()
+    bindings.indexes.iter().map(spec).collect()
 }
 
 pub fn receipt(receipt: Receipt, keyspace: KeyspaceId) -> proto::Receipt {
@@ -119,9 +104,8 @@ pub fn summary(
         values: *values,
     };
     let mismatches: Vec<_> = notices.mismatches.iter().map(mismatch).collect();
-    // By the current rules each mismatch has a warning already.
-    let unexplained = if notices.warnings.is_empty() { &mismatches[..] } else { &[] };
-    let mut warnings = kvorum_client::query::skipped_warnings(notices.not_json, unexplained);
+    // Each mismatch is among the warnings of the notices already.
+    let mut warnings = kvorum_client::query::skipped_warnings(notices.not_json, &[]);
     for warning in &notices.warnings {
         warnings.push(proto::QueryWarning {
             message: warning.message.clone(),
@@ -172,15 +156,11 @@ fn row(values: &[Value], types: &[Option<LogicalType>], form: Form) -> proto::Qu
 pub fn aggregate_replies(
     result: &AggregateResult,
     keyspace: KeyspaceId,
-    rules: Rules,
     form: Form,
 ) -> impl Iterator<Item = proto::SelectReply> {
     let answer = &result.answer;
     let mut columns = answer.names().to_vec();
-    let mut column_types = Vec::new();
-    if rules == Rules::V5 {
-        column_types.extend((0..columns.len()).map(|index| answer.type_word(index)));
-    }
+    let mut column_types: Vec<String> = (0..columns.len()).map(|index| answer.type_word(index)).collect();
     let mut rows = answer.rows().iter();
     let (mut summary, mut warnings) = summary(&result.notices, &result.shards, keyspace);
     summary.estimates.clone_from(&result.estimates);
@@ -210,20 +190,13 @@ pub fn aggregate_replies(
 }
 
 /// The messages of a shard's output. The output keeps its memory reservation.
-pub fn shard_replies(output: &mut ShardOutput, keyspace: KeyspaceId, rules: Rules) -> Vec<proto::ShardTaskReply> {
+pub fn shard_replies(output: &mut ShardOutput, keyspace: KeyspaceId) -> Vec<proto::ShardTaskReply> {
     let mut result = proto::ShardResult {
         report: Some(report(receipt(output.receipt.clone(), keyspace), output.stats.clone())),
-        types: output.kinds.iter().map(|kind| word(*kind, rules)).collect(),
+        types: output.kinds.iter().map(|kind| kind.word()).collect(),
         ..Default::default()
     };
-    let mut profile = Bytes::new();
-    if rules == Rules::V4 {
-        result.type_counts = output.profile.columns.iter().flat_map(|counts| counts.to_array()).collect();
-        result.field_names = output.profile.names.iter().cloned().collect();
-        result.not_json = output.profile.not_json;
-    } else {
-        profile = output.profile.encode().into();
-    }
+    let profile = Bytes::from(output.profile.encode());
     let mut partial = Bytes::new();
     match std::mem::take(&mut output.payload) {
         Payload::None => {}
@@ -245,7 +218,7 @@ pub fn shard_replies(output: &mut ShardOutput, keyspace: KeyspaceId, rules: Rule
     }
     let query = Some(proto::ShardQueryReply { partial, result: Some(result) });
     if output.stats.write_age.is_some() {
-        // An older coordinator reads only the first age, and expects the result last.
+        // The coordinator takes the first age as the commit age and the second as the write age.
         for age in [output.stats.commit_age, output.stats.write_age] {
             replies.push(proto::ShardTaskReply { shard: Some(age_reply(age)), profile: Bytes::new() });
         }
@@ -284,15 +257,7 @@ pub fn read_output(
     let result = replies.last_mut().and_then(|reply| reply.result.take()).ok_or_else(malformed)?;
     let report = result.report.ok_or_else(malformed)?;
     let receipt = kvorum_client::query::read_receipt(report.receipt).filter(|receipt| receipt.shard == shard);
-    let mut profile = Profile::default();
-    if task.plan.rules() == Rules::V4 {
-        profile.rows = report.rows;
-        profile.not_json = result.not_json;
-        profile.columns = result.type_counts.as_chunks().0.iter().copied().map(TypeCounts::from_array).collect();
-        profile.names = result.field_names.into_iter().collect();
-    } else {
-        profile = Profile::decode(&encoded_profile.unwrap_or_default()).ok_or_else(malformed)?;
-    }
+    let profile = Profile::decode(&encoded_profile.unwrap_or_default()).ok_or_else(malformed)?;
     let partial = replies.iter().map(|reply| &reply.partial[..]).collect::<Vec<_>>().concat();
     let payload = match task.job {
         Job::Filter { .. } => Payload::Page(result.entries, Some(result.resume_after).filter(|key| !key.is_empty())),
