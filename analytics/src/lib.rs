@@ -34,6 +34,4 @@ pub mod timestamp;
 pub mod value;
 
 pub use logical::LogicalType;
-/// Alias of [`result`], kept for compatibility.
-pub use result as answer;
-pub use value::{Kind, Value, ValueType};
+pub use value::{Value, ValueType};

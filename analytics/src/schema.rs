@@ -29,9 +29,6 @@ pub enum ColumnSource {
     },
 }
 
-/// Alias of [`ColumnSource`], kept for compatibility.
-pub use ColumnSource as Origin;
-
 /// One column of a schema.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Field {

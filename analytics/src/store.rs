@@ -24,9 +24,6 @@ pub struct RowId {
     pub row: u32,
 }
 
-/// Alias of [`RowId`], kept for compatibility.
-pub use RowId as RowPlace;
-
 /// The old and new position of a row that a compaction moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RowRemap {
@@ -35,9 +32,6 @@ pub struct RowRemap {
     /// The new position.
     pub to: RowId,
 }
-
-/// Alias of [`RowRemap`], kept for compatibility.
-pub use RowRemap as Moved;
 
 /// An in-memory table stored as columnar chunks.
 #[derive(Debug)]

@@ -22,9 +22,6 @@ pub enum ValueType {
     Text,
 }
 
-/// Alias of [`ValueType`], kept for compatibility.
-pub use ValueType as Kind;
-
 impl ValueType {
     /// All types, in the order of their numbers on disk.
     pub const ALL: [ValueType; 5] =

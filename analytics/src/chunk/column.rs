@@ -63,9 +63,6 @@ pub struct ZoneMap {
     pub nans: u32,
 }
 
-/// Alias of [`ZoneMap`], kept for compatibility.
-pub use ZoneMap as Zone;
-
 /// One column of one chunk. Clones share its memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Column {

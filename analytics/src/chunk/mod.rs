@@ -21,7 +21,7 @@ mod selection;
 
 pub use builder::{Builder, Cell};
 pub use codec::{DecodeError, decode_chunk, encode_chunk, read_chunks, write_chunks};
-pub use column::{Column, Encoding, Zone, ZoneMap};
+pub use column::{Column, Encoding, ZoneMap};
 pub use dictionary::Dictionary;
 pub use packed::{Lanes, Packed};
 pub use selection::Selection;

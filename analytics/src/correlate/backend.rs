@@ -19,9 +19,6 @@ pub enum Backend {
     Device(Cuda, usize),
 }
 
-/// Alias of [`Backend`], kept for compatibility.
-pub use Backend as Computer;
-
 impl Backend {
     /// Opens the GPU backend.
     ///

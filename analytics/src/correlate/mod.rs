@@ -12,7 +12,7 @@ mod products;
 mod tiles;
 mod window;
 
-pub use backend::{Backend, Computer};
+pub use backend::Backend;
 
 use crate::{chunk::Chunk, kernel::cpu::dispatch::Level, value::ValueType};
 use std::sync::Arc;

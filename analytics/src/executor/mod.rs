@@ -62,9 +62,6 @@ pub enum KernelChoice {
     Scalar,
 }
 
-/// Alias of [`KernelChoice`], kept for compatibility.
-pub use KernelChoice as Choice;
-
 /// A query could not be executed.
 #[derive(Debug, Error)]
 pub enum ExecuteError {

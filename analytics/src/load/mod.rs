@@ -96,6 +96,3 @@ pub enum LoadError {
 mod query_tests;
 #[cfg(test)]
 mod tests;
-
-/// Alias of [`key_value`], kept for compatibility.
-pub use key_value as keyed;

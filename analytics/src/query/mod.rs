@@ -59,9 +59,9 @@ pub use parameters::{Bindings, Parameter};
 pub use parse::Text;
 pub use program::Program;
 pub(crate) use prune::cannot_overflow;
-pub use prune::{PruneResult, Verdict, verdict};
+pub use prune::{PruneResult, verdict};
 pub use statement::{Clauses, Outline, Statement, Table};
-pub use text::{StringPredicate, TextTest};
+pub use text::StringPredicate;
 
 use crate::value::ValueType;
 use std::fmt;
@@ -77,9 +77,6 @@ pub struct SourceLocation {
     /// Column, from 1.
     pub column: u64,
 }
-
-/// Alias of [`SourceLocation`], kept for compatibility.
-pub use SourceLocation as Place;
 
 impl fmt::Display for SourceLocation {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {

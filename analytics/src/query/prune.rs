@@ -18,9 +18,6 @@ pub enum PruneResult {
     Always,
 }
 
-/// Alias of [`PruneResult`], kept for compatibility.
-pub use PruneResult as Verdict;
-
 /// Evaluates `filter` against the zone maps of `chunk`.
 #[must_use]
 pub fn verdict(filter: &Expr, chunk: &Chunk) -> PruneResult {

@@ -21,9 +21,6 @@ pub enum StringPredicate {
     },
 }
 
-/// Alias of [`StringPredicate`], kept for compatibility.
-pub use StringPredicate as TextTest;
-
 impl StringPredicate {
     /// Whether `text` passes.
     #[must_use]

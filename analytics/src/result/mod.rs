@@ -35,9 +35,6 @@ impl PartialEq for ResultSet {
     }
 }
 
-/// Alias of [`ResultSet`], kept for compatibility.
-pub use ResultSet as Answer;
-
 impl ResultSet {
     /// Finalizes the aggregates of every group.
     #[must_use]
