@@ -66,15 +66,18 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
     encoder.finish().unwrap()
 }
 
+fn utf16(text: &str, bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
+    text.encode_utf16().flat_map(bytes).collect()
+}
+
 const SALES: &str = "id,town,total\n1,Malmö,1.5\n2,Bath,20\n";
 
 #[test]
-fn delimiters_encodings_and_padding_are_detected() {
-    let utf16 = |text: &str, bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
+fn delimiters_byte_order_marks_and_padding_are_detected() {
     let lines = "{\"town\":\"Malmö\",\"total\":1.5}\n{\"town\":\"Bath\",\"total\":20}";
     let mut files: Vec<(&str, Vec<u8>)> = vec![
         ("a.csv", utf16(&format!("\u{feff}{SALES}"), u16::to_le_bytes)),
-        ("a.csv", utf16(SALES, u16::to_be_bytes)),
+        ("a.csv", utf16(&format!("\u{feff}{SALES}"), u16::to_be_bytes)),
         ("a.csv.gz", gzip(format!("\u{feff}{SALES}").as_bytes())),
         ("a.zst", zstd::encode_all(SALES.as_bytes(), 1).unwrap()),
         ("a.json", utf16(&format!("\u{feff}{lines}"), u16::to_le_bytes)),
@@ -97,12 +100,37 @@ fn delimiters_encodings_and_padding_are_detected() {
     for (name, bytes) in files {
         aggregate(name, &bytes, "count(), sum(total), max(town)").gives("2,21.5,Malmö", &[]);
     }
-    let legacy: Vec<u8> = SALES.chars().map(|letter| letter as u8).collect();
-    aggregate("a.csv", &legacy, "max(town)").gives("Malmö", &["line 2", "Windows-1252", "--encoding"]);
-    aggregate("a.csv", &legacy, "max(town)|--encoding|windows-1251").gives("Malmц", &[]);
     aggregate("a.csv", "1:2\n3:4\n", "sum(column2)|--no-header|--delimiter|:").gives("6", &[]);
     aggregate("a.csv", "1,2\n3,4\n", "count()").gives("1", &["--no-header"]);
     kvctl_among(&[("a", &gzip(SALES.as_bytes()))], "aggregate|--from|-|count()|--as|csv").0.gives("2", &[]);
+}
+
+#[test]
+fn other_encodings_are_read_only_with_the_flag() {
+    let latin = |text: &str| text.chars().map(|letter| letter as u8).collect::<Vec<u8>>();
+    aggregate("a.csv", latin(SALES), "max(town)").refused(&["a.csv: line 2: not UTF-8", "--encoding"]);
+    aggregate("a.csv", latin("größe\n1\n"), "count()").refused(&["a.csv: line 1: not UTF-8", "--encoding"]);
+    aggregate("a.csv", latin(SALES), "max(town)|--encoding|windows-1252").gives("Malmö", &[]);
+    aggregate("a.csv", latin(SALES), "max(town)|--encoding|windows-1251").gives("Malmц", &[]);
+    let unmarked = utf16(SALES, u16::to_be_bytes);
+    aggregate("a.csv", &unmarked, "max(town)").refused(&["a.csv", "--encoding"]);
+    aggregate("a.csv", &unmarked, "max(town)|--encoding|utf-16be").gives("Malmö", &[]);
+    let marked = [b"\xfe\xff".to_vec(), unmarked].concat();
+    aggregate("a.csv", marked, "max(town)|--encoding|utf-16").gives("Malmö", &[]);
+}
+
+#[test]
+fn invalid_bytes_never_become_replacement_characters() {
+    let in_shift_jis = |name, bytes: &[u8]| aggregate(name, bytes, "count()|--encoding|shift_jis");
+    in_shift_jis("a.csv", b"a\xff\n1\n").refused(&["a.csv: line 1: not Shift_JIS", "--encoding"]);
+    in_shift_jis("a.csv", b"a\nb\xff\n").refused(&["a.csv: line 2: not Shift_JIS", "--encoding"]);
+    in_shift_jis("a.jsonl", b"{\"a\":\"\xff\"}\n").refused(&["a.jsonl: line 1: not Shift_JIS", "--encoding"]);
+    aggregate("a.csv", b"\xef\xbb\xbfa\nb\xf6\n", "count()").refused(&["line 2: not UTF-8", "byte order mark"]);
+    let marked = utf16("\u{feff}a\nb", u16::to_le_bytes);
+    for end in [&b"\x00\xd8\n\x00"[..], b"c"] {
+        aggregate("a.csv", [&marked[..], end].concat(), "count()").refused(&["line 2: not UTF-16LE", "--encoding"]);
+    }
+    aggregate("a.csv", "a\n\u{fffd}\n", "max(a)").gives("\u{fffd}", &[]);
 }
 
 #[test]

@@ -4,13 +4,8 @@
 //! an error. Quoting follows RFC 4180. Spaces around a cell are not part of it unless they are within its quotes, and
 //! quotes that do not enclose the whole cell are text.
 
-use super::{
-    ReadError, ReadOptions, Record, beginning,
-    dialect::Dialect,
-    input::{Buffer, Decoding, NOT_UTF8, count_lines},
-};
+use super::{ReadError, ReadOptions, Record, beginning, dialect::Dialect, encoding::count_lines, input::Buffer};
 use crate::text::quoted;
-use encoding_rs::WINDOWS_1252;
 use memchr::{memchr, memchr2, memchr3};
 use std::ops::Range;
 
@@ -76,11 +71,6 @@ impl RawCells {
         if self.spans.len() <= CELLS_MAX {
             self.spans.push(span);
         }
-    }
-
-    /// Decodes each cell as Windows-1252.
-    pub fn decoded(&self) -> impl Iterator<Item = String> {
-        self.spans.iter().map(|span| WINDOWS_1252.decode_without_bom_handling(&self.bytes[span.clone()]).0.into_owned())
     }
 }
 
@@ -211,8 +201,6 @@ pub struct Delimited {
     buffer: Buffer,
     pub dialect: Dialect,
     cells: Cells,
-    /// The first line that was read as Windows-1252.
-    legacy_line: Option<u64>,
     /// The first and last line of the first cell that may have swallowed rows.
     swallowed: Option<(u64, u64)>,
     /// The last row that looks like a sum of the others.
@@ -226,8 +214,7 @@ impl Delimited {
     }
 
     fn new(buffer: Buffer, dialect: Dialect) -> Delimited {
-        let legacy_line = dialect.legacy_line;
-        Delimited { buffer, dialect, cells: Cells::default(), legacy_line, swallowed: None, total: None }
+        Delimited { buffer, dialect, cells: Cells::default(), swallowed: None, total: None }
     }
 
     /// A reader of the rows within the next `bytes`.
@@ -245,19 +232,25 @@ impl Delimited {
         if row.swallows_rows {
             self.swallowed.get_or_insert((line, line + row.lines - 1));
         }
-        if !(self.dialect.required..=width).contains(&raw.spans.len()) {
-            let cells = raw.spans.len();
+        // The encoding is checked first, because in a wrong one a byte of a letter may look like a delimiter.
+        let RawCells { bytes, mut spans } = raw;
+        let encoding = self.buffer.encoding;
+        let text = match String::from_utf8(bytes) {
+            Ok(text) if encoding.first_replacement(&text).is_none() => text,
+            Ok(text) => return Ok(Some((line, Record::bad(encoding.problem(), text.as_bytes())))),
+            Err(error) => return Ok(Some((line, Record::bad(encoding.problem(), error.as_bytes())))),
+        };
+        if !(self.dialect.required..=width).contains(&spans.len()) {
+            let cells = spans.len();
             let hint = match width {
                 1 => "; --delimiter, --decimal-comma or --skip-rows may be missing",
                 _ if cells > width => "; a cell that contains the delimiter needs quotes",
                 _ => "",
             };
-            return Ok(Some((line, Record::Ragged { cells, columns: width, hint, text: beginning(&raw.bytes) })));
+            return Ok(Some((line, Record::Ragged { cells, columns: width, hint, text: beginning(text.as_bytes()) })));
         }
-        raw.spans.resize(width, 0..0);
-        if let Err(bad) = self.decode(raw, line) {
-            return Ok(Some((line, bad)));
-        }
+        spans.resize(width, 0..0);
+        self.cells = Cells { text, spans };
         let first = self.cells.iter().find(|cell| !cell.is_empty()).unwrap_or_default();
         if TOTALS.iter().any(|word| word.eq_ignore_ascii_case(first)) {
             self.total = Some((line, quoted(first)));
@@ -265,35 +258,7 @@ impl Delimited {
         Ok(Some((line, Record::Cells(&self.cells))))
     }
 
-    /// Text of unknown encoding is UTF-8 from its first multi-byte character on, and Windows-1252 where it is not valid
-    /// before that.
-    fn decode(&mut self, RawCells { bytes, spans }: RawCells, line: u64) -> Result<(), Record<'static>> {
-        match String::from_utf8(bytes) {
-            Ok(text) => {
-                if self.buffer.decoding == Decoding::Unknown && self.legacy_line.is_none() && !text.is_ascii() {
-                    self.buffer.decoding = Decoding::Utf8;
-                }
-                if let Some(problem) = self.buffer.decoding.problem_with(&text) {
-                    return Err(Record::bad(problem, text.as_bytes()));
-                }
-                self.cells = Cells { text, spans };
-            }
-            Err(error) if self.buffer.decoding == Decoding::Unknown => {
-                self.legacy_line.get_or_insert(line);
-                for cell in (RawCells { bytes: error.into_bytes(), spans }).decoded() {
-                    self.cells.spans.push(self.cells.text.len()..self.cells.text.len() + cell.len());
-                    self.cells.text.push_str(&cell);
-                }
-            }
-            Err(error) => return Err(Record::bad(NOT_UTF8.to_owned(), error.as_bytes())),
-        }
-        Ok(())
-    }
-
     pub fn warnings(&self) -> Vec<String> {
-        let legacy = self.legacy_line.map(|line| {
-            format!("line {line} is not UTF-8, so the file is read as Windows-1252; --encoding names its encoding")
-        });
         let swallowed = self.swallowed.map(|(first, last)| {
             format!("lines {first} to {last} are one row because a quoted cell spans them; is a quote left open?")
         });
@@ -301,7 +266,7 @@ impl Delimited {
             self.total.as_ref().filter(|(line, _)| line + FOOTER_LINES >= self.buffer.line).map(|(line, word)| {
                 format!("line {line} begins with {word} and counts like any other: remove it if it is a total")
             });
-        self.dialect.warnings.iter().cloned().chain([legacy, swallowed, total].into_iter().flatten()).collect()
+        self.dialect.warnings.iter().cloned().chain([swallowed, total].into_iter().flatten()).collect()
     }
 }
 

@@ -3,7 +3,7 @@
 use super::{
     ReadError, ReadOptions,
     delimited::{CELLS_MAX, RawCells, next_row, split},
-    input::{Buffer, Decoding, NOT_UTF8, extension},
+    input::{Buffer, extension},
     profile::NULL_MARKERS,
 };
 use crate::{load::LoadError, number::Number, text::quoted, timestamp};
@@ -20,8 +20,6 @@ pub struct Dialect {
     pub columns: Vec<String>,
     /// Cells that a row must have: unnamed columns at the end may be left out.
     pub required: usize,
-    /// Set if the header was read as Windows-1252.
-    pub legacy_line: Option<u64>,
     pub warnings: Vec<String>,
 }
 
@@ -173,7 +171,7 @@ impl Dialect {
             );
             return Err(ReadError::row(line, problem));
         }
-        let (line, mut columns, legacy_line) = first_row(buffer, best.delimiter, options.no_header)?;
+        let (line, mut columns) = first_row(buffer, best.delimiter, options.no_header)?;
         if columns.len() > CELLS_MAX {
             return Err(ReadError::row(line, format!("the row has more than the limit of {CELLS_MAX} cells")));
         }
@@ -190,12 +188,12 @@ impl Dialect {
             format!("the rows are split at {best:?}, though {rival:?} fits as well; --delimiter names it")
         });
         warnings.extend(tie.or(best.warning().filter(|_| !options.no_header)));
-        Ok(Dialect { delimiter: best.delimiter, columns, required, legacy_line, warnings })
+        Ok(Dialect { delimiter: best.delimiter, columns, required, warnings })
     }
 }
 
-/// The line and cells of the first row, and its line again if it is not UTF-8. A header is consumed.
-fn first_row(buffer: &mut Buffer, delimiter: u8, is_data: bool) -> Result<(u64, Vec<String>, Option<u64>), ReadError> {
+/// The line and cells of the first row. A header is consumed.
+fn first_row(buffer: &mut Buffer, delimiter: u8, is_data: bool) -> Result<(u64, Vec<String>), ReadError> {
     let mut raw = RawCells::default();
     let found = match is_data {
         true => {
@@ -205,15 +203,12 @@ fn first_row(buffer: &mut Buffer, delimiter: u8, is_data: bool) -> Result<(u64, 
         false => next_row(buffer, delimiter, 0, &mut raw)?,
     };
     let (line, _) = found.ok_or_else(|| LoadError::Empty(buffer.name.clone()))?;
-    match std::str::from_utf8(&raw.bytes) {
-        _ if is_data => Ok((line, vec![String::new(); raw.spans.len()], None)),
-        Ok(text) => {
-            let is_padding = |letter: char| letter.is_whitespace() || letter == '\u{feff}';
-            Ok((line, raw.spans.iter().map(|it| text[it.clone()].trim_matches(is_padding).to_owned()).collect(), None))
-        }
-        Err(_) if buffer.decoding == Decoding::Unknown => Ok((line, raw.decoded().collect(), Some(line))),
-        Err(_) => Err(ReadError::row(line, NOT_UTF8)),
+    if is_data {
+        return Ok((line, vec![String::new(); raw.spans.len()]));
     }
+    let text = buffer.encoding.text(&raw.bytes).map_err(|_| ReadError::row(line, buffer.encoding.problem()))?;
+    let is_padding = |letter: char| letter.is_whitespace() || letter == '\u{feff}';
+    Ok((line, raw.spans.iter().map(|it| text[it.clone()].trim_matches(is_padding).to_owned()).collect()))
 }
 
 /// Names unnamed columns by their position, and numbers repeated names. Returns a warning about the first of those.

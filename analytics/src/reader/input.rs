@@ -1,9 +1,10 @@
 //! Input: opens a file or stdin, decompresses and transcodes it, and detects its format from name and first bytes.
 
-use super::{Format, ROW_BYTES_MAX, ReadError, ReadOptions};
+use super::{
+    Format, ROW_BYTES_MAX, ReadError, ReadOptions,
+    encoding::{self, TextEncoding},
+};
 use crate::load::LoadError;
-use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
-use encoding_rs_io::DecodeReaderBytesBuilder;
 use std::{
     fs::File,
     io::{self, Cursor, Read},
@@ -33,20 +34,11 @@ const FOREIGN: [(&[u8], &str); 10] = [
 
 type Stream = Box<dyn Read + Send>;
 
-/// What is known of the encoding of the buffered bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Decoding {
-    Unknown,
-    Utf8,
-    /// Transcoded to UTF-8, with U+FFFD for what was not valid.
-    From(&'static Encoding),
-}
-
 /// A window on the decoded bytes, which grows until it holds a whole row.
 pub struct Buffer {
     /// The path, or `stdin`.
     pub name: PathBuf,
-    pub decoding: Decoding,
+    pub encoding: TextEncoding,
     pub row_bytes_max: usize,
     /// The line of the first buffered byte.
     pub line: u64,
@@ -172,45 +164,15 @@ impl Buffer {
     }
 
     fn transcode(&mut self, label: Option<&str>) -> Result<(), ReadError> {
-        let named = |label: &str| {
-            let problem = format!("--encoding: {label:?} is unknown; try utf-8, utf-16le, windows-1252 or shift_jis");
-            let known = |label: &str| Encoding::for_label_no_replacement(label.as_bytes());
-            known(label).or_else(|| known(&label.replace('-', ""))).ok_or(ReadError::Option(problem))
-        };
-        let named = label.map(named).transpose()?;
-        let marked = Encoding::for_bom(self.data());
-        let unmarked = match self.data() {
-            [1..=255, 0, 1..=255, 0, ..] => Some(UTF_16LE),
-            [0, 1..=255, 0, 1..=255, ..] => Some(UTF_16BE),
-            _ => None,
-        };
-        self.consume(marked.map_or(0, |(_, length)| length), 0);
-        match marked.map(|(encoding, _)| encoding).or(named).or(unmarked) {
-            None => {}
-            Some(encoding) if encoding == UTF_8 => self.decoding = Decoding::Utf8,
-            Some(encoding) => {
-                self.decoding = Decoding::From(encoding);
-                self.wrap(|it| Ok(Box::new(DecodeReaderBytesBuilder::new().encoding(Some(encoding)).build(it))))?;
-            }
+        let encoding = TextEncoding::of(self.data(), label.map(encoding::named).transpose()?);
+        self.encoding = encoding;
+        self.consume(encoding.mark_bytes, 0);
+        if encoding.is_transcoded() {
+            self.wrap(|stream| Ok(Box::new(encoding.transcode(stream))))?;
         }
         Ok(())
     }
 }
-
-/// Line ends in `bytes`: LF, CRLF or a lone CR.
-pub fn count_lines(bytes: &[u8]) -> u64 {
-    memchr::memchr2_iter(b'\n', b'\r', bytes).filter(|at| !bytes[*at..].starts_with(b"\r\n")).count() as u64
-}
-
-impl Decoding {
-    /// Why a transcoded row is not valid in its encoding.
-    pub fn problem_with(self, text: &str) -> Option<String> {
-        let Decoding::From(encoding) = self else { return None };
-        text.contains('\u{fffd}').then(|| format!("not valid {}: --encoding names the right one", encoding.name()))
-    }
-}
-
-pub const NOT_UTF8: &str = "not UTF-8: --encoding names the file's encoding, as in --encoding windows-1252";
 
 /// An open input, positioned at its first row or header.
 pub struct Input {
@@ -235,7 +197,7 @@ impl Input {
         };
         let mut buffer = Buffer {
             name,
-            decoding: Decoding::Unknown,
+            encoding: TextEncoding::of(&[], None),
             row_bytes_max: options.row_bytes_max.unwrap_or(ROW_BYTES_MAX),
             line: 1,
             stream: Box::new(Counted { inner, bytes_read }),

@@ -2,7 +2,8 @@
 
 use super::{
     ReadError, Record,
-    input::{Buffer, Decoding, NOT_UTF8, count_lines},
+    encoding::{TextEncoding, count_lines},
+    input::Buffer,
 };
 use crate::keyspace::{decode::NAME_BYTES_MAX, flat};
 use serde::de::Error as _;
@@ -51,13 +52,13 @@ impl Objects {
         }
         let found = if self.is_lines { self.next_line()? } else { self.next_element()? };
         let line = self.buffer.line;
-        let decoding = self.buffer.decoding;
+        let encoding = self.buffer.encoding;
         if self.is_in_long_line {
             return Ok(Some((line, Record::bad(self.buffer.too_long(), self.buffer.data()))));
         }
         let Some(length) = found else { return Ok(None) };
         let lines = if self.is_lines { 1 } else { count_lines(&self.buffer.data()[..length]) };
-        let record = record(self.buffer.consume(length, lines).trim_ascii(), decoding);
+        let record = record(self.buffer.consume(length, lines).trim_ascii(), encoding);
         if let Record::Object(text) = record
             && let Some(rewritten) = without_non_finite(text)
         {
@@ -139,16 +140,13 @@ impl Objects {
     }
 }
 
-fn record(bytes: &[u8], decoding: Decoding) -> Record<'_> {
-    let Ok(text) = std::str::from_utf8(bytes) else { return Record::bad(NOT_UTF8.to_owned(), bytes) };
+fn record(bytes: &[u8], encoding: TextEncoding) -> Record<'_> {
+    let Ok(text) = encoding.text(bytes) else { return Record::bad(encoding.problem(), bytes) };
     let may_be_deep = memchr::memchr2_iter(b'{', b'[', bytes).nth(DEPTH_MAX).is_some();
-    match decoding.problem_with(text) {
-        Some(problem) => Record::bad(problem, bytes),
-        None if may_be_deep && measure(bytes).1 > DEPTH_MAX => {
-            Record::bad(format!("the JSON is nested deeper than the limit of {DEPTH_MAX} levels"), bytes)
-        }
-        None => Record::Object(text),
+    if may_be_deep && measure(bytes).1 > DEPTH_MAX {
+        return Record::bad(format!("the JSON is nested deeper than the limit of {DEPTH_MAX} levels"), bytes);
     }
+    Record::Object(text)
 }
 
 /// The text with valid JSON for the `NaN` and `Infinity` that Python writes; `None` if it has neither.

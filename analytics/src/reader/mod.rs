@@ -11,6 +11,7 @@
 
 mod delimited;
 mod dialect;
+mod encoding;
 mod files;
 mod input;
 mod json;
@@ -20,6 +21,7 @@ pub(crate) mod profile;
 pub(crate) mod types;
 
 pub use delimited::Cells;
+pub use encoding::{NotText, decode_text};
 pub use json::for_each_field;
 pub use types::ColumnType;
 
@@ -61,7 +63,7 @@ pub enum Format {
     Chunks,
 }
 
-/// How to read. What is not set is detected.
+/// How to read. What is not set is detected, except the encoding.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct ReadOptions {
@@ -69,7 +71,7 @@ pub struct ReadOptions {
     pub format: Option<Format>,
     /// The byte between cells.
     pub delimiter: Option<u8>,
-    /// A WHATWG label such as `utf-16le` or `shift_jis`.
+    /// A WHATWG label such as `utf-16le` or `shift_jis`; `None` = UTF-8. A byte order mark goes before it.
     pub encoding: Option<String>,
     /// Lines before the header; `None` = none, and what looks like a title is an error.
     pub skip_rows: Option<u64>,

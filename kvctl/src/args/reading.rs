@@ -24,7 +24,8 @@ pub struct Reading {
     /// The character between cells, or `tab` [default: detected among , ; | and tab]
     #[arg(long, value_name = "CHARACTER", value_parser = delimiter)]
     pub delimiter: Option<u8>,
-    /// The text encoding, such as utf-8, utf-16le, windows-1252 or shift_jis [default: detected]
+    /// The text encoding, such as windows-1252, utf-16le or shift_jis, of a file without a byte order mark [default:
+    /// utf-8]
     #[arg(long, value_name = "NAME")]
     pub encoding: Option<String>,
     /// Lines to skip before the header, empty ones included

@@ -9,6 +9,7 @@
 //!   {"op":"check", "key":"c", "if_present":true}
 //! ```
 
+use super::import::name_of;
 use crate::{
     args::{Globals, parse},
     exit::Usage,
@@ -16,6 +17,7 @@ use crate::{
 use anyhow::Context as _;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
+use kvorum_analytics::reader::decode_text;
 use kvorum_client::{Condition, Delete, Increment, Operation, Put, Refused};
 use serde::Deserialize;
 use std::{
@@ -174,16 +176,14 @@ pub fn read(path: &Path) -> anyhow::Result<(Vec<Line>, usize)> {
     if bytes.len() as u64 > TEXT_BYTES_MAX {
         return Err(Usage(format!("the input is longer than {TEXT_BYTES_MAX} bytes: split it")).into());
     }
-    Ok((parse_all(&bytes).map_err(Usage)?, bytes.len()))
+    let text =
+        decode_text(&bytes).map_err(|error| Usage(format!("{}: line {}: {error}", name_of(path), error.line)))?;
+    Ok((parse_all(&text).map_err(Usage)?, text.len()))
 }
 
-fn parse_all(bytes: &[u8]) -> Result<Vec<Line>, String> {
-    if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") || bytes.iter().take(2).any(|byte| *byte == 0) {
-        return Err("the input is UTF-16: save it as UTF-8".to_owned());
-    }
+fn parse_all(text: &str) -> Result<Vec<Line>, String> {
     let mut lines = Vec::new();
-    for (text, number) in bytes.split(|byte| *byte == b'\n').zip(1..) {
-        let text = str::from_utf8(text).map_err(|_| format!("line {number}: not UTF-8: save the file as UTF-8"))?;
+    for (text, number) in text.split('\n').zip(1..) {
         // Each of several joined files may begin with a byte order mark.
         let text = text.trim_start_matches('\u{feff}');
         if !text.trim().is_empty() {
@@ -280,12 +280,22 @@ mod tests {
 
     #[test]
     fn files_from_windows_are_read_or_refused_with_the_cause() {
-        let lines =
-            parse_all("\u{feff}{\"op\":\"get\",\"key\":\"é\"}\r\n\r\n{\"op\":\"get\",\"key\":\"b\"}".as_bytes());
-        let lines: Vec<_> = lines.unwrap().into_iter().map(|line| (line.number, line.key)).collect();
-        assert_eq!(lines, [(1, "é".into()), (3, "b".into())]);
-        assert!(parse_all(b"\xff\xfe{\0").unwrap_err().contains("UTF-16"));
-        assert!(parse_all(b"\n{\"op\":\"get\",\"key\":\"\xe9\"}").unwrap_err().starts_with("line 2: not UTF-8"));
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a.jsonl");
+        let keys = |bytes: &[u8]| {
+            std::fs::write(&path, bytes).unwrap();
+            let (lines, _) = read(&path).map_err(|error| error.to_string())?;
+            Ok::<Vec<_>, String>(lines.into_iter().map(|line| (line.number, line.key)).collect())
+        };
+        let text = "\u{feff}{\"op\":\"get\",\"key\":\"é\"}\r\n\r\n{\"op\":\"get\",\"key\":\"b\"}";
+        let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [text.as_bytes(), &utf16] {
+            assert_eq!(keys(bytes).unwrap(), [(1, "é".into()), (3, "b".into())]);
+        }
+        for (bytes, line) in [(&utf16[2..], 1), (&b"\n{\"op\":\"get\",\"key\":\"\xe9\"}"[..], 2)] {
+            let expected = format!("a.jsonl: line {line}: this is not text in UTF-8: save the file as UTF-8");
+            assert!(keys(bytes).unwrap_err().ends_with(&expected));
+        }
     }
 
     /// A line that parses has a known operation and a key.

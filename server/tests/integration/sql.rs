@@ -128,7 +128,8 @@ const POOLS: &[&[&str]] = &[
     &["", "NA"],
 ];
 
-fn random_file(rng: &mut SmallRng, columns: usize) -> Vec<u8> {
+/// The bytes of a file, and the flags that reading it needs.
+fn random_file(rng: &mut SmallRng, columns: usize) -> (Vec<u8>, &'static [&'static str]) {
     let delimiter = *[",", ";", "\t", "|", ", "].choose(rng).unwrap();
     let pools: Vec<&[&str]> = (0..columns).map(|_| *POOLS.choose(rng).unwrap()).collect();
     let mut lines = vec![(0..columns).fold("id".to_owned(), |line, column| format!("{line}{delimiter}c{column}"))];
@@ -143,9 +144,9 @@ fn random_file(rng: &mut SmallRng, columns: usize) -> Vec<u8> {
     }
     let text = lines.join(["\n", "\r\n"].choose(rng).unwrap());
     match rng.random_range(0..4) {
-        0 => format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect(),
-        1 => text.chars().map(|letter| letter as u8).collect(),
-        _ => text.into_bytes(),
+        0 => (format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect(), &[]),
+        1 => (text.chars().map(|letter| letter as u8).collect(), &["--encoding", "windows-1252"]),
+        _ => (text.into_bytes(), &[]),
     }
 }
 
@@ -159,15 +160,15 @@ async fn aggregate_from_a_file_equals_import_and_aggregate() {
         let path = cluster.root().join("rows.csv");
         let keyspace = format!("seed{seed}");
         let file = path.to_str().unwrap();
-        let bytes = random_file(&mut SmallRng::seed_from_u64(seed), COLUMNS);
+        let (bytes, flags) = random_file(&mut SmallRng::seed_from_u64(seed), COLUMNS);
         fs::write(file, &bytes).unwrap();
         kvctl(&cluster, &["keyspace", "create", &keyspace, "--shard-by", "hash:2"]).await.ok();
-        kvctl(&cluster, &["-k", &keyspace, "import", file, "--key", "{id}"]).await.ok();
+        kvctl(&cluster, &[&["-k", &keyspace, "import", file, "--key", "{id}"], flags].concat()).await.ok();
         for column in (0..COLUMNS).map(|column| format!("c{column}")) {
             for question in ["count(), sum(id)|--group-by|_", "count(_), min(_), max(_)", "median(_)"] {
                 let question = format!("{question}|-o|json").replace('_', &column);
                 let question: Vec<&str> = question.split('|').collect();
-                let direct = local(&[&["aggregate", "--from", file], &question[..]].concat());
+                let direct = local(&[&["aggregate", "--from", file], flags, &question[..]].concat());
                 let imported = kvctl(&cluster, &[&["-k", &keyspace, "aggregate"], &question[..]].concat()).await;
                 let context = format!("seed {seed}, {question:?} of\n{}", String::from_utf8_lossy(&bytes));
                 assert_eq!((direct.code, direct.out), (imported.code, imported.out), "{context}");

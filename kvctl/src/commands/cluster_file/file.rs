@@ -479,12 +479,12 @@ mod tests {
     fn file_saved_on_windows_reads_the_same() {
         let expected = ClusterFile::parse(GOOD.as_bytes()).unwrap();
         let windows = GOOD.replace('\n', "\r\n");
-        for text in [format!("\u{feff}{windows}"), windows] {
-            let little: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-            let big: Vec<u8> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
-            for bytes in [text.into_bytes(), little, big] {
-                assert_eq!(ClusterFile::parse(&bytes).unwrap(), expected);
-            }
+        let marked = format!("\u{feff}{windows}");
+        let little: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let big: Vec<u8> = marked.encode_utf16().flat_map(u16::to_be_bytes).collect();
+        assert_eq!(problems(&little[2..]), ["line 1: this is not text in UTF-8: save the file as UTF-8"]);
+        for bytes in [windows.into_bytes(), marked.into_bytes(), little, big] {
+            assert_eq!(ClusterFile::parse(&bytes).unwrap(), expected);
         }
         assert!(problems(b"users:\r\n  ren\xe9: {}\r\n")[0].starts_with("line 2: this is not text"));
         assert!(problems(b"users:\n  a: {}\n\0\0\0")[0].starts_with("line 3: this is not text"));

@@ -3,6 +3,7 @@
 //! **Invariant.** A scalar keeps the text that was typed: `no` and `010` are neither a boolean nor a number here.
 
 use super::problems::Problems;
+use kvorum_analytics::reader::decode_text;
 use serde_json::Value;
 use serde_saphyr::granit_parser::{ErrorKind, Event, Parser, ScalarStyle, ScanError, StrInput};
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,35 +33,10 @@ pub enum Content {
     Map(Vec<(String, Node)>),
 }
 
-/// Decodes UTF-8 or UTF-16, with or without a byte order mark, to text whose lines end with `\n`.
+/// Decodes UTF-8, or what a byte order mark declares, to text whose lines end with `\n`.
 pub fn decode(bytes: &[u8]) -> Result<String, Problems> {
-    let text = match bytes {
-        [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => decode_utf16(bytes, u16::from_le_bytes),
-        [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => decode_utf16(bytes, u16::from_be_bytes),
-        _ => match str::from_utf8(bytes) {
-            Ok(text) => text.to_owned(),
-            Err(error) => format!("{}\0", String::from_utf8_lossy(&bytes[..error.valid_up_to()])),
-        },
-    };
-    let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n");
-    // A NUL is in the file, or stands for bytes that could not be decoded.
-    match text.split_once('\0') {
-        Some((before, _)) => {
-            let line = before.matches('\n').count() + 1;
-            Err(Problems::one(line, "this is not text in UTF-8 or UTF-16: save the file as UTF-8"))
-        }
-        None => Ok(text),
-    }
-}
-
-fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> String {
-    let (pairs, rest) = bytes.as_chunks::<2>();
-    let letters = char::decode_utf16(pairs.iter().map(|pair| unit(*pair)));
-    let mut text: String = letters.map(|letter| letter.unwrap_or('\0')).collect();
-    if !rest.is_empty() {
-        text.push('\0');
-    }
-    text
+    let text = decode_text(bytes).map_err(|error| Problems::one(error.line as usize, error.to_string()))?;
+    Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
 }
 
 /// The one document of `text`; `None` if it holds nothing.
