@@ -22,7 +22,7 @@
 //! allow fails with [`crate::FailureKind::Denied`].
 
 use crate::{
-    admin::{Admin, keyspace_options::needs_upgrade},
+    admin::Admin,
     client::Client,
     error::ClientError,
     failure::Failure,
@@ -92,10 +92,9 @@ impl Auth {
 
     /// Whether `user`, or else the caller, may do all that `grant` covers.
     pub async fn can_i(&self, user: Option<&str>, grant: Grant) -> Result<bool, ClientError> {
-        let explain = explainer(std::slice::from_ref(&grant));
         let request = proto::CanIRequest { grant: Some(grant), user: user.unwrap_or_default().to_owned() };
         let send = async |channel, budget| stub(channel).can_i(with_timeout(request.clone(), budget)).await;
-        Ok(self.0.call(RetryPolicy::Always, send).await.map_err(explain).map_err(lookup_error)?.allowed)
+        Ok(self.0.call(RetryPolicy::Always, send).await.map_err(lookup_error)?.allowed)
     }
 
     /// All users, roles, tokens, quotas and revoked certificates, without secrets.
@@ -114,10 +113,9 @@ impl Auth {
     ) -> Result<Token, ClientError> {
         let user = user.unwrap_or_default().to_owned();
         let ttl_ms = ttl.as_millis().try_into().unwrap_or(u64::MAX);
-        let explain = explainer(&scope);
         let request = proto::CreateTokenRequest { user, ttl_ms, scope };
         let send = async |channel, budget| stub(channel).create_token(with_timeout(request.clone(), budget)).await;
-        let reply = self.0.call(RetryPolicy::Never, send).await.map_err(explain)?;
+        let reply = self.0.call(RetryPolicy::Never, send).await?;
         Ok(Token { secret: reply.token, description: reply.description.unwrap_or_default() })
     }
 
@@ -208,13 +206,9 @@ impl Auth {
     }
 
     async fn change(&self, change: Change) -> Result<ChangeAuthReply, ClientError> {
-        let explain = match &change {
-            Change::Grant(change) | Change::Revoke(change) => explainer(&change.grants),
-            _ => needs_upgrade,
-        };
         let request = proto::ChangeAuthRequest { change: Some(change) };
         let send = async |channel, budget| stub(channel).change(with_timeout(request.clone(), budget)).await;
-        Ok(self.0.call(RetryPolicy::Never, send).await.map_err(explain)?)
+        Ok(self.0.call(RetryPolicy::Never, send).await?)
     }
 }
 
@@ -222,22 +216,6 @@ fn stub(channel: Channel) -> AuthClient<Channel> {
     AuthClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX)
 }
 
-/// What rewords the failure of a request with these grants, if its cause is a node's older build.
-fn explainer(grants: &[Grant]) -> fn(Failure) -> Failure {
-    let has_monitor = grants.iter().any(|grant| Permission::of(grant) == Some(Permission::Monitor));
-    if has_monitor { monitor_needs_upgrade } else { needs_upgrade }
-}
-
-fn monitor_needs_upgrade(failure: Failure) -> Failure {
-    // What a node without that grant answers. Its builds are released, so the text is fixed.
-    if !failure.message.contains("is missing: write read, write or admin") {
-        return needs_upgrade(failure);
-    }
-    let message = "the node runs a build without the monitor grant: upgrade every node, then run `kvctl cluster upgrade \
-                   finalize`";
-    Failure { message: message.to_owned(), ..failure }
-}
-
 fn lookup_error(failure: Failure) -> ClientError {
-    needs_upgrade(failure).without_effect().into()
+    failure.without_effect().into()
 }

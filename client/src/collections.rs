@@ -23,7 +23,6 @@
 
 use crate::{
     ClientError, Cp, Failure, IntoBytes, Keyspace, ReadScope, RequestId,
-    admin::keyspace_options::needs_upgrade,
     client::Inner,
     kv::{
         get::ReadContext,
@@ -189,7 +188,7 @@ impl Keyspace<Cp> {
         {
             inner.txn_ids.put_back(id);
         }
-        let reply = response.map_err(|error| ClientError::from(needs_upgrade(error.failure)))?.reply;
+        let reply = response.map_err(|error| ClientError::from(error.failure))?.reply;
         inner.pool.observe(Stamp(reply.stamp));
         if let Ok(token) = SessionToken::decode(&reply.session_token) {
             context.session.as_ref().unwrap_or(&context.implicit_session).merge(token);
@@ -302,7 +301,7 @@ async fn read(
     let target = Target::Key(request.key.clone());
     let call = ReadCall { keyspace: context.keyspace.clone(), target, request, stalls: Stalls::default() };
     let response = Box::pin(run(&context.inner, &call, context.timeout)).await;
-    let response = response.map_err(|error| needs_upgrade(error.failure).without_effect())?;
+    let response = response.map_err(|error| error.failure.without_effect())?;
     Ok((response.reply, response.node))
 }
 

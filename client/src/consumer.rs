@@ -21,7 +21,7 @@
 
 use crate::{
     Admin, Client, ClientError, FailureKind,
-    admin::{Poll, keyspace_options::needs_upgrade},
+    admin::Poll,
     kv::write::with_timeout,
     options::finite,
     retry::RetryPolicy,
@@ -157,7 +157,7 @@ impl Consumer {
         };
         match self.admin.polling(poll).call(RetryPolicy::Always, send).await {
             Ok(reply) => Ok(reply.batch.map(Batch::try_from).transpose()?),
-            Err(failure) => Err(needs_upgrade(failure).without_effect().into()),
+            Err(failure) => Err(failure.without_effect().into()),
         }
     }
 
@@ -171,7 +171,7 @@ impl Consumer {
     pub async fn ack(&self, token: &BatchToken) -> Result<bool, ClientError> {
         let request = self.request(token);
         let send = async |channel, budget| stub(channel).ack(with_timeout(request.clone(), budget)).await;
-        let reply = self.at_last_node().call(RetryPolicy::WithSameId, send).await.map_err(needs_upgrade)?;
+        let reply = self.at_last_node().call(RetryPolicy::WithSameId, send).await?;
         Ok(reply.accepted)
     }
 
@@ -182,7 +182,7 @@ impl Consumer {
     pub async fn nack(&self, token: &BatchToken) -> Result<bool, ClientError> {
         let request = self.request(token);
         let send = async |channel, budget| stub(channel).nack(with_timeout(request.clone(), budget)).await;
-        let reply = self.at_last_node().call(RetryPolicy::WithSameId, send).await.map_err(needs_upgrade)?;
+        let reply = self.at_last_node().call(RetryPolicy::WithSameId, send).await?;
         Ok(reply.accepted)
     }
 
@@ -197,7 +197,7 @@ impl Consumer {
         let lease_ms = Some(self.options.lease.as_millis() as u64);
         let request = proto::ExtendBatchRequest { name: self.name.to_string(), token: token.to_string(), lease_ms };
         let send = async |channel, budget| stub(channel).extend(with_timeout(request.clone(), budget)).await;
-        let reply = self.at_last_node().call(RetryPolicy::WithSameId, send).await.map_err(needs_upgrade)?;
+        let reply = self.at_last_node().call(RetryPolicy::WithSameId, send).await?;
         Ok(reply.accepted)
     }
 

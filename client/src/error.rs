@@ -68,15 +68,6 @@ impl ClientError {
         self.failure().is_some_and(Failure::is_history_unavailable)
     }
 
-    /// Whether a query was refused because its cluster cannot find the fields that `*` stands for: it runs an older
-    /// build, or its upgrade is not finalized. Name them with [`crate::query::Aggregate::star_columns`].
-    #[must_use]
-    pub fn needs_star_columns(&self) -> bool {
-        // Older builds tell it only in their message.
-        let is_about_star = |failure: &Failure| failure.message.contains("`*` is not understood here");
-        self.failure().is_some_and(|failure| failure.is("QUERY_INVALID") && is_about_star(failure))
-    }
-
     /// The id of a write whose outcome is unknown.
     #[must_use]
     pub fn request_id(&self) -> Option<RequestId> {

@@ -393,12 +393,6 @@ impl Failure {
         self.reason.eq_ignore_ascii_case(reason)
     }
 
-    /// Whether the node is too old to have the method, for one that needs less than `admin` on the cluster. With access
-    /// control, release b1764067 asks for that right before it finds out that it lacks the method.
-    pub(crate) fn is_unknown_method(&self) -> bool {
-        self.is("UNIMPLEMENTED") || self.is("DENIED") && self.message.contains("lacks admin on the cluster")
-    }
-
     /// Whether the snapshot has expired, was released, or is of another cluster or keyspace.
     #[must_use]
     pub fn is_snapshot_not_found(&self) -> bool {

@@ -17,19 +17,19 @@ use crate::{
         cache::ShardRoute,
         selector::{Health, Route},
         shard_map::{Address, Target},
-        zones::{LocalDefaults, confirm_local, mark_local},
+        zones::{LocalDefaults, mark_local},
     },
-    snapshot::{GetAtCall, KeyHistoryCall, messages::Messages},
+    snapshot::{GetAtCall, KeyHistoryCall},
 };
 use bytes::Bytes;
 use kvorum_api::{
     KeyspaceId, ReadAt, ReadLevel, SnapshotId, Stamp, WriteAck,
     frame::{self, Outcome},
-    proto,
+    live, proto,
 };
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
-use tonic::metadata::BinaryMetadataValue;
+use tonic::{Streaming, metadata::BinaryMetadataValue};
 
 pub use crate::{kv::scan::SKIP_LEASED, watch::relay::ShardRelay};
 
@@ -64,8 +64,8 @@ pub struct ForwardedScan<'a> {
     pub level: ReadLevel,
     /// `None` reads the present.
     pub snapshot: Option<&'a SnapshotId>,
-    /// Its header and level are replaced.
-    pub request: proto::ScanRequest,
+    /// Its header, level and moment are replaced.
+    pub request: live::ScanRequest,
     /// Whether keys that are attached to a lease are left out.
     pub skips_leased: bool,
 }
@@ -185,7 +185,7 @@ impl Client {
         key: Bytes,
         level: ReadLevel,
         within: Duration,
-    ) -> Result<Reply<proto::GetReply>, Failure> {
+    ) -> Result<Reply<live::GetReply>, Failure> {
         let call = ForwardedGet { header, target: Target::Key(key.clone()), key, level };
         Ok(header.run(&self.inner, &call, within).await?.reply)
     }
@@ -197,18 +197,18 @@ impl Client {
         header: &Header,
         scan: ForwardedScan<'_>,
         within: Duration,
-    ) -> Result<(Option<proto::ScanReply>, ForwardedRows), Failure> {
+    ) -> Result<(Option<live::ScanReply>, ForwardedRows), Failure> {
         let call = ShardScan {
             origin: Origin::Forwarded(header),
             target: Target::Placement(scan.placement),
             level: Some(scan.level),
-            request: proto::ScanAtRequest { scan: Some(scan.request), at: scan.snapshot.map(at_snapshot) },
+            request: live::ScanRequest { at: scan.snapshot.map(at_snapshot), ..scan.request },
             skips_leased: scan.skips_leased,
             avoided: None,
         };
-        let CallResponse { reply: OpenScan { first, messages, .. }, node, .. } =
+        let CallResponse { reply: OpenScan { first, messages }, node, .. } =
             header.run(&self.inner, &call, within).await?;
-        Ok((first.map(|message| message.scan.unwrap_or_default()), ForwardedRows { messages, node }))
+        Ok((first, ForwardedRows { messages, node }))
     }
 
     /// Forwards a get at a snapshot.
@@ -219,12 +219,11 @@ impl Client {
         key: Bytes,
         snapshot: &SnapshotId,
         within: Duration,
-    ) -> Result<proto::GetReply, Failure> {
+    ) -> Result<live::GetReply, Failure> {
         let target = Target::Key(key.clone());
-        let get = proto::GetRequest { header: None, key, level: None };
-        let call = GetAtCall { origin: Origin::Forwarded(header), target, get, at: Some(at_snapshot(snapshot)) };
-        let CallResponse { reply, node, .. } = header.run(&self.inner, &call, within).await?;
-        reply.get.ok_or_else(|| unexpected_response(&node))
+        let get = live::GetRequest { header: None, key, level: None, at: Some(at_snapshot(snapshot)) };
+        let call = GetAtCall { origin: Origin::Forwarded(header), target, get };
+        Ok(header.run(&self.inner, &call, within).await?.reply)
     }
 
     /// Forwards a request for a key's versions.
@@ -247,15 +246,15 @@ fn at_snapshot(snapshot: &SnapshotId) -> proto::ReadAt {
 /// The messages of a forwarded scan.
 #[derive(Debug)]
 pub struct ForwardedRows {
-    messages: Messages<proto::ScanAtReply>,
+    messages: Streaming<live::ScanReply>,
     node: Arc<str>,
 }
 
 impl ForwardedRows {
     /// The next message; `None` at the end. Fails if the other node sends nothing for `silence_max`.
-    pub async fn next(&mut self, silence_max: Duration) -> Result<Option<proto::ScanReply>, Failure> {
-        let failure = match tokio::time::timeout(silence_max, self.messages.next()).await {
-            Ok(Ok(message)) => return Ok(message.map(|message| message.scan.unwrap_or_default())),
+    pub async fn next(&mut self, silence_max: Duration) -> Result<Option<live::ScanReply>, Failure> {
+        let failure = match tokio::time::timeout(silence_max, self.messages.message()).await {
+            Ok(Ok(message)) => return Ok(message),
             Ok(Err(status)) => Failure::from_status(&status, &self.node),
             Err(_elapsed) => Failure::no_answer(&self.node, silence_max),
         };
@@ -361,7 +360,7 @@ struct ForwardedGet<'a> {
 }
 
 impl Call for ForwardedGet<'_> {
-    type Reply = Reply<proto::GetReply>;
+    type Reply = Reply<live::GetReply>;
 
     fn keyspace(&self) -> &Arc<str> {
         &self.header.keyspace
@@ -415,11 +414,9 @@ impl Call for ForwardedGet<'_> {
     async fn send(&self, _inner: &Inner, sending: &Attempt) -> Result<Self::Reply, Failure> {
         let header = self.header.to_proto(sending, None);
         let level = Some(level_to_proto(Some(self.level)));
-        let request = with_timeout(proto::GetRequest { header, key: self.key.clone(), level }, sending.budget);
+        let request = with_timeout(live::GetRequest { header, key: self.key.clone(), level, at: None }, sending.budget);
         let node = &*sending.node.address;
         let reply = sending.node.kv().get(mark_local(request, self.header.is_local_quorum)).await;
-        let reply = reply.map_err(|status| Failure::from_status(&status, node))?.into_inner();
-        confirm_local(reply.receipt.as_ref(), self.header.is_local_quorum, node)?;
-        Ok(Reply::Unary(reply))
+        Ok(Reply::Unary(reply.map_err(|status| Failure::from_status(&status, node))?.into_inner()))
     }
 }

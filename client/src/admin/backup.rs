@@ -1,6 +1,6 @@
 //! The calls behind `kvctl backup`.
 
-use super::{Admin, ChannelRequest, keyspace_options::needs_upgrade};
+use super::{Admin, ChannelRequest};
 use crate::{
     Client,
     error::ClientError,
@@ -9,10 +9,7 @@ use crate::{
     retry::RetryPolicy,
     transport::{channel::Channel, connection::REPLY_BYTES_MAX},
 };
-use kvorum_api::{
-    live,
-    proto::{self, backup_client::BackupClient, restores_client::RestoresClient},
-};
+use kvorum_api::live::{self as proto, backup_client::BackupClient, restores_client::RestoresClient};
 use std::{
     collections::BTreeMap,
     time::{Duration, SystemTime},
@@ -58,7 +55,7 @@ impl Backups {
 
     async fn call<T>(&self, policy: RetryPolicy, send: impl ChannelRequest<T>) -> Result<T, ClientError> {
         let failed = |failure: Failure| if policy == RetryPolicy::Always { failure.without_effect() } else { failure };
-        self.0.call(policy, send).await.map_err(|failure| needs_upgrade(failed(failure)).into())
+        self.0.call(policy, send).await.map_err(|failure| failed(failure).into())
     }
 }
 
@@ -80,32 +77,22 @@ impl Backups {
         call!(self.begin_restore(request), Never)
     }
 
-    pub async fn begin_placed_restore(
-        &self,
-        request: proto::BeginPlacedRestoreRequest,
-    ) -> Result<proto::BackupKeyspace, ClientError> {
-        let restore = live::convert(&request.restore.unwrap_or_default());
-        self.begin_restore_with(restore, request.placement.unwrap_or_default()).await
-    }
-
-    /// Calls the oldest method that has all the fields. The caller checks the feature version for the newest options.
+    /// As `begin_restore`, with placement settings. Without any it calls `Backup/BeginRestore`, which may be the only
+    /// one of the two methods that a Rego policy allows.
     pub async fn begin_restore_with(
         &self,
-        restore: live::BeginRestoreRequest,
+        restore: proto::BeginRestoreRequest,
         placement: proto::PlacementOptions,
     ) -> Result<proto::BackupKeyspace, ClientError> {
-        let released: proto::BeginRestoreRequest = live::convert(&restore);
-        if placement == proto::PlacementOptions::default()
-            && live::convert::<live::BeginRestoreRequest>(&released) == restore
-        {
-            return self.begin_restore(released).await;
+        if placement == proto::PlacementOptions::default() {
+            return self.begin_restore(restore).await;
         }
-        let request = live::BeginPlacedRestoreRequest { restore: Some(restore), placement: Some(placement) };
+        let request = proto::BeginPlacedRestoreRequest { restore: Some(restore), placement: Some(placement) };
         let send = async |channel, budget| {
-            let stub = live::restores_client::RestoresClient::new(channel);
-            stub.max_decoding_message_size(REPLY_BYTES_MAX).begin_placed(with_timeout(request.clone(), budget)).await
+            let mut stub = RestoresClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX);
+            stub.begin_placed(with_timeout(request.clone(), budget)).await
         };
-        Ok(live::convert(&self.call(RetryPolicy::Never, send).await?))
+        self.call(RetryPolicy::Never, send).await
     }
 
     pub async fn finish_restore(&self, keyspace: u32, name: String) -> Result<proto::RestoreReply, ClientError> {

@@ -1,11 +1,8 @@
 //! Bounded keyspaces: a limit in bytes with eviction, and a default time to live, through [`Admin`].
 
-use super::{keyspace_options::needs_upgrade, keyspace_settings::needs_version_6};
-use crate::{admin::Admin, error::ClientError, kv::write::with_timeout, retry::RetryPolicy};
-use kvorum_api::{
-    EvictionPolicy, Feature, ShardId,
-    live::{self as proto, bounds_client::BoundsClient},
-};
+use super::{Change, keyspaces_stub};
+use crate::{admin::Admin, error::ClientError, failure::Failure, kv::write::with_timeout, retry::RetryPolicy};
+use kvorum_api::{EvictionPolicy, ShardId, live as proto};
 use std::{collections::BTreeMap, time::Duration};
 
 /// A change to a keyspace's bound. `None` keeps the current value, and zero removes it.
@@ -33,18 +30,10 @@ impl BoundOptions {
         BoundOptions { default_ttl: Some(default_ttl), ..self }
     }
 
-    /// Sets the eviction policy. Any other than the default needs a bound and feature version 6.
+    /// Sets the eviction policy. Any other than the default needs a bound.
     #[must_use]
     pub fn eviction(self, eviction: EvictionPolicy) -> Self {
         BoundOptions { eviction: Some(eviction), ..self }
-    }
-
-    /// These options for a cluster before feature version 6, whose nodes may ignore a policy.
-    pub(super) fn before_version_6(self) -> Result<Self, ClientError> {
-        if self.eviction.unwrap_or_default() != EvictionPolicy::Safe {
-            return Err(needs_version_6("eviction"));
-        }
-        Ok(BoundOptions { eviction: None, ..self })
     }
 
     pub(super) fn into_proto(self) -> proto::BoundOptions {
@@ -64,7 +53,7 @@ impl BoundOptions {
 pub struct BoundSettings {
     /// The size of one copy, beyond which rows are evicted; 0 is no bound.
     pub max_bytes: u64,
-    /// For strings that are written without one. Zero is none; before feature version 6, 365 days with a bound.
+    /// For strings that are written without one. Zero is none.
     pub default_ttl: Duration,
     /// Which rows are evicted. Removing the bound resets it.
     pub eviction: EvictionPolicy,
@@ -154,39 +143,23 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// As [`Admin::alter_keyspace`]. It is refused in AP, in a keyspace with leases, below 64 KiB for each shard, and
-    /// until the cluster's upgrade is finalized.
-    pub async fn configure_bound(
-        &self,
-        keyspace: &str,
-        mut options: BoundOptions,
-    ) -> Result<BoundSettings, ClientError> {
-        if options.eviction.is_some() && !Feature::EvictionByUse.is_in(self.feature_version().await?) {
-            options = options.before_version_6()?;
-        }
-        let proto::BoundOptions { max_bytes, default_ttl_ms, eviction } = options.into_proto();
-        let request =
-            proto::ConfigureBoundRequest { keyspace: keyspace.to_owned(), max_bytes, default_ttl_ms, eviction };
-        let send = async |channel, budget| {
-            BoundsClient::new(channel).configure_bound(with_timeout(request.clone(), budget)).await
-        };
-        Ok(BoundSettings::read(self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?))
+    /// As [`Admin::alter_keyspace`]. It is refused in AP, in a keyspace with leases, and below 64 KiB for each shard.
+    pub async fn configure_bound(&self, keyspace: &str, options: BoundOptions) -> Result<BoundSettings, ClientError> {
+        let bound = Some(options.into_proto());
+        let request = proto::ChangeKeyspaceRequest { name: keyspace.to_owned(), bound, ..Default::default() };
+        let altered = self.send_keyspace_change(Change::Alter, request).await?;
+        Ok(BoundSettings::read(altered.bound.unwrap_or_default()))
     }
 
-    /// A keyspace's settings, size and evictions. A node of an older build reports no bound.
+    /// A keyspace's settings, size and evictions.
     ///
     /// # Errors
     /// No node responded, or the keyspace is unknown.
     pub async fn describe_bound(&self, keyspace: &str) -> Result<BoundDescription, ClientError> {
         let request = proto::DescribeBoundRequest { keyspace: keyspace.to_owned() };
-        let send = async |channel, budget| {
-            BoundsClient::new(channel).describe_bound(with_timeout(request.clone(), budget)).await
-        };
-        let reply = match self.call(RetryPolicy::Always, send).await {
-            Ok(reply) => reply,
-            Err(failure) if failure.is_unknown_method() => return Ok(BoundDescription::default()),
-            Err(failure) => return Err(failure.without_effect().into()),
-        };
+        let send =
+            async |channel, budget| keyspaces_stub(channel).describe_bound(with_timeout(request.clone(), budget)).await;
+        let reply = self.call(RetryPolicy::Always, send).await.map_err(Failure::without_effect)?;
         Ok(BoundDescription {
             settings: BoundSettings::read(reply.settings.unwrap_or_default()),
             used_bytes: reply.used_bytes,
@@ -211,12 +184,12 @@ impl Admin {
     /// # Errors
     /// No node responded.
     pub async fn bounds(&self) -> Result<BTreeMap<String, BoundSettings>, ClientError> {
-        let request = proto::ListBoundsRequest {};
-        let send = async |channel, budget| BoundsClient::new(channel).list_bounds(with_timeout(request, budget)).await;
-        match self.call(RetryPolicy::Always, send).await {
-            Ok(reply) => Ok(reply.keyspaces.into_iter().map(|(name, it)| (name, BoundSettings::read(it))).collect()),
-            Err(failure) if failure.is_unknown_method() => Ok(BTreeMap::new()),
-            Err(failure) => Err(failure.without_effect().into()),
+        let mut bounds = BTreeMap::new();
+        for keyspace in self.keyspaces(&[]).await? {
+            if let Some(settings) = keyspace.bound {
+                bounds.insert(keyspace.name, BoundSettings::read(settings));
+            }
         }
+        Ok(bounds)
     }
 }

@@ -1,10 +1,10 @@
 //! Creates, inspects, alters, pauses, resets and drops durable consumers, through [`Admin`].
 
-use super::keyspace_options::needs_upgrade;
 use crate::{
     admin::Admin,
     consumer::{ConsumerSpec, ConsumerStatus, ReplaySummary, Start, stub},
     error::ClientError,
+    failure::Failure,
     kv::write::with_timeout,
     retry::RetryPolicy,
 };
@@ -18,17 +18,15 @@ impl Admin {
     /// is acknowledged after this returns is delivered.
     ///
     /// # Errors
-    /// [`crate::FailureKind::Conflict`] if the name is taken; otherwise as [`Admin::alter_keyspace`]. It is refused
-    /// until the cluster's upgrade is finalized.
+    /// [`crate::FailureKind::Conflict`] if the name is taken; otherwise as [`Admin::alter_keyspace`].
     pub async fn create_consumer(&self, spec: ConsumerSpec) -> Result<ConsumerStatus, ClientError> {
         let request = proto::ConsumerSpec::from(spec);
         let send = async |channel, budget| stub(channel).create(with_timeout(request.clone(), budget)).await;
-        let status = self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?;
+        let status = self.call(RetryPolicy::Never, send).await?;
         Ok(ConsumerStatus::try_from(status)?)
     }
 
-    /// The consumers of a keyspace, or all that the caller may see, with their state and lag. A node of an older build
-    /// has none.
+    /// The consumers of a keyspace, or all that the caller may see, with their state and lag.
     ///
     /// # Errors
     /// No node responded, or the keyspace is unknown.
@@ -47,11 +45,8 @@ impl Admin {
 
     async fn list_consumers(&self, request: proto::ListConsumersRequest) -> Result<Vec<ConsumerStatus>, ClientError> {
         let send = async |channel, budget| stub(channel).list(with_timeout(request.clone(), budget)).await;
-        let reply = match self.clone().with_growing_attempts().call(RetryPolicy::Always, send).await {
-            Ok(reply) => reply,
-            Err(failure) if failure.is_unknown_method() => return Ok(Vec::new()),
-            Err(failure) => return Err(failure.without_effect().into()),
-        };
+        let admin = self.clone().with_growing_attempts();
+        let reply = admin.call(RetryPolicy::Always, send).await.map_err(Failure::without_effect)?;
         let mut consumers = Vec::new();
         for status in reply.consumers {
             consumers.push(ConsumerStatus::try_from(status)?);
@@ -68,7 +63,7 @@ impl Admin {
         let send = async |channel, budget| stub(channel).describe(with_timeout(request.clone(), budget)).await;
         match self.clone().with_growing_attempts().call(RetryPolicy::Always, send).await {
             Ok(status) => Ok(ConsumerStatus::try_from(status)?),
-            Err(failure) => Err(needs_upgrade(failure).without_effect().into()),
+            Err(failure) => Err(failure.without_effect().into()),
         }
     }
 
@@ -80,7 +75,7 @@ impl Admin {
     pub async fn set_consumer_dead_letter(&self, name: &str, keyspace: &str) -> Result<ConsumerStatus, ClientError> {
         let request = proto::AlterConsumerRequest { name: name.to_owned(), dead_letter: keyspace.to_owned() };
         let send = async |channel, budget| stub(channel).alter(with_timeout(request.clone(), budget)).await;
-        let status = self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?;
+        let status = self.call(RetryPolicy::Never, send).await?;
         Ok(ConsumerStatus::try_from(status)?)
     }
 
@@ -130,7 +125,7 @@ impl Admin {
     async fn replay_after(&self, name: &str, after: String) -> Result<live::ReplayConsumerReply, ClientError> {
         let request = live::ReplayConsumerRequest { name: name.to_owned(), after };
         let send = async |channel, budget| stub(channel).replay(with_timeout(request.clone(), budget)).await;
-        Ok(self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?)
+        Ok(self.call(RetryPolicy::Never, send).await?)
     }
 
     /// Stops the delivery. The changes are kept, so the backlog grows. Safe to repeat.
@@ -140,7 +135,7 @@ impl Admin {
     pub async fn pause_consumer(&self, name: &str) -> Result<ConsumerStatus, ClientError> {
         let request = proto::ConsumerName { name: name.to_owned() };
         let send = async |channel, budget| stub(channel).pause(with_timeout(request.clone(), budget)).await;
-        let status = self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?;
+        let status = self.call(RetryPolicy::Never, send).await?;
         Ok(ConsumerStatus::try_from(status)?)
     }
 
@@ -151,7 +146,7 @@ impl Admin {
     pub async fn resume_consumer(&self, name: &str) -> Result<ConsumerStatus, ClientError> {
         let request = proto::ConsumerName { name: name.to_owned() };
         let send = async |channel, budget| stub(channel).resume(with_timeout(request.clone(), budget)).await;
-        let status = self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?;
+        let status = self.call(RetryPolicy::Never, send).await?;
         Ok(ConsumerStatus::try_from(status)?)
     }
 
@@ -162,7 +157,7 @@ impl Admin {
     pub async fn reset_consumer(&self, name: &str, start: Start) -> Result<ConsumerStatus, ClientError> {
         let request = proto::ResetConsumerRequest { name: name.to_owned(), from: start.to_string() };
         let send = async |channel, budget| stub(channel).reset(with_timeout(request.clone(), budget)).await;
-        let status = self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?;
+        let status = self.call(RetryPolicy::Never, send).await?;
         Ok(ConsumerStatus::try_from(status)?)
     }
 
@@ -176,7 +171,7 @@ impl Admin {
         let request = live::VerifyConsumerRequest { name: name.to_owned(), cursor };
         let send = async |channel, budget| stub(channel).verify(with_timeout(request.clone(), budget)).await;
         // One attempt gets all the time, because the node waits for the consumer.
-        self.call(RetryPolicy::Never, send).await.map_err(|failure| needs_upgrade(failure).without_effect().into())
+        self.call(RetryPolicy::Never, send).await.map_err(|failure| failure.without_effect().into())
     }
 
     /// Removes a consumer. What it has not acknowledged is never delivered.
@@ -186,7 +181,7 @@ impl Admin {
     pub async fn drop_consumer(&self, name: &str) -> Result<(), ClientError> {
         let request = proto::ConsumerName { name: name.to_owned() };
         let send = async |channel, budget| stub(channel).delete(with_timeout(request.clone(), budget)).await;
-        self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?;
+        self.call(RetryPolicy::Never, send).await?;
         Ok(())
     }
 }

@@ -1,6 +1,6 @@
 //! Converts a keyspace to another mode or sharding while it serves, through [`Admin`].
 
-use super::{keyspace_options::needs_upgrade, status::broadcast};
+use super::{diagnostics_stub, keyspaces_stub, status::broadcast};
 use crate::{
     admin::{Admin, KeyspaceSpec},
     error::ClientError,
@@ -8,7 +8,7 @@ use crate::{
     kv::write::with_timeout,
     retry::RetryPolicy,
 };
-use kvorum_api::live::{self, diagnostics_client::DiagnosticsClient, keyspaces_client::KeyspacesClient};
+use kvorum_api::live;
 use std::time::Duration;
 
 /// What a keyspace becomes, and how. What the spec leaves unset stays as it is.
@@ -136,10 +136,9 @@ impl Admin {
     }
 
     async fn convert(&self, request: live::ConvertRequest) -> Result<ConversionPlan, Failure> {
-        let send =
-            async |channel, budget| KeyspacesClient::new(channel).convert(with_timeout(request.clone(), budget)).await;
+        let send = async |channel, budget| keyspaces_stub(channel).convert(with_timeout(request.clone(), budget)).await;
         let live::ConvertReply { id, source, changes, refused, disk_bytes, shards } =
-            self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?;
+            self.call(RetryPolicy::Never, send).await?;
         Ok(ConversionPlan { id, source, changes, refused, disk_bytes, shards })
     }
 
@@ -150,10 +149,10 @@ impl Admin {
     pub async fn conversion(&self, name: &str, id: Option<u32>) -> Result<ConversionStatus, ClientError> {
         let request = live::ConversionRequest { name: name.to_owned(), id: id.unwrap_or(0) };
         let send = async |channel, budget| {
-            KeyspacesClient::new(channel).describe_conversion(with_timeout(request.clone(), budget)).await
+            keyspaces_stub(channel).describe_conversion(with_timeout(request.clone(), budget)).await
         };
         let status = self.call(RetryPolicy::Always, send).await;
-        Ok(ConversionStatus::read(status.map_err(|failure| needs_upgrade(failure).without_effect())?))
+        Ok(ConversionStatus::read(status.map_err(Failure::without_effect)?))
     }
 
     /// Cancels a conversion, and returns how it ended: the stage is `done` if it was too late.
@@ -163,16 +162,16 @@ impl Admin {
     pub async fn cancel_conversion(&self, name: &str, id: Option<u32>) -> Result<ConversionStatus, ClientError> {
         let request = live::ConversionRequest { name: name.to_owned(), id: id.unwrap_or(0) };
         let send = async |channel, budget| {
-            KeyspacesClient::new(channel).cancel_conversion(with_timeout(request.clone(), budget)).await
+            keyspaces_stub(channel).cancel_conversion(with_timeout(request.clone(), budget)).await
         };
-        Ok(ConversionStatus::read(self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?))
+        Ok(ConversionStatus::read(self.call(RetryPolicy::Never, send).await?))
     }
 
     /// For `kvctl doctor` only: each node's probe of its shards.
     #[doc(hidden)]
     pub async fn probe_shards(&self) -> Vec<Result<live::ProbeShardsReply, Failure>> {
         let send = async |channel, budget| {
-            DiagnosticsClient::new(channel).probe_shards(with_timeout(live::ProbeShardsRequest {}, budget)).await
+            diagnostics_stub(channel).probe_shards(with_timeout(live::ProbeShardsRequest {}, budget)).await
         };
         broadcast(self.inner(), self.timeout(), send).await.into_iter().map(|(_, reply)| reply).collect()
     }

@@ -1,13 +1,14 @@
 //! Drops with options, undrops, purges and protection of keyspaces, through [`Admin`].
 
-use super::keyspace_options::needs_upgrade;
+use super::{Change, keyspaces_stub};
 use crate::{
     admin::{Admin, KeyspaceDescription},
     error::ClientError,
+    failure::Failure,
     kv::write::with_timeout,
     retry::RetryPolicy,
 };
-use kvorum_api::proto::{self, drops_client::DropsClient};
+use kvorum_api::{live, proto};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// How to drop a keyspace. By default the drop can be undone, and is refused if it could tear a transaction.
@@ -91,8 +92,6 @@ pub struct Drops {
     pub dropped: Vec<DroppedKeyspace>,
     /// The names of those that refuse drops.
     pub protected: Vec<String>,
-    /// False until the cluster is finalized to feature version 5: drops are final, and nothing can be protected.
-    pub is_enabled: bool,
 }
 
 /// A keyspace that can be undropped.
@@ -122,15 +121,8 @@ impl Admin {
     /// As [`Admin::drop_keyspace`].
     pub async fn drop_keyspace_with(&self, name: &str, options: DropOptions) -> Result<DropOutcome, ClientError> {
         let request = proto::DropWithRequest { name: name.to_owned(), now: options.now, force: options.force };
-        let send =
-            async |channel, budget| DropsClient::new(channel).drop_with(with_timeout(request.clone(), budget)).await;
-        let reply = match self.call(RetryPolicy::Never, send).await {
-            // An older build frees the space at once and passes over silent shards anyway.
-            Err(failure) if failure.is_unknown_method() => {
-                proto::DropWithReply { id: self.drop_keyspace(name).await?, ..Default::default() }
-            }
-            reply => reply?,
-        };
+        let send = async |channel, budget| keyspaces_stub(channel).drop(with_timeout(request.clone(), budget)).await;
+        let reply = self.call(RetryPolicy::Never, send).await?;
         self.inner().pool.cache.evict(name);
         let undrop_within =
             if reply.undrop_within_ms > 0 { Some(Duration::from_millis(reply.undrop_within_ms)) } else { None };
@@ -148,9 +140,8 @@ impl Admin {
     ) -> Result<KeyspaceDescription, ClientError> {
         let UndropOptions { id, new_name, accept_data_loss } = options;
         let request = proto::UndropRequest { name: name.to_owned(), id, new_name, accept_data_loss };
-        let send =
-            async |channel, budget| DropsClient::new(channel).undrop(with_timeout(request.clone(), budget)).await;
-        let keyspace = self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?;
+        let send = async |channel, budget| keyspaces_stub(channel).undrop(with_timeout(request.clone(), budget)).await;
+        let keyspace = self.call(RetryPolicy::Never, send).await?;
         self.inner().pool.cache.evict(&keyspace.name);
         Ok(keyspace)
     }
@@ -161,19 +152,18 @@ impl Admin {
     /// [`crate::FailureKind::Request`] if there is none.
     pub async fn purge_keyspace(&self, name: &str, id: Option<u32>) -> Result<Vec<u32>, ClientError> {
         let request = proto::PurgeRequest { name: name.to_owned(), id: id.unwrap_or(0) };
-        let send = async |channel, budget| DropsClient::new(channel).purge(with_timeout(request.clone(), budget)).await;
-        Ok(self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?.ids)
+        let send = async |channel, budget| keyspaces_stub(channel).purge(with_timeout(request.clone(), budget)).await;
+        Ok(self.call(RetryPolicy::Never, send).await?.ids)
     }
 
     /// Makes a keyspace refuse every drop, or allows them again.
     ///
     /// # Errors
-    /// As [`Admin::alter_keyspace`]. Refused until the cluster's upgrade is finalized.
+    /// As [`Admin::alter_keyspace`].
     pub async fn protect_keyspace(&self, name: &str, protect: bool) -> Result<(), ClientError> {
-        let request = proto::ProtectRequest { name: name.to_owned(), protect: Some(protect) };
-        let send =
-            async |channel, budget| DropsClient::new(channel).protect(with_timeout(request.clone(), budget)).await;
-        self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?;
+        let request =
+            live::ChangeKeyspaceRequest { name: name.to_owned(), protect: Some(protect), ..Default::default() };
+        self.send_keyspace_change(Change::Alter, request).await?;
         Ok(())
     }
 
@@ -183,13 +173,9 @@ impl Admin {
     /// No node answered.
     pub async fn drops(&self) -> Result<Drops, ClientError> {
         let send = async |channel, budget| {
-            DropsClient::new(channel).list_drops(with_timeout(proto::ListDropsRequest {}, budget)).await
+            keyspaces_stub(channel).list_drops(with_timeout(proto::ListDropsRequest {}, budget)).await
         };
-        let reply = match self.call(RetryPolicy::Always, send).await {
-            Ok(reply) => reply,
-            Err(failure) if failure.is_unknown_method() => return Ok(Drops::default()),
-            Err(failure) => return Err(failure.without_effect().into()),
-        };
+        let reply = self.call(RetryPolicy::Always, send).await.map_err(Failure::without_effect)?;
         let dropped = reply.dropped.into_iter().map(|keyspace| DroppedKeyspace {
             name: keyspace.name,
             id: keyspace.id,
@@ -199,6 +185,6 @@ impl Admin {
             is_forced: keyspace.forced,
             is_name_reused: keyspace.name_reused,
         });
-        Ok(Drops { dropped: dropped.collect(), protected: reply.protected, is_enabled: reply.enabled })
+        Ok(Drops { dropped: dropped.collect(), protected: reply.protected })
     }
 }

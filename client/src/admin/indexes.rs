@@ -1,18 +1,14 @@
 //! Creates, lists and drops the indexes of CP keyspaces, through [`Admin`].
 
-use super::keyspace_options::needs_upgrade;
+use super::keyspaces_stub;
 use crate::{
     admin::Admin,
     error::ClientError,
     failure::{Failure, FailureKind},
     kv::write::with_timeout,
     retry::RetryPolicy,
-    transport::connection::REPLY_BYTES_MAX,
 };
-use kvorum_api::{
-    Retry,
-    proto::{self, indexes_client::IndexesClient},
-};
+use kvorum_api::{Retry, proto};
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -81,18 +77,16 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// [`crate::FailureKind::Conflict`] if the field has an index; otherwise as [`Admin::alter_keyspace`]. It is
-    /// refused until the cluster's upgrade is finalized.
+    /// [`crate::FailureKind::Conflict`] if the field has an index; otherwise as [`Admin::alter_keyspace`].
     pub async fn create_index(&self, keyspace: &str, field: &str, kind: &str) -> Result<IndexInfo, ClientError> {
         let request = proto::CreateIndexRequest {
             keyspace: keyspace.to_owned(),
             field: field.to_owned(),
             r#type: kind.to_owned(),
         };
-        let send = async |channel, budget| {
-            IndexesClient::new(channel).create_index(with_timeout(request.clone(), budget)).await
-        };
-        Ok(IndexInfo::read(self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?))
+        let send =
+            async |channel, budget| keyspaces_stub(channel).create_index(with_timeout(request.clone(), budget)).await;
+        Ok(IndexInfo::read(self.call(RetryPolicy::Never, send).await?))
     }
 
     /// Drops the index on a field.
@@ -102,13 +96,12 @@ impl Admin {
     pub async fn drop_index(&self, keyspace: &str, field: &str) -> Result<(), ClientError> {
         let request = proto::DropIndexRequest { keyspace: keyspace.to_owned(), field: field.to_owned() };
         let send =
-            async |channel, budget| IndexesClient::new(channel).drop_index(with_timeout(request.clone(), budget)).await;
-        self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?;
+            async |channel, budget| keyspaces_stub(channel).drop_index(with_timeout(request.clone(), budget)).await;
+        self.call(RetryPolicy::Never, send).await?;
         Ok(())
     }
 
-    /// The indexes of a keyspace, or of all that the caller may list, with their progress. A node of an older build
-    /// has none.
+    /// The indexes of a keyspace, or of all that the caller may list, with their progress.
     ///
     /// # Errors
     /// No node responded, or the keyspace is unknown.
@@ -126,15 +119,10 @@ impl Admin {
     }
 
     async fn list_indexes(&self, request: proto::ListIndexesRequest) -> Result<Vec<IndexInfo>, ClientError> {
-        let send = async |channel, budget| {
-            let mut client = IndexesClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX);
-            client.list_indexes(with_timeout(request.clone(), budget)).await
-        };
-        match self.call(RetryPolicy::Always, send).await {
-            Ok(reply) => Ok(reply.indexes.into_iter().map(IndexInfo::read).collect()),
-            Err(failure) if failure.is_unknown_method() => Ok(Vec::new()),
-            Err(failure) => Err(failure.without_effect().into()),
-        }
+        let send =
+            async |channel, budget| keyspaces_stub(channel).list_indexes(with_timeout(request.clone(), budget)).await;
+        let reply = self.call(RetryPolicy::Always, send).await.map_err(Failure::without_effect)?;
+        Ok(reply.indexes.into_iter().map(IndexInfo::read).collect())
     }
 
     /// Waits until an index [is ready](IndexInfo::is_ready), however long that takes, and calls `progress` after each

@@ -1,6 +1,6 @@
 //! Keyspace options (such as the columnar mirror), row cache statistics and the lag of zones, through [`Admin`].
 
-use super::{keyspace_settings::Change, status::broadcast};
+use super::{Change, keyspaces_stub, status::broadcast};
 use crate::{
     admin::{Admin, KeyspaceDescription, KeyspaceSettings, KeyspaceSpec, PlacementOptions},
     error::ClientError,
@@ -8,8 +8,7 @@ use crate::{
     kv::write::with_timeout,
     retry::RetryPolicy,
 };
-use kvorum_api::{Feature, NodeId, RowCachePolicy, WriteOrder, live as proto};
-use proto::keyspaces_client::KeyspacesClient;
+use kvorum_api::{NodeId, RowCachePolicy, WriteOrder, live as proto};
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -66,40 +65,28 @@ impl KeyspaceOptions {
         KeyspaceOptions { row_cache: Some(policy), ..self }
     }
 
-    /// Sets what orders the writes. Needs feature version 6.
+    /// Sets what orders the writes.
     #[must_use]
     pub fn write_order(self, order: WriteOrder) -> Self {
         KeyspaceOptions { write_order: Some(order), ..self }
     }
 
-    /// Refuses or allows writes. Needs feature version 6.
+    /// Refuses or allows writes.
     #[must_use]
     pub fn read_only(self, is_read_only: bool) -> Self {
         KeyspaceOptions { read_only: Some(is_read_only), ..self }
     }
 
-    /// Sets the replicas of each zone, as in `eu=3,us=3`. Needs feature version 6.
+    /// Sets the replicas of each zone, as in `eu=3,us=3`.
     #[must_use]
     pub fn zone_replicas(self, counts: impl Into<String>) -> Self {
         KeyspaceOptions { zone_replicas: Some(counts.into()), ..self }
     }
 
-    /// Refuses or allows leases and locks that would store a pinned key outside its region. Needs feature version 6.
+    /// Refuses or allows leases and locks that would store a pinned key outside its region.
     #[must_use]
     pub fn strict_regions(self, is_strict: bool) -> Self {
         KeyspaceOptions { strict_regions: Some(is_strict), ..self }
-    }
-
-    /// An option that is set, and that a node of an earlier release would ignore.
-    pub(super) fn newest_option(&self) -> Option<(&'static str, Feature)> {
-        let options = [
-            ("write_order", Feature::WriteOrder, self.write_order.is_some()),
-            ("read_only", Feature::Conversions, self.read_only.is_some()),
-            ("zone_replicas", Feature::ZoneReplicas, self.zone_replicas.is_some()),
-            ("strict_regions", Feature::ZoneReplicas, self.strict_regions.is_some()),
-            ("default_replicas", Feature::DefaultReplicas, self.default_replicas == Some(true)),
-        ];
-        options.into_iter().find(|(_, _, is_set)| *is_set).map(|(name, feature, _)| (name, feature))
     }
 
     pub(super) fn into_proto(self) -> proto::KeyspaceOptions {
@@ -166,7 +153,7 @@ impl Admin {
     /// As [`Admin::create_keyspace`], with options.
     ///
     /// # Errors
-    /// As [`Admin::create_keyspace`]. Options are refused until the cluster's upgrade is finalized.
+    /// As [`Admin::create_keyspace`].
     pub async fn create_keyspace_with(
         &self,
         name: &str,
@@ -189,18 +176,15 @@ impl Admin {
         self.alter_keyspace_placed(name, spec, options, PlacementOptions::default()).await
     }
 
-    /// The options of every keyspace, by name. Empty if the answering node is too old to know any.
+    /// The options of every keyspace, by name.
     ///
     /// # Errors
     /// No node answered.
     pub async fn keyspace_options(&self) -> Result<BTreeMap<String, KeyspaceOptions>, ClientError> {
         let send = async |channel, budget| {
-            KeyspacesClient::new(channel).list_options(with_timeout(proto::ListOptionsRequest {}, budget)).await
+            keyspaces_stub(channel).list_options(with_timeout(proto::ListOptionsRequest {}, budget)).await
         };
-        let reply = match self.call(RetryPolicy::Always, send).await {
-            Err(failure) if failure.is("UNIMPLEMENTED") => proto::ListOptionsReply::default(),
-            reply => reply.map_err(Failure::without_effect)?,
-        };
+        let reply = self.call(RetryPolicy::Always, send).await.map_err(Failure::without_effect)?;
         let read = |(name, options): (String, proto::KeyspaceOptions)| {
             let row_cache = options.row_cache.as_deref().and_then(RowCachePolicy::parse);
             let write_order = options.write_order.as_deref().and_then(WriteOrder::parse);
@@ -234,7 +218,7 @@ impl Admin {
     /// the nodes that answer count.
     pub async fn zone_lag(&self) -> BTreeMap<String, Duration> {
         let send = async |channel, budget| {
-            KeyspacesClient::new(channel).zone_lag(with_timeout(proto::ZoneLagRequest {}, budget)).await
+            keyspaces_stub(channel).zone_lag(with_timeout(proto::ZoneLagRequest {}, budget)).await
         };
         let mut lags: BTreeMap<String, Duration> = BTreeMap::new();
         for (_, answer) in broadcast(self.inner(), self.timeout(), send).await {
@@ -249,7 +233,7 @@ impl Admin {
     /// The row cache of every node, queried concurrently. An unreachable node is in the list with its failure.
     pub async fn row_cache_stats(&self) -> Vec<Result<RowCacheStats, Failure>> {
         let send = async |channel, budget| {
-            KeyspacesClient::new(channel).row_cache_stats(with_timeout(proto::RowCacheStatsRequest {}, budget)).await
+            keyspaces_stub(channel).row_cache_stats(with_timeout(proto::RowCacheStatsRequest {}, budget)).await
         };
         let answers = broadcast(self.inner(), self.timeout(), send).await;
         let mut seen = BTreeSet::new();
@@ -263,18 +247,9 @@ impl Admin {
                     let keyspaces = reply.keyspaces.into_iter().map(KeyspaceRowCache::read).collect();
                     stats.push(Ok(RowCacheStats { node: NodeId(reply.node), bytes_max: reply.bytes_max, keyspaces }));
                 }
-                Err(failure) => stats.push(Err(needs_upgrade(failure).without_effect())),
+                Err(failure) => stats.push(Err(failure.without_effect())),
             }
         }
         stats
     }
-}
-
-/// Explains the answer of a node whose build lacks a service.
-pub(crate) fn needs_upgrade(failure: Failure) -> Failure {
-    if !failure.is("UNIMPLEMENTED") {
-        return failure;
-    }
-    let message = "the node runs an older build: upgrade every node, then run `kvctl cluster upgrade finalize`";
-    Failure { message: message.to_owned(), ..failure }
 }

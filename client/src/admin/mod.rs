@@ -17,7 +17,7 @@ pub mod events;
 pub mod gossip;
 pub mod hot;
 mod indexes;
-pub(crate) mod keyspace_options;
+mod keyspace_options;
 mod keyspace_settings;
 pub mod monitor;
 pub mod operators;
@@ -36,11 +36,12 @@ use crate::{
     kv::write::with_timeout,
     options::finite,
     retry::{RetryPolicy, RetryStep, next_step, state::RetryState},
-    transport::channel::Channel,
+    transport::{channel::Channel, connection::REPLY_BYTES_MAX},
 };
-use keyspace_settings::UnsetLeaders;
-use kvorum_api::proto;
-use proto::admin_client::AdminClient;
+use kvorum_api::{
+    live::{self, admin_client::AdminClient, diagnostics_client::DiagnosticsClient, keyspaces_client::KeyspacesClient},
+    proto,
+};
 use status::{NodeReport, cluster_status};
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};
@@ -52,10 +53,10 @@ pub use conversions::{ConversionPlan, ConversionStatus, ConvertOptions};
 pub use drops::{DropOptions, DropOutcome, DroppedKeyspace, Drops, UndropOptions};
 pub use indexes::IndexInfo;
 pub use keyspace_options::{KeyspaceOptions, KeyspaceRowCache, RowCacheStats};
+pub(crate) use keyspace_settings::Change;
 pub use keyspace_settings::KeyspaceSettings;
-pub use kvorum_api::proto::{
-    Capability, KeyspaceDescription, KeyspaceSpec, KeyspaceWish, NodeDescription, ShardDescription, ShardReplica,
-};
+pub use kvorum_api::live::KeyspaceDescription;
+pub use kvorum_api::proto::{Capability, KeyspaceSpec, KeyspaceWish, NodeDescription, ShardDescription, ShardReplica};
 pub use kvorum_api::{EvictionPolicy, RowCachePolicy, WriteOrder};
 pub use placement::{LeaderMode, MisplacedReplica, Placement, PlacementOptions, Region, SplitMode};
 pub use splits::{Split, SplitOptions};
@@ -158,20 +159,7 @@ impl Admin {
     /// [`crate::FailureKind::Unavailable`] if the metadata group is unavailable. The effect shows whether the keyspace
     /// may have been created.
     pub async fn create_keyspace(&self, name: &str, spec: KeyspaceSpec) -> Result<KeyspaceDescription, ClientError> {
-        self.create_from_spec(name, spec, UnsetLeaders::ClusterDefault).await
-    }
-
-    async fn create_from_spec(
-        &self,
-        name: &str,
-        spec: KeyspaceSpec,
-        unset: UnsetLeaders,
-    ) -> Result<KeyspaceDescription, ClientError> {
-        let request = proto::CreateKeyspaceRequest { name: name.to_owned(), wish: Some(spec) };
-        self.change(async |mut admin: Stub, budget| {
-            admin.create_keyspace(unset.mark(with_timeout(request.clone(), budget))).await
-        })
-        .await
+        self.change_keyspace(Change::Create, name, spec.into()).await
     }
 
     /// Alters a keyspace. Unset fields of `spec` are left unchanged.
@@ -179,9 +167,7 @@ impl Admin {
     /// # Errors
     /// As [`Admin::create_keyspace`]; also [`crate::FailureKind::Request`] if the keyspace does not exist.
     pub async fn alter_keyspace(&self, name: &str, spec: KeyspaceSpec) -> Result<KeyspaceDescription, ClientError> {
-        let request = proto::AlterKeyspaceRequest { name: name.to_owned(), wish: Some(spec) };
-        self.change(async |mut admin: Stub, budget| admin.alter_keyspace(with_timeout(request.clone(), budget)).await)
-            .await
+        self.change_keyspace(Change::Alter, name, spec.into()).await
     }
 
     /// Drops a keyspace and all its data; [`Admin::undrop_keyspace`] undoes that for a while. Returns its id, which is
@@ -191,12 +177,7 @@ impl Admin {
     /// As [`Admin::alter_keyspace`]; also [`crate::FailureKind::Request`] if it is protected, or if the drop could tear
     /// a transaction.
     pub async fn drop_keyspace(&self, name: &str) -> Result<u32, ClientError> {
-        let request = proto::DropKeyspaceRequest { name: name.to_owned() };
-        let reply: proto::DropKeyspaceReply = self
-            .change(async |mut admin: Stub, budget| admin.drop_keyspace(with_timeout(request.clone(), budget)).await)
-            .await?;
-        self.inner.pool.cache.evict(name);
-        Ok(reply.id)
+        Ok(self.drop_keyspace_with(name, DropOptions::default()).await?.id)
     }
 
     /// Describes the named keyspaces (all if `names` is empty), from the responding node's map.
@@ -205,10 +186,8 @@ impl Admin {
     /// No node responded, or a name is unknown.
     pub async fn keyspaces(&self, names: &[&str]) -> Result<Vec<KeyspaceDescription>, ClientError> {
         let request = proto::ListKeyspacesRequest { names: names.iter().map(|name| (*name).to_owned()).collect() };
-        let reply: proto::ListKeyspacesReply = self
-            .lookup(async |mut admin: Stub, budget| admin.list_keyspaces(with_timeout(request.clone(), budget)).await)
-            .await?;
-        Ok(reply.keyspaces)
+        let send = async |channel, budget| keyspaces_stub(channel).list(with_timeout(request.clone(), budget)).await;
+        Ok(self.call(RetryPolicy::Always, send).await.map_err(Failure::without_effect)?.keyspaces)
     }
 
     /// Lists the cluster's nodes, with their liveness as seen by the responding node.
@@ -216,10 +195,12 @@ impl Admin {
     /// # Errors
     /// No node responded.
     pub async fn nodes(&self) -> Result<Vec<NodeDescription>, ClientError> {
+        Ok(self.list_nodes().await?.nodes)
+    }
+
+    async fn list_nodes(&self) -> Result<live::ListNodesReply, ClientError> {
         let request = proto::ListNodesRequest {};
-        let reply: proto::ListNodesReply =
-            self.lookup(async |mut admin: Stub, budget| admin.list_nodes(with_timeout(request, budget)).await).await?;
-        Ok(reply.nodes)
+        self.lookup(async |mut admin: Stub, budget| admin.list_nodes(with_timeout(request, budget)).await).await
     }
 
     /// Lists which features each mode supports, one row per feature.
@@ -331,7 +312,16 @@ impl Client {
     }
 }
 
-/// A client of the admin service. The list of a large cluster's shards exceeds tonic's default limit of 4 MiB.
+/// A client of the `Admin` service. The status of a node with many replicas exceeds tonic's default limit of 4 MiB.
 pub(crate) fn stub(channel: Channel) -> Stub {
-    AdminClient::new(channel).max_decoding_message_size(crate::transport::connection::REPLY_BYTES_MAX)
+    AdminClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX)
+}
+
+/// A client of the `Keyspaces` service. The list of a large cluster's shards exceeds tonic's default limit too.
+pub(crate) fn keyspaces_stub(channel: Channel) -> KeyspacesClient<Channel> {
+    KeyspacesClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX)
+}
+
+fn diagnostics_stub(channel: Channel) -> DiagnosticsClient<Channel> {
+    DiagnosticsClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX)
 }

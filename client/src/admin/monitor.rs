@@ -1,26 +1,20 @@
 //! Samples of the whole cluster's health and counters, which one node collects from the others.
 
 use super::{
-    keyspace_options::needs_upgrade,
+    diagnostics_stub,
     status::{broadcast, call_node},
-    stub,
 };
 use crate::{
     admin::Admin, client::Client, error::ClientError, failure::Failure, kv::write::with_timeout, retry::RetryPolicy,
-    transport::channel::Channel,
 };
 use futures::future::join_all;
-use kvorum_api::proto::{self, monitor_client::MonitorClient};
+use kvorum_api::proto;
 use std::{cmp::Reverse, time::Duration};
 
 pub use kvorum_api::proto::{ClusterSample, KeyspaceSample, NodeResources, NodeSample, RequestCounters, ShardSample};
 
 /// How many further nodes are asked for their view. Each of them asks all nodes.
 const VIEWS_MAX: usize = 5;
-
-fn monitor(channel: Channel) -> MonitorClient<Channel> {
-    MonitorClient::new(channel).max_decoding_message_size(crate::transport::connection::REPLY_BYTES_MAX)
-}
 
 impl Admin {
     /// The health, request counters and resources of every node. With `details`, also its replicas, settings and
@@ -30,18 +24,19 @@ impl Admin {
     /// No node responded, or the caller may not read the cluster.
     pub async fn sample(&self, details: bool) -> Result<ClusterSample, ClientError> {
         let request = proto::SampleRequest { local: false, details };
-        let send = move |channel, budget| async move { monitor(channel).sample(with_timeout(request, budget)).await };
+        let send =
+            move |channel, budget| async move { diagnostics_stub(channel).sample(with_timeout(request, budget)).await };
         // With details the node waits longer for the others, so one attempt gets the whole timeout.
         let policy = if details { RetryPolicy::Never } else { RetryPolicy::Always };
         let failure = match self.call(policy, send).await {
             Ok(sample) => return Ok(sample),
             Err(failure) => failure,
         };
-        // The node may run an older build, or have stopped since the handshake.
-        let retried = failure.is("UNIMPLEMENTED") || details && failure.breaker_failure().is_some();
+        // The node of that one attempt may have stopped since the handshake, so the others are asked too.
+        let retried = details && failure.breaker_failure().is_some();
         let replies = if retried { broadcast(self.inner(), self.timeout(), send).await } else { Vec::new() };
         let sample = replies.into_iter().find_map(|(_, reply)| reply.ok());
-        sample.ok_or_else(|| needs_upgrade(failure).without_effect().into())
+        sample.ok_or_else(|| failure.without_effect().into())
     }
 
     /// For `kvctl` only: as [`Admin::sample`] with details, whichever node is asked first. A node that is cut off
@@ -58,7 +53,7 @@ impl Admin {
         }
         let send = |local| {
             let request = proto::SampleRequest { local, details: true };
-            move |channel, budget| async move { monitor(channel).sample(with_timeout(request, budget)).await }
+            move |channel, budget| async move { diagnostics_stub(channel).sample(with_timeout(request, budget)).await }
         };
         let mut reached = Vec::new();
         for (address, reply) in broadcast(self.inner(), self.timeout(), send(true)).await {
@@ -109,21 +104,12 @@ fn fill_in(mut view: ClusterSample, samples: impl Iterator<Item = NodeSample>) -
 }
 
 impl Client {
-    /// For `kvd` only: the sample of the node at `address`. That of an older build has only its status.
+    /// For `kvd` only: the sample of the node at `address`.
     #[doc(hidden)]
     pub async fn sample_node(&self, address: &str, details: bool, within: Duration) -> Result<NodeSample, Failure> {
         let request = proto::SampleRequest { local: true, details };
-        let send = move |channel, budget| async move { monitor(channel).sample(with_timeout(request, budget)).await };
-        match call_node(&self.inner, address, within, &send).await {
-            Err(failure) if failure.is("UNIMPLEMENTED") => {
-                let request = proto::NodeStatusRequest {};
-                let send = move |channel, budget| async move {
-                    stub(channel).node_status(with_timeout(request, budget)).await
-                };
-                let status = call_node(&self.inner, address, within, &send).await?;
-                Ok(NodeSample { status: Some(status), ..NodeSample::default() })
-            }
-            reply => Ok(reply?.nodes.pop().unwrap_or_default()),
-        }
+        let send =
+            move |channel, budget| async move { diagnostics_stub(channel).sample(with_timeout(request, budget)).await };
+        Ok(call_node(&self.inner, address, within, &send).await?.nodes.pop().unwrap_or_default())
     }
 }

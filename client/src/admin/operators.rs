@@ -82,7 +82,7 @@ impl Admin {
     }
 
     /// Creates an operator that transfers a shard's leadership (`None` picks the best replica). Does not wait for it.
-    /// From feature version 5 on, the new leader is pinned until [`Admin::unpin_leader`].
+    /// The new leader is pinned until [`Admin::unpin_leader`].
     ///
     /// # Errors
     /// As [`Admin::move_replica`].

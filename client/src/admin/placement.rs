@@ -1,18 +1,15 @@
 //! A keyspace's placement settings, through [`Admin`]: when its shards split, and where replicas and leaders go.
 
-use super::{keyspace_options::needs_upgrade, keyspace_settings::Change};
+use super::{Change, Stub, keyspaces_stub};
 use crate::{
     admin::{Admin, KeyspaceDescription, KeyspaceOptions, KeyspaceSettings, KeyspaceSpec, ShardDescription},
     error::ClientError,
+    failure::{Failure, FailureKind},
     kv::write::with_timeout,
     retry::RetryPolicy,
-    transport::connection::REPLY_BYTES_MAX,
 };
 use bytes::Bytes;
-use kvorum_api::{
-    NodeId, ShardId,
-    proto::{self, splits_client::SplitsClient},
-};
+use kvorum_api::{NodeId, Retry, ShardId, proto};
 use std::{collections::BTreeMap, fmt};
 
 /// When the shards of a keyspace split.
@@ -298,8 +295,7 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// As [`Admin::create_keyspace`]. A region with too few nodes is refused, and so is every setting until the
-    /// cluster's upgrade is finalized. Nothing is created then.
+    /// As [`Admin::create_keyspace`]. A region with too few nodes is refused, and nothing is created then.
     pub async fn create_keyspace_placed(
         &self,
         name: &str,
@@ -330,23 +326,29 @@ impl Admin {
     /// Lets the balancer move a leader that [`Admin::transfer_leader`] has pinned. Returns whether it was pinned.
     ///
     /// # Errors
-    /// The shard is unknown or was split, or the cluster's upgrade is not finalized.
+    /// The shard is unknown or was split.
     pub async fn unpin_leader(&self, shard: ShardId) -> Result<bool, ClientError> {
         let request = proto::UnpinLeaderRequest { shard: shard.0 };
-        let send = async |channel, budget| SplitsClient::new(channel).unpin_leader(with_timeout(request, budget)).await;
-        let reply = self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?;
+        let reply: proto::UnpinLeaderReply = self
+            .change(async |mut admin: Stub, budget| admin.unpin_leader(with_timeout(request, budget)).await)
+            .await?;
         Ok(reply.was_pinned)
     }
 
-    /// The placement of one keyspace; `None` if the responding node is too old to know any.
+    /// The placement of one keyspace.
     ///
     /// # Errors
     /// No node responded, or the keyspace is unknown.
-    pub async fn placement(&self, keyspace: &str) -> Result<Option<Placement>, ClientError> {
-        Ok(self.list_placements(keyspace).await?.remove(keyspace))
+    pub async fn placement(&self, keyspace: &str) -> Result<Placement, ClientError> {
+        let placement = self.list_placements(keyspace).await?.remove(keyspace);
+        // The node leaves out a keyspace that is dropped while it answers.
+        placement.ok_or_else(|| {
+            let failure = Failure::not_sent("NOT_FOUND", format!("there is no keyspace {keyspace}"), None);
+            Failure { kind: FailureKind::Request, retry: Retry::Never, ..failure }.into()
+        })
     }
 
-    /// The placement of every keyspace that the caller may list. Empty if the responding node is too old to know any.
+    /// The placement of every keyspace that the caller may list.
     ///
     /// # Errors
     /// No node responded.
@@ -357,14 +359,9 @@ impl Admin {
     async fn list_placements(&self, keyspace: &str) -> Result<BTreeMap<String, Placement>, ClientError> {
         let request = proto::ListPlacementsRequest { keyspace: keyspace.to_owned() };
         let send = async |channel, budget| {
-            let mut splits = SplitsClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX);
-            splits.list_placements(with_timeout(request.clone(), budget)).await
+            keyspaces_stub(channel).list_placements(with_timeout(request.clone(), budget)).await
         };
-        let reply = match self.call(RetryPolicy::Always, send).await {
-            Ok(reply) => reply,
-            Err(failure) if failure.is_unknown_method() => return Ok(BTreeMap::new()),
-            Err(failure) => return Err(failure.without_effect().into()),
-        };
+        let reply = self.call(RetryPolicy::Always, send).await.map_err(Failure::without_effect)?;
         Ok(reply.keyspaces.into_iter().map(|it| (it.keyspace.clone(), Placement::read(it))).collect())
     }
 }

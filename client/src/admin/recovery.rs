@@ -7,7 +7,6 @@ use crate::{
     admin::{Admin, Stub},
     error::ClientError,
     kv::write::with_timeout,
-    retry::RetryPolicy,
 };
 use kvorum_api::{NodeId, proto};
 
@@ -73,14 +72,7 @@ impl Admin {
     }
 
     async fn list_torn(&self, request: proto::ListTornRequest) -> Result<ListTornReply, ClientError> {
-        let send = async |channel, budget| {
-            proto::recoveries_client::RecoveriesClient::new(channel)
-                .list_torn(with_timeout(request.clone(), budget))
-                .await
-        };
-        match self.call(RetryPolicy::Never, send).await {
-            Err(failure) if failure.is("UNIMPLEMENTED") => Ok(ListTornReply::default()),
-            reply => reply.map_err(|failure| failure.without_effect().into()),
-        }
+        self.lookup_once(async |mut admin: Stub, budget| admin.list_torn(with_timeout(request.clone(), budget)).await)
+            .await
     }
 }

@@ -1,8 +1,8 @@
 //! The scrub, by which each node verifies the checksums of its table files.
 
-use super::status::broadcast;
+use super::{status::broadcast, stub};
 use crate::{admin::Admin, failure::Failure, kv::write::with_timeout};
-use kvorum_api::live::{self, admin_client::AdminClient};
+use kvorum_api::live;
 
 /// One node's answer.
 #[derive(Debug)]
@@ -42,7 +42,7 @@ impl Admin {
     }
 
     async fn scrub(&self, request: live::ScrubRequest) -> Vec<ScrubReport> {
-        let send = async |channel, budget| AdminClient::new(channel).scrub(with_timeout(request, budget)).await;
+        let send = async |channel, budget| stub(channel).scrub(with_timeout(request, budget)).await;
         let mut reports = Vec::new();
         for (address, reply) in broadcast(self.inner(), self.timeout(), send).await {
             let progress = reply.map(|live::ScrubReply { node, state, verified_bytes, total_bytes, problems }| {

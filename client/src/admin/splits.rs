@@ -1,17 +1,13 @@
 //! Splits a shard, through [`Admin`].
 
-use super::{keyspace_options::needs_upgrade, operators::OperatorDescription};
+use super::operators::OperatorDescription;
 use crate::{
-    admin::{Admin, ShardDescription},
+    admin::{Admin, ShardDescription, Stub},
     error::ClientError,
     kv::write::with_timeout,
-    retry::RetryPolicy,
 };
 use bytes::Bytes;
-use kvorum_api::{
-    ShardId,
-    proto::{self, splits_client::SplitsClient},
-};
+use kvorum_api::{ShardId, proto};
 
 /// Where to split a shard. The default is its middle: by size with range sharding, and by hash otherwise.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -69,13 +65,13 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// [`crate::FailureKind::Request`] for a key outside the shard or inside a kept-together prefix, an AP shard, a
-    /// keyspace with too many shards, and until the cluster's upgrade is finalized. Nothing has changed then.
+    /// [`crate::FailureKind::Request`] for a key outside the shard or inside a kept-together prefix, an AP shard, and
+    /// a keyspace with too many shards. Nothing has changed then.
     pub async fn split_shard(&self, shard: ShardId, options: SplitOptions) -> Result<Split, ClientError> {
         let request = proto::SplitShardRequest { shard: shard.0, at: options.at, dry_run: options.is_dry_run };
-        let send =
-            async |channel, budget| SplitsClient::new(channel).split_shard(with_timeout(request.clone(), budget)).await;
-        let reply = self.call(RetryPolicy::Never, send).await.map_err(needs_upgrade)?;
+        let reply: proto::SplitShardReply = self
+            .change(async |mut admin: Stub, budget| admin.split_shard(with_timeout(request.clone(), budget)).await)
+            .await?;
         Ok(Split { keyspace: reply.keyspace, point: reply.point, operator: reply.operator, children: reply.children })
     }
 }

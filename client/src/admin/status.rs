@@ -1,16 +1,14 @@
 //! Cluster status: sends a request to every known node and collects the responses.
 
 use crate::{
-    admin::{ChannelRequest, Request, stub},
+    admin::{ChannelRequest, Request, Stub, stub},
     client::Inner,
     failure::Failure,
     kv::write::with_timeout,
     routing::shard_map::Address,
-    transport::channel::Channel,
 };
 use futures::future::join_all;
 use kvorum_api::{Effect, proto};
-use proto::admin_client::AdminClient;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::timeout;
 
@@ -27,7 +25,7 @@ pub struct NodeReport {
 
 /// Requests the status of every known node. A node with several addresses is reported once.
 pub(crate) async fn cluster_status(inner: &Arc<Inner>, time_limit: Duration) -> Vec<NodeReport> {
-    let send = async |mut admin: AdminClient<Channel>, time_limit| {
+    let send = async |mut admin: Stub, time_limit| {
         admin.node_status(with_timeout(proto::NodeStatusRequest {}, time_limit)).await
     };
     let responses = broadcast_admin(inner, time_limit, send).await;

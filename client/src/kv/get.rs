@@ -21,7 +21,7 @@ use crate::{
         refresh::follow_defaults,
         selector::Route,
         shard_map::{Address, Target},
-        zones::{LocalDefaults, confirm_local, mark_local},
+        zones::{LocalDefaults, mark_local},
     },
     transport::convert,
 };
@@ -29,7 +29,7 @@ use bytes::Bytes;
 use kvorum_api::{
     Effect, Mode, ReadLevel, Refused,
     frame::{Body, Outcome},
-    proto,
+    live, proto,
 };
 use std::{
     future::IntoFuture,
@@ -333,12 +333,11 @@ impl Call for Get {
     async fn send(&self, inner: &Inner, attempt: &Attempt) -> Result<Self::Reply, Failure> {
         let header = inner.header(&self.context.keyspace, attempt.epoch(), self.session_token(attempt));
         let level = Some(level_to_proto(self.context.level_sent(attempt.elapsed)));
-        let request = proto::GetRequest { header: Some(header), key: self.key.clone(), level };
+        let request = live::GetRequest { header: Some(header), key: self.key.clone(), level, at: None };
         let node = &*attempt.node.address;
         let is_local = self.context.is_local_quorum;
         let reply = attempt.node.kv().get(mark_local(with_timeout(request, attempt.budget), is_local)).await;
         let reply = reply.map_err(|status| Failure::from_status(&status, node))?.into_inner();
-        confirm_local(reply.receipt.as_ref(), is_local, node)?;
         let delivered = meta_from(reply.receipt, node)?;
         self.check_token(&delivered, node)?;
         Ok((delivered, reply.entry.map(entry_from), reply.context))

@@ -60,8 +60,7 @@ impl Put {
         self
     }
 
-    /// Makes the entry expire at this Unix time, in place of a time to live. It is refused until the cluster's upgrade
-    /// is finalized.
+    /// Makes the entry expire at this Unix time, in place of a time to live.
     #[must_use]
     pub fn expires_at_ms(mut self, unix_ms: u64) -> Self {
         self.0.ttl_ms = Some(Expiry::At(unix_ms.min(i64::MAX as u64)).ttl_ms());

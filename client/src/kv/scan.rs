@@ -27,24 +27,23 @@ use crate::{
     routing::{
         selector::Route,
         shard_map::{Address, Target},
-        zones::{LocalDefaults, confirm_local, mark_local},
+        zones::{LocalDefaults, mark_local},
     },
     snapshot::{
-        ReadScope, failure_from,
-        messages::Messages,
+        ReadScope,
         scope::{READ_KEEP, ReadMoment},
     },
 };
 use bytes::Bytes;
 use futures::Stream;
 use kvorum_api::{
-    Effect, KeyspaceId, PlacementRange, ReadAt, ReadLevel, Receipt, Refused, Sharding, limits, prefix_end, proto,
+    Effect, KeyspaceId, PlacementRange, ReadAt, ReadLevel, Receipt, Refused, Sharding, limits, live, prefix_end, proto,
 };
 use std::{collections::VecDeque, future::IntoFuture, pin::Pin, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};
-use tonic::metadata::MetadataValue;
+use tonic::{Request, Streaming, metadata::MetadataValue};
 
-/// Metadata that requests a scan without leased keys, and confirms it in the response.
+/// Metadata that requests a scan without leased keys.
 pub const SKIP_LEASED: &str = "kvorum-skip-leased";
 
 /// A scan that has not been sent: set its options, then `.await` it for the stream.
@@ -52,7 +51,7 @@ pub const SKIP_LEASED: &str = "kvorum-skip-leased";
 #[derive(Debug)]
 pub struct Scan {
     pub(crate) context: ReadContext,
-    pub(crate) request: proto::ScanRequest,
+    pub(crate) request: live::ScanRequest,
     pub(crate) at: Option<ReadAt>,
 }
 
@@ -133,8 +132,7 @@ impl Scan {
         self
     }
 
-    /// Starts the scan, leaving out the keys that are attached to a lease: in a copy they would stay for ever. A node
-    /// of an older build cannot do that; see [`ScanStream::may_have_leased`].
+    /// Starts the scan, leaving out the keys that are attached to a lease: in a copy they would stay for ever.
     pub async fn without_leased(self) -> Result<ScanStream, ClientError> {
         self.run(true).await
     }
@@ -184,7 +182,6 @@ impl Scan {
             receipts: Vec::new(),
             position: ScanPosition::new(&self.context, self.request.after.clone()),
             skips_leased,
-            may_have_leased: false,
             moment,
         };
         stream.open_next().await?;
@@ -308,7 +305,7 @@ impl Cursor {
 #[derive(Debug)]
 pub struct ScanStream {
     context: ReadContext,
-    request: proto::ScanRequest,
+    request: live::ScanRequest,
     sharding: Sharding,
     /// The keyspace id from the first response.
     keyspace: Option<KeyspaceId>,
@@ -320,7 +317,6 @@ pub struct ScanStream {
     receipts: Vec<Receipt>,
     position: ScanPosition,
     skips_leased: bool,
-    may_have_leased: bool,
     moment: ReadMoment,
 }
 
@@ -330,7 +326,7 @@ struct OpenShard {
     node: std::sync::Arc<str>,
     /// The same node, unless it may have forwarded the scan.
     served_at: Option<std::sync::Arc<str>>,
-    messages: Messages<proto::ScanAtReply>,
+    messages: Streaming<live::ScanReply>,
     shard: u64,
     target: Target,
 }
@@ -360,9 +356,9 @@ impl ScanStream {
                 continue;
             };
             let idle_timeout = self.context.timeout;
-            let failure = match timeout(idle_timeout, open.messages.next()).await {
+            let failure = match timeout(idle_timeout, open.messages.message()).await {
                 Ok(Ok(Some(message))) => {
-                    self.accept_message(message.scan.unwrap_or_default())?;
+                    self.accept_message(message)?;
                     continue;
                 }
                 Ok(Ok(None)) => {
@@ -402,12 +398,6 @@ impl ScanStream {
         self.position.key()
     }
 
-    /// Whether a shard so far was read with its leased keys. After [`Scan::without_leased`] that means an older node.
-    #[must_use]
-    pub fn may_have_leased(&self) -> bool {
-        self.may_have_leased
-    }
-
     /// The entries as a [`Stream`].
     pub fn into_stream(self) -> impl Stream<Item = Result<Entry, ClientError>> + Send {
         futures::stream::try_unfold(self, |mut scan| async move { Ok(scan.next().await?.map(|entry| (entry, scan))) })
@@ -422,7 +412,8 @@ impl ScanStream {
     /// Opens a shard, or continues one whose stream from the node `broken` has failed. It starts after the last entry,
     /// so no entry is repeated even if the map has gone back to before a split.
     async fn open_shard(&mut self, shard: u64, target: Target, broken: Option<Address>) -> Result<(), ClientError> {
-        let mut request = proto::ScanRequest { shard, limit: self.remaining.unwrap_or(0), ..self.request.clone() };
+        let limit = self.remaining.unwrap_or(0);
+        let mut request = live::ScanRequest { shard, limit, at: self.moment.request(), ..self.request.clone() };
         if let Some(position) = self.position.key() {
             request.after = position.clone();
         }
@@ -430,7 +421,7 @@ impl ScanStream {
             origin: Origin::Own(&self.context),
             target,
             level: self.context.level,
-            request: proto::ScanAtRequest { scan: Some(request), at: self.moment.request() },
+            request,
             skips_leased: self.skips_leased,
             avoided: broken,
         };
@@ -442,15 +433,14 @@ impl ScanStream {
             }
         };
         let served_at = response.served_at();
-        let OpenScan { first, messages, skips_leased } = response.reply;
-        self.may_have_leased |= !skips_leased;
+        let OpenScan { first, messages } = response.reply;
         if self.moment.is_unresolved() {
             let scope = first.as_ref().and_then(|message| message.scope.clone());
             self.moment.resolve(&self.context.inner, ReadScope::of_moment(scope, &response.node)?);
         }
         self.open = Some(OpenShard { node: response.node, served_at, messages, shard, target: call.target });
         match first {
-            Some(message) => self.accept_message(message.scan.unwrap_or_default()),
+            Some(message) => self.accept_message(message),
             None => {
                 self.open = None;
                 Ok(())
@@ -492,7 +482,7 @@ impl ScanStream {
         }
     }
 
-    fn accept_message(&mut self, message: proto::ScanReply) -> Result<(), ClientError> {
+    fn accept_message(&mut self, message: live::ScanReply) -> Result<(), ClientError> {
         let Some(open) = &self.open else { return Ok(()) };
         if message.receipt.is_some() {
             match meta_from(message.receipt, &open.node) {
@@ -550,16 +540,15 @@ pub(crate) struct ShardScan<'a> {
     pub(crate) origin: Origin<'a>,
     pub(crate) target: Target,
     pub(crate) level: Option<ReadLevel>,
-    pub(crate) request: proto::ScanAtRequest,
+    pub(crate) request: live::ScanRequest,
     pub(crate) skips_leased: bool,
     pub(crate) avoided: Option<Address>,
 }
 
 /// A scan that a node has started.
 pub(crate) struct OpenScan {
-    pub(crate) first: Option<proto::ScanAtReply>,
-    pub(crate) messages: Messages<proto::ScanAtReply>,
-    skips_leased: bool,
+    pub(crate) first: Option<live::ScanReply>,
+    pub(crate) messages: Streaming<live::ScanReply>,
 }
 
 impl Call for ShardScan<'_> {
@@ -593,7 +582,7 @@ impl Call for ShardScan<'_> {
     }
 
     fn bytes(&self) -> usize {
-        self.request.scan.as_ref().map_or(0, |scan| scan.start.len() + scan.end.len())
+        self.request.start.len() + self.request.end.len()
     }
 
     fn avoided_node(&self) -> Option<&Address> {
@@ -609,47 +598,20 @@ impl Call for ShardScan<'_> {
             Origin::Own(context) if self.request.at.is_none() => context.session_token(attempt),
             Origin::Own(_) | Origin::Forwarded(_) => Bytes::new(),
         };
-        let mut request = self.request.clone();
-        let scan = request.scan.get_or_insert_default();
-        scan.header = self.origin.header(attempt, token);
-        scan.level = Some(level_to_proto(level));
-        open(attempt, request, self.skips_leased, self.origin.is_local_quorum()).await
+        let header = self.origin.header(attempt, token);
+        let request = live::ScanRequest { header, level: Some(level_to_proto(level)), ..self.request.clone() };
+        let mut request = mark_local(Request::new(request), self.origin.is_local_quorum());
+        if self.skips_leased {
+            request.metadata_mut().insert(SKIP_LEASED, MetadataValue::from_static("1"));
+        }
+        let node = &attempt.node;
+        let to_failure = |status| Failure::from_status(&status, &node.address);
+        // The timeout covers only the first message, but `grpc-timeout` would end the whole stream, so the client
+        // enforces it. Dropping the stream cancels it on the server.
+        let mut messages = node.scans().scan(request).await.map_err(to_failure)?.into_inner();
+        let first = messages.message().await.map_err(to_failure)?;
+        Ok(OpenScan { first, messages })
     }
-}
-
-/// Starts a scan on a node and waits for its first message. Without a moment it reads the present.
-async fn open(
-    attempt: &Attempt,
-    request: proto::ScanAtRequest,
-    skips_leased: bool,
-    is_local: bool,
-) -> Result<OpenScan, Failure> {
-    let node = &attempt.node;
-    let to_failure = |status| Failure::from_status(&status, &node.address);
-    // The timeout covers only the first message, but `grpc-timeout` would end the whole stream, so the client enforces
-    // it. Dropping the stream cancels it on the server.
-    let (metadata, mut messages) = if request.at.is_some() {
-        let response = node.scans_at().scan_at(with_metadata(request, skips_leased)).await;
-        let (metadata, stream, _) = response.map_err(|status| failure_from(&status, &node.address))?.into_parts();
-        (metadata, Messages::At(stream))
-    } else {
-        let request = with_metadata(request.scan.unwrap_or_default(), skips_leased);
-        let response = node.scans().scan(mark_local(request, is_local)).await;
-        let (metadata, stream, _) = response.map_err(to_failure)?.into_parts();
-        (metadata, Messages::Plain(stream))
-    };
-    let first: Option<proto::ScanAtReply> = messages.next().await.map_err(to_failure)?;
-    let receipt = first.as_ref().and_then(|message| message.scan.as_ref()?.receipt.as_ref());
-    confirm_local(receipt, is_local, &node.address)?;
-    Ok(OpenScan { first, messages, skips_leased: metadata.contains_key(SKIP_LEASED) })
-}
-
-fn with_metadata<T>(message: T, skips_leased: bool) -> tonic::Request<T> {
-    let mut request = tonic::Request::new(message);
-    if skips_leased {
-        request.metadata_mut().insert(SKIP_LEASED, MetadataValue::from_static("1"));
-    }
-    request
 }
 
 #[cfg(test)]

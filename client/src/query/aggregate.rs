@@ -2,7 +2,7 @@
 
 use super::{
     answer::{Aggregated, ShardReport, Skipped, Value, Warning},
-    call::{QueryCall, QueryRequest, QuerySender, header, refuse_parameters},
+    call::{QueryCall, QueryRequest, QuerySender, StreamResult, header},
     parameter::Parameter,
 };
 use crate::{
@@ -11,7 +11,7 @@ use crate::{
     kv::{get::ReadContext, keyspace::Keyspace, reply::unexpected_response},
     options::finite,
     retry::Attempt,
-    snapshot::{ReadScope, messages::Messages},
+    snapshot::ReadScope,
 };
 use kvorum_api::{ReadAt, ReadLevel, proto};
 use std::{pin::Pin, time::Duration};
@@ -108,8 +108,7 @@ impl Aggregate {
         self
     }
 
-    /// The value of the next `?`, which is also `$1`, `$2` and so on. See [`Parameter`] for an example. Refused until
-    /// the cluster's upgrade is finalized.
+    /// The value of the next `?`, which is also `$1`, `$2` and so on. See [`Parameter`] for an example.
     pub fn param(mut self, value: impl Into<Parameter>) -> Self {
         self.parameters.push(value.into().named(String::new()));
         self
@@ -121,8 +120,7 @@ impl Aggregate {
         self
     }
 
-    /// The columns that `*` stands for in [`Keyspace::query`]. By default it is the fields of the rows of the result;
-    /// but see [`ClientError::needs_star_columns`].
+    /// The columns that `*` stands for in [`Keyspace::query`]. By default it is the fields of the rows of the result.
     pub fn star_columns<C: Into<String>>(mut self, columns: impl IntoIterator<Item = C>) -> Self {
         self.request.star_columns = columns.into_iter().map(Into::into).collect();
         self
@@ -204,26 +202,15 @@ impl Aggregate {
         let reports = std::mem::take(&mut summary.shards).into_iter();
         let shards: Vec<ShardReport> =
             reports.map(|report| ShardReport::read(report, &reading, &node)).collect::<Result<_, _>>()?;
-        let scope = match scope {
-            scope if self.at.is_some() => ReadScope::of_moment(scope, &node)?,
-            Some(scope) => ReadScope::read(scope),
-            None => scope_of_older_node(&shards),
+        let scope = if self.at.is_some() {
+            ReadScope::of_moment(scope, &node)?
+        } else {
+            ReadScope::read(scope.unwrap_or_default())
         };
         let estimates = std::mem::take(&mut summary.estimates);
         let skipped = Skipped::read(summary);
         Ok(Aggregated { columns, column_types, rows, estimates, shards, skipped, warnings, scope })
     }
-}
-
-/// A node of an older build reads each shard at its own moment.
-fn scope_of_older_node(shards: &[ShardReport]) -> ReadScope {
-    let mut scope = ReadScope::default();
-    if shards.len() > 1 && shards[0].receipt.level == Some(ReadLevel::Linearizable) {
-        let warning = "the node runs an older build, so the result may show part of a transaction: upgrade every \
-                       node, then run `kvctl cluster upgrade finalize`";
-        scope.warning = Some(warning.to_owned());
-    }
-    scope
 }
 
 impl IntoFuture for Aggregate {
@@ -246,13 +233,7 @@ impl QueryRequest for proto::SelectRequest {
         (query.header, query.level) = header(reading, sending);
     }
 
-    async fn open(self, sender: &QuerySender<'_>) -> Result<Messages<Self::Reply>, Failure> {
-        match sender.messages_at(sender.sql().select(sender.request(self.clone())).await) {
-            Err(failure) if failure.is_unknown_method() && self.at.is_none() => {
-                refuse_parameters(&self.parameters, failure)?
-            }
-            messages => return messages,
-        }
-        sender.messages(sender.queries().aggregate(sender.request(self.query.unwrap_or_default())).await)
+    async fn open(self, sender: &QuerySender<'_>) -> StreamResult<Self::Reply> {
+        sender.sql().select(sender.request(self)).await
     }
 }

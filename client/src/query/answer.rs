@@ -3,7 +3,6 @@
 use crate::{
     failure::Failure,
     kv::{get::ReadContext, reply::meta_from},
-    routing::zones::confirm_local,
     snapshot::ReadScope,
 };
 use kvorum_api::{
@@ -19,7 +18,7 @@ pub struct Aggregated {
     /// The names of the group columns, then those of the aggregates.
     pub columns: Vec<String>,
     /// The type of each column: `i64`, `f64`, `bool`, `timestamp`, `text`, `list`, `null`, `date`, `time`, `interval`,
-    /// `decimal(P,S)` or `json`. Empty until the cluster's upgrade is finalized.
+    /// `decimal(P,S)` or `json`.
     pub column_types: Vec<String>,
     /// One row for each group, in the requested order, else ascending by group; null comes last.
     pub rows: Vec<Vec<Value>>,
@@ -82,7 +81,7 @@ impl Value {
         if let Value::Text(text) = self { Some(text) } else { None }
     }
 
-    /// `None` if a value is malformed. `types` may be empty.
+    /// `None` if a value is malformed. `types` is empty for the elements of a list.
     pub(super) fn row(row: proto::QueryRow, types: &[String]) -> Option<Vec<Value>> {
         let is_decimal = |index: usize| types.get(index).is_some_and(|word| word.starts_with("decimal"));
         let read = |(index, value): (usize, proto::QueryValue)| {
@@ -139,7 +138,6 @@ pub(super) fn note_receipt(
     reading: &ReadContext,
     node: &str,
 ) -> Result<Receipt, Failure> {
-    confirm_local(receipt.as_ref(), reading.is_local_quorum, node)?;
     let delivered = meta_from(receipt, node)?;
     reading.observe(&delivered);
     Ok(delivered.receipt)

@@ -4,7 +4,6 @@
 //! not when it is slow.
 
 use crate::{
-    admin::keyspace_options::needs_upgrade,
     client::{Client, Inner},
     failure::{DEADLINE_EXCEEDED, Failure, QUOTA_EXCEEDED},
     kv::{get::ReadContext, reply::level_to_proto},
@@ -14,16 +13,13 @@ use crate::{
         shard_map::{Address, Target},
         zones::{LocalDefaults, mark_local},
     },
-    snapshot::{
-        failure_from,
-        messages::{Messages, ReplyAt},
-    },
     transport::{breaker::BreakerFailure, channel::Channel},
 };
 use bytes::Bytes;
 use kvorum_api::{
-    Mode, ReadLevel, live,
-    proto::{self, query_client::QueryClient, snapshot_queries_client::SnapshotQueriesClient, sql_client::SqlClient},
+    Mode, ReadLevel,
+    live::{self, sql_client::SqlClient},
+    proto,
 };
 use parking_lot::Mutex;
 use rand::Rng as _;
@@ -39,9 +35,9 @@ const RESTARTS_MAX: u32 = 3;
 
 const REPLY_BYTES_MAX: usize = 64 << 20;
 
-/// A request of the `Sql` service. Without a moment and parameters, the `Query` service takes it too.
+/// A request of the `Sql` service.
 pub(super) trait QueryRequest: Clone + Send + Sync {
-    type Reply: ReplyAt;
+    type Reply: Send;
 
     /// Whether it is one shard's part of a query, which has the level that its coordinator has chosen.
     const IS_SHARD_TASK: bool = false;
@@ -49,7 +45,8 @@ pub(super) trait QueryRequest: Clone + Send + Sync {
     /// Fills in what changes from attempt to attempt.
     fn prepare(&mut self, reading: &ReadContext, sending: &Attempt);
 
-    fn open(self, sender: &QuerySender<'_>) -> impl Future<Output = Result<Messages<Self::Reply>, Failure>> + Send;
+    /// Calls the method that takes this request.
+    fn open(self, sender: &QuerySender<'_>) -> impl Future<Output = StreamResult<Self::Reply>> + Send;
 }
 
 /// Sends the requests of one attempt.
@@ -68,41 +65,12 @@ impl QuerySender<'_> {
         request
     }
 
-    pub(super) fn queries(&self) -> QueryClient<Channel> {
-        QueryClient::new(self.sending.node.bulk_channel()).max_decoding_message_size(REPLY_BYTES_MAX)
-    }
-
-    fn queries_at(&self) -> SnapshotQueriesClient<Channel> {
-        SnapshotQueriesClient::new(self.sending.node.bulk_channel()).max_decoding_message_size(REPLY_BYTES_MAX)
-    }
-
     pub(super) fn sql(&self) -> SqlClient<Channel> {
         SqlClient::new(self.sending.node.bulk_channel()).max_decoding_message_size(REPLY_BYTES_MAX)
     }
-
-    /// Decodes the response to a call of [`QuerySender::queries`].
-    pub(super) fn messages<R: ReplyAt>(&self, response: StreamResult<R::Plain>) -> Result<Messages<R>, Failure> {
-        match response {
-            Ok(response) => Ok(Messages::Plain(response.into_inner())),
-            Err(status) => Err(needs_upgrade(Failure::from_status(&status, &self.sending.node.address))),
-        }
-    }
-
-    /// Decodes the response to a call of [`QuerySender::sql`] or [`QuerySender::queries_at`].
-    pub(super) fn messages_at<R: ReplyAt>(&self, response: StreamResult<R>) -> Result<Messages<R>, Failure> {
-        match response {
-            Ok(response) => Ok(Messages::At(response.into_inner())),
-            Err(status) => Err(failure_from(&status, &self.sending.node.address)),
-        }
-    }
 }
 
-type StreamResult<T> = Result<Response<Streaming<T>>, Status>;
-
-/// Fails if a query has parameters, because the node that answered `unknown_method` takes none.
-pub(super) fn refuse_parameters(parameters: &[proto::QueryParameter], unknown_method: Failure) -> Result<(), Failure> {
-    if parameters.is_empty() { Ok(()) } else { Err(needs_upgrade(unknown_method)) }
-}
+pub(super) type StreamResult<T> = Result<Response<Streaming<T>>, Status>;
 
 /// The header and level of a query for a coordinator.
 pub(super) fn header(
@@ -136,7 +104,7 @@ pub(super) struct QueryCall<Q> {
 }
 
 impl<Q: QueryRequest> Call for QueryCall<Q> {
-    type Reply = (Option<Q::Reply>, Messages<Q::Reply>);
+    type Reply = (Option<Q::Reply>, Streaming<Q::Reply>);
 
     fn keyspace(&self) -> &Arc<str> {
         &self.reading.keyspace
@@ -178,26 +146,31 @@ impl<Q: QueryRequest> Call for QueryCall<Q> {
         let mut request = self.request.clone();
         request.prepare(&self.reading, sending);
         let sender = QuerySender { sending, deadline: self.deadline, is_local_quorum: self.reading.is_local_quorum };
-        let mut messages = request.open(&sender).await.inspect_err(|failure| self.record(failure))?;
-        let first = messages.next().await.map_err(|status| Failure::from_status(&status, &sending.node.address));
-        Ok((first.inspect_err(|failure| self.record(failure))?, messages))
+        let to_failure = |status| {
+            let failure = Failure::from_status(&status, &sending.node.address);
+            self.record(&failure);
+            failure
+        };
+        let mut messages = request.open(&sender).await.map_err(to_failure)?.into_inner();
+        let first = messages.message().await.map_err(to_failure)?;
+        Ok((first, messages))
     }
 }
 
 /// The messages of one attempt.
 #[derive(Debug)]
-pub(super) struct Replies<T: ReplyAt> {
+pub(super) struct Replies<T> {
     pub(super) node: Address,
     first: Option<T>,
-    rest: Messages<T>,
+    rest: Streaming<T>,
 }
 
-impl<T: ReplyAt> Replies<T> {
+impl<T> Replies<T> {
     pub(super) async fn next(&mut self, silence_max: Duration) -> Result<Option<T>, Failure> {
         if let Some(first) = self.first.take() {
             return Ok(Some(first));
         }
-        match timeout(silence_max, self.rest.next()).await {
+        match timeout(silence_max, self.rest.message()).await {
             Ok(message) => message.map_err(|status| Failure::from_status(&status, &self.node)),
             Err(_elapsed) => Err(Failure::no_answer(&self.node, silence_max)),
         }
@@ -283,65 +256,28 @@ impl<Q: QueryRequest> QueryCall<Q> {
     }
 }
 
-fn set_epoch(header: Option<&mut proto::RequestHeader>, sending: &Attempt) {
-    if let Some(header) = header {
-        header.epoch = sending.epoch();
-    }
-}
-
 impl QueryRequest for live::ShardTaskRequest {
     type Reply = proto::ShardTaskReply;
 
     const IS_SHARD_TASK: bool = true;
 
     fn prepare(&mut self, _reading: &ReadContext, sending: &Attempt) {
-        set_epoch(self.query.as_mut().and_then(|query| query.rows.as_mut()?.scan.as_mut()?.header.as_mut()), sending);
-    }
-
-    async fn open(self, sender: &QuerySender<'_>) -> Result<Messages<Self::Reply>, Failure> {
-        let channel = sender.sending.node.bulk_channel();
-        let mut sql = live::sql_client::SqlClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX);
-        sender.messages_at(sql.run_shard_task(sender.request(self)).await)
-    }
-}
-
-impl QueryRequest for proto::ShardQueryAtRequest {
-    type Reply = proto::ShardQueryAtReply;
-
-    const IS_SHARD_TASK: bool = true;
-
-    fn prepare(&mut self, _reading: &ReadContext, sending: &Attempt) {
-        set_epoch(self.query.as_mut().and_then(|query| query.rows.as_mut()?.scan.as_mut()?.header.as_mut()), sending);
-    }
-
-    async fn open(self, sender: &QuerySender<'_>) -> Result<Messages<Self::Reply>, Failure> {
-        match sender.messages_at(sender.queries_at().run_shard_at(sender.request(self.clone())).await) {
-            Err(failure) if failure.is_unknown_method() && self.snapshot.is_empty() => {}
-            messages => return messages,
+        let scan = self.query.as_mut().and_then(|query| query.rows.as_mut()?.scan.as_mut());
+        if let Some(header) = scan.and_then(|scan| scan.header.as_mut()) {
+            header.epoch = sending.epoch();
         }
-        sender.messages(sender.queries().run_shard(sender.request(self.query.unwrap_or_default())).await)
+    }
+
+    async fn open(self, sender: &QuerySender<'_>) -> StreamResult<Self::Reply> {
+        sender.sql().run_shard_task(sender.request(self)).await
     }
 }
 
 impl Client {
     /// For `kvd` only: runs one shard's part of a query on a replica of the shard that starts at `placement`, trying
-    /// `preferred` first and looking for a replica for at most `timeout`. A request without bindings also reaches a
-    /// node of an older build, which reads only the present, and reports no commit age.
+    /// `preferred` first and looking for a replica for at most `timeout`.
     #[doc(hidden)]
     pub async fn run_shard_task(
-        &self,
-        keyspace: &str,
-        placement: Bytes,
-        request: proto::ShardTaskRequest,
-        preferred: Option<&str>,
-        timeout: Duration,
-    ) -> Result<Vec<proto::ShardTaskReply>, Failure> {
-        self.run_live_shard_task(keyspace, placement, live::convert(&request), preferred, timeout).await
-    }
-
-    /// As [`Client::run_shard_task`], with the fields that the released request lacks.
-    #[doc(hidden)]
-    pub async fn run_live_shard_task(
         &self,
         keyspace: &str,
         placement: Bytes,
@@ -349,33 +285,16 @@ impl Client {
         preferred: Option<&str>,
         timeout: Duration,
     ) -> Result<Vec<proto::ShardTaskReply>, Failure> {
-        if request.bindings.is_some() {
-            return Box::pin(self.call_shard(keyspace, placement, request, preferred, timeout)).await;
-        }
-        let query = request.query.as_ref().map(live::convert);
-        let request = proto::ShardQueryAtRequest { query, snapshot: request.snapshot };
-        let replies = Box::pin(self.call_shard(keyspace, placement, request, preferred, timeout)).await?;
-        Ok(replies.into_iter().map(proto::ShardTaskReply::wrap).collect())
-    }
-
-    async fn call_shard<Q: QueryRequest>(
-        &self,
-        keyspace: &str,
-        placement: Bytes,
-        request: Q,
-        preferred: Option<&str>,
-        timeout: Duration,
-    ) -> Result<Vec<Q::Reply>, Failure> {
         let reading = self.keyspace(keyspace).with_timeout(timeout).read_context();
         let target = Target::Placement(placement);
         let preferred = preferred.map(Address::from);
         let mut call =
             QueryCall { reading, request, target, preferred, avoided: None, deadline: None, refusal: Mutex::default() };
-        let outcome = match call.collect_with_restarts(Instant::now()).await {
+        let outcome = match Box::pin(call.collect_with_restarts(Instant::now())).await {
             // The cached routing table was of a dropped keyspace of the same name.
             Err(failure) if failure.is_foreign_shard() => {
                 self.inner.pool.cache.evict(keyspace);
-                call.collect_with_restarts(Instant::now()).await
+                Box::pin(call.collect_with_restarts(Instant::now())).await
             }
             outcome => outcome,
         };

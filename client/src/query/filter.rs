@@ -2,7 +2,7 @@
 
 use super::{
     answer::{ShardReport, Skipped, Warning, note_receipt},
-    call::{QueryCall, QueryRequest, QuerySender, Replies, SILENCE_MIN, header, refuse_parameters},
+    call::{QueryCall, QueryRequest, QuerySender, Replies, SILENCE_MIN, StreamResult, header},
     parameter::Parameter,
 };
 use crate::{
@@ -15,11 +15,11 @@ use crate::{
         scan_position::ScanPosition,
     },
     retry::Attempt,
-    snapshot::{ReadScope, messages::Messages, scope::ReadMoment},
+    snapshot::{ReadScope, scope::ReadMoment},
 };
 use bytes::Bytes;
 use futures::Stream;
-use kvorum_api::{ReadAt, Receipt, proto};
+use kvorum_api::{ReadAt, Receipt, live, proto};
 use std::{collections::VecDeque, pin::Pin};
 use tokio::time::Instant;
 
@@ -29,7 +29,7 @@ use tokio::time::Instant;
 #[derive(Debug)]
 pub struct FilteredScan {
     reading: ReadContext,
-    request: proto::FilterRequest,
+    request: live::FilterRequest,
     parameters: Vec<proto::QueryParameter>,
     at: Option<ReadAt>,
 }
@@ -37,8 +37,7 @@ pub struct FilteredScan {
 impl Scan {
     /// Only rows for which this SQL expression over their JSON fields is true; empty = all rows.
     pub fn filter(self, expression: impl Into<String>) -> FilteredScan {
-        let request =
-            proto::FilterRequest { scan: Some(self.request), filter: expression.into(), ..Default::default() };
+        let request = live::FilterRequest { scan: Some(self.request), filter: expression.into(), ..Default::default() };
         FilteredScan { reading: self.context, request, parameters: Vec::new(), at: self.at }
     }
 
@@ -118,7 +117,7 @@ impl IntoFuture for FilteredScan {
 pub struct FilteredStream {
     reading: ReadContext,
     /// Asks for the entries that have not been returned.
-    request: proto::FilterRequest,
+    request: live::FilterRequest,
     parameters: Vec<proto::QueryParameter>,
     moment: ReadMoment,
     replies: Option<Replies<proto::FilterRowsReply>>,
@@ -160,7 +159,7 @@ impl FilteredStream {
     }
 
     async fn open(&mut self) -> Result<(), Failure> {
-        let request = proto::FilterRowsRequest {
+        let request = live::FilterRowsRequest {
             filter: Some(self.request.clone()),
             at: self.moment.request(),
             parameters: self.parameters.clone(),
@@ -236,7 +235,7 @@ impl FilteredStream {
         &self.warnings
     }
 
-    /// After the end: how each shard found its rows. A node of an older build does not report that.
+    /// After the end: how each shard found its rows.
     #[must_use]
     pub fn shards(&self) -> &[ShardReport] {
         &self.shards
@@ -259,7 +258,7 @@ fn is_keepalive(message: &proto::FilterRowsReply) -> bool {
     message.scope.is_none() && message.filter.as_ref().is_none_or(|filter| *filter == proto::FilterReply::default())
 }
 
-impl QueryRequest for proto::FilterRowsRequest {
+impl QueryRequest for live::FilterRowsRequest {
     type Reply = proto::FilterRowsReply;
 
     fn prepare(&mut self, reading: &ReadContext, sending: &Attempt) {
@@ -267,13 +266,7 @@ impl QueryRequest for proto::FilterRowsRequest {
         (scan.header, scan.level) = header(reading, sending);
     }
 
-    async fn open(self, sender: &QuerySender<'_>) -> Result<Messages<Self::Reply>, Failure> {
-        match sender.messages_at(sender.sql().filter_rows(sender.request(self.clone())).await) {
-            Err(failure) if failure.is_unknown_method() && self.at.is_none() => {
-                refuse_parameters(&self.parameters, failure)?
-            }
-            messages => return messages,
-        }
-        sender.messages(sender.queries().filter(sender.request(self.filter.unwrap_or_default())).await)
+    async fn open(self, sender: &QuerySender<'_>) -> StreamResult<Self::Reply> {
+        sender.sql().filter_rows(sender.request(self)).await
     }
 }

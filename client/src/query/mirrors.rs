@@ -1,13 +1,10 @@
 //! The state of a keyspace's columnar mirrors.
 
 use crate::{
-    admin::{Admin, status::broadcast},
+    admin::{Admin, keyspaces_stub, status::broadcast},
     kv::write::with_timeout,
 };
-use kvorum_api::{
-    NodeId, ShardId,
-    proto::{self, query_client::QueryClient},
-};
+use kvorum_api::{NodeId, ShardId, proto};
 use std::{collections::BTreeMap, time::Duration};
 
 /// The columnar mirror of one replica.
@@ -34,8 +31,7 @@ impl Admin {
     /// The mirrors of a keyspace, by shard and node. Nodes that do not answer are left out.
     pub async fn mirrors(&self, keyspace: &str) -> Vec<MirrorStatus> {
         let request = proto::MirrorsRequest { keyspace: keyspace.to_owned() };
-        let send =
-            async |channel, budget| QueryClient::new(channel).mirrors(with_timeout(request.clone(), budget)).await;
+        let send = async |channel, budget| keyspaces_stub(channel).mirrors(with_timeout(request.clone(), budget)).await;
         let mut mirrors = BTreeMap::new();
         for reply in broadcast(self.inner(), self.timeout(), send).await.into_iter().filter_map(|(_, reply)| reply.ok())
         {

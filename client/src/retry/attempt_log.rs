@@ -134,15 +134,13 @@ fn subject(failure: &Failure) -> String {
 /// Whether the answer comes down to a group without a working leader. These reasons have other causes too, which only
 /// their messages tell apart; a message that is not recognized is passed on.
 fn is_leaderless(failure: &Failure, is_majority_silent: bool) -> bool {
-    const SYMPTOMS: [&str; 7] = [
+    const SYMPTOMS: [&str; 6] = [
         "not enough for a quorum",
         "no majority has responded",
         "it has no leader",
         "knows no leader",
         "does not lead",
         "with a majority: start",
-        // An older build passes on its own attempts as the message.
-        "forwarded: gave up",
     ];
     let has = |text: &str| failure.message.contains(text);
     match failure.reason.as_str() {

@@ -8,7 +8,7 @@
 
 use super::{selector::Route, shard_map::Address};
 use crate::failure::Failure;
-use kvorum_api::{Retry, proto, zone};
+use kvorum_api::{proto, zone};
 use std::collections::BTreeMap;
 use tonic::{Request, metadata::MetadataValue};
 
@@ -86,15 +86,6 @@ pub(crate) fn mark_local<T>(mut request: Request<T>, is_local: bool) -> Request<
     request
 }
 
-/// Fails if a node has ignored [`mark_local`]: a quorum of all zones can miss a write at `local_quorum`.
-pub(crate) fn confirm_local(receipt: Option<&proto::Receipt>, is_local: bool, node: &str) -> Result<(), Failure> {
-    if !is_local || receipt.is_none_or(|receipt| receipt.level == zone::LOCAL_QUORUM_LEVEL) {
-        return Ok(());
-    }
-    let text = "the node did not read at local_quorum: upgrade every node, then run `kvctl cluster upgrade finalize`";
-    Err(Failure { retry: Retry::Never, ..Failure::not_sent("UNIMPLEMENTED", text.to_owned(), Some(node)) })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -115,12 +106,5 @@ mod tests {
         assert!(zones.check_local(&"balancer".into()).is_err());
         zones.set_own("us");
         assert_eq!(zones.avoided(Route::Nearest, &both), &both[..1]);
-    }
-
-    #[test]
-    fn local_read_needs_its_level_in_the_receipt() {
-        let receipt = |level: &str| proto::Receipt { level: level.to_owned(), ..Default::default() };
-        assert!(confirm_local(Some(&receipt("quorum")), true, "n1").is_err());
-        assert!(confirm_local(Some(&receipt("local_quorum")), true, "n1").is_ok());
     }
 }

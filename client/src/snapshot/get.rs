@@ -1,6 +1,6 @@
 //! Gets at a moment, of one key or of many.
 
-use super::{ReadScope, failure_from, scope::ReadMoment};
+use super::{ReadScope, scope::ReadMoment};
 use crate::{
     ClientError, Entry, Failure, Get, IntoBytes, Keyspace,
     client::Inner,
@@ -15,7 +15,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::{BoxFuture, try_join_all};
-use kvorum_api::{ReadAt, ReadLevel, Receipt, proto};
+use kvorum_api::{ReadAt, ReadLevel, Receipt, live, proto};
 use std::sync::Arc;
 
 /// Gets of a multi-get that are in flight together.
@@ -87,12 +87,13 @@ impl GetAt {
         check_key(&self.key)?;
         let context = &self.context;
         let target = Target::Key(self.key.clone());
-        let get = proto::GetRequest { header: None, key: self.key, level: Some(level_to_proto(context.level)) };
-        let call = GetAtCall { origin: Origin::Own(context), target, get, at: self.at };
+        let get =
+            live::GetRequest { header: None, key: self.key, level: Some(level_to_proto(context.level)), at: self.at };
+        let call = GetAtCall { origin: Origin::Own(context), target, get };
         let response = run(&context.inner, &call, context.timeout).await;
         let response = response.map_err(|error| error.failure.without_effect())?;
-        let scope = ReadScope::of_moment(response.reply.scope, &response.node)?;
-        let reply = response.reply.get.unwrap_or_default();
+        let reply = response.reply;
+        let scope = ReadScope::of_moment(reply.scope, &response.node)?;
         let meta = meta_from(reply.receipt, &response.node).map_err(Failure::without_effect)?;
         context.observe(&meta);
         Ok(GetAtReply { entry: reply.entry.map(entry_from), receipt: meta.receipt, scope })
@@ -108,15 +109,15 @@ impl IntoFuture for GetAt {
     }
 }
 
+/// A get whose request names a moment, so that any replica can serve it.
 pub(crate) struct GetAtCall<'a> {
     pub(crate) origin: Origin<'a>,
     pub(crate) target: Target,
-    pub(crate) get: proto::GetRequest,
-    pub(crate) at: Option<proto::ReadAt>,
+    pub(crate) get: live::GetRequest,
 }
 
 impl Call for GetAtCall<'_> {
-    type Reply = proto::GetAtReply;
+    type Reply = live::GetReply;
 
     fn keyspace(&self) -> &Arc<str> {
         self.origin.keyspace()
@@ -139,9 +140,8 @@ impl Call for GetAtCall<'_> {
     }
 
     async fn send(&self, _inner: &Inner, attempt: &Attempt) -> Result<Self::Reply, Failure> {
-        let get = Some(proto::GetRequest { header: self.origin.header(attempt, Bytes::new()), ..self.get.clone() });
-        let request = with_timeout(proto::GetAtRequest { get, at: self.at.clone() }, attempt.budget);
-        let reply = attempt.node.reads_at().get_at(request).await;
-        Ok(reply.map_err(|status| failure_from(&status, &attempt.node.address))?.into_inner())
+        let request = live::GetRequest { header: self.origin.header(attempt, Bytes::new()), ..self.get.clone() };
+        let reply = attempt.node.kv().get(with_timeout(request, attempt.budget)).await;
+        Ok(reply.map_err(|status| Failure::from_status(&status, &attempt.node.address))?.into_inner())
     }
 }

@@ -1,8 +1,9 @@
 //! A keyspace's history: its settings and size, and the versions of one key.
 
-use super::{explain_older_node, failure_from, lifecycle::call, millis};
+use super::{lifecycle::call, millis};
 use crate::{
     Admin, ClientError, Entry, Failure, IntoBytes, Keyspace,
+    admin::{Change, keyspaces_stub},
     client::Inner,
     kv::{
         get::{Origin, ReadContext},
@@ -15,10 +16,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use kvorum_api::{
-    ReadLevel, ShardId, live,
-    proto::{self, history_client::HistoryClient},
-};
+use kvorum_api::{ReadLevel, ShardId, live, proto};
 use std::{sync::Arc, time::Duration};
 
 /// A change to a keyspace's history settings. `None` keeps the current value.
@@ -85,28 +83,22 @@ impl Admin {
     /// Changes how much history a CP keyspace keeps. Recording begins now, and a shorter time discards older versions.
     ///
     /// # Errors
-    /// As [`Admin::alter_keyspace`]. It is refused until the cluster's upgrade is finalized.
+    /// As [`Admin::alter_keyspace`].
     pub async fn configure_history(
         &self,
         keyspace: &str,
         options: HistoryOptions,
     ) -> Result<HistorySettings, ClientError> {
-        let live::HistoryOptions { keep_ms, bytes_max } = options.into_proto();
-        let request = proto::ConfigureHistoryRequest { keyspace: keyspace.to_owned(), keep_ms, bytes_max };
-        let send = async |channel, budget| {
-            HistoryClient::new(channel).configure_history(with_timeout(request.clone(), budget)).await
-        };
-        Ok(HistorySettings::read(self.call(RetryPolicy::Never, send).await.map_err(explain_older_node)?))
+        let history = Some(options.into_proto());
+        let request = live::ChangeKeyspaceRequest { name: keyspace.to_owned(), history, ..Default::default() };
+        let altered = self.send_keyspace_change(Change::Alter, request).await?;
+        Ok(HistorySettings::read(altered.history.unwrap_or_default()))
     }
 
-    /// A keyspace's history settings, from the responding node's map. A node of an older build has the defaults.
+    /// A keyspace's history settings, from the responding node's map.
     pub async fn history_settings(&self, keyspace: &str) -> Result<HistorySettings, ClientError> {
         let request = proto::DescribeHistoryRequest { keyspace: keyspace.to_owned(), settings_only: true };
-        match self.describe_history_with(request).await {
-            Ok(description) => Ok(description.settings),
-            Err(error) if error.failure().is_some_and(Failure::is_unknown_method) => Ok(HistorySettings::default()),
-            Err(error) => Err(error),
-        }
+        Ok(self.describe_history_with(request).await?.settings)
     }
 
     /// The settings, size and reach of a keyspace's history. It asks every shard.
@@ -120,7 +112,7 @@ impl Admin {
         request: proto::DescribeHistoryRequest,
     ) -> Result<HistoryDescription, ClientError> {
         let send = async |channel, budget| {
-            HistoryClient::new(channel).describe_history(with_timeout(request.clone(), budget)).await
+            keyspaces_stub(channel).describe_history(with_timeout(request.clone(), budget)).await
         };
         let reply = call(self.clone(), send).await?;
         Ok(HistoryDescription {
@@ -256,7 +248,7 @@ impl Call for KeyHistoryCall<'_> {
     async fn send(&self, _inner: &Inner, attempt: &Attempt) -> Result<Self::Reply, Failure> {
         let header = self.origin.header(attempt, Bytes::new());
         let request = with_timeout(proto::KeyHistoryRequest { header, ..self.request.clone() }, attempt.budget);
-        let reply = attempt.node.history().key_history(request).await;
-        Ok(reply.map_err(|status| failure_from(&status, &attempt.node.address))?.into_inner())
+        let reply = attempt.node.snapshots().key_history(request).await;
+        Ok(reply.map_err(|status| Failure::from_status(&status, &attempt.node.address))?.into_inner())
     }
 }

@@ -1,8 +1,8 @@
 //! Creates, renews, releases and lists snapshots.
 
-use super::{SnapshotKeeper, explain_older_node, millis};
+use super::{SnapshotKeeper, millis};
 use crate::{
-    Admin, Client, ClientError,
+    Admin, Client, ClientError, Failure,
     admin::ChannelRequest,
     kv::{reply::unexpected_response, write::with_timeout},
     retry::RetryPolicy,
@@ -171,5 +171,5 @@ fn stub(channel: Channel) -> SnapshotsClient<Channel> {
 /// Sends a request that visits every shard of some keyspaces, and is harmless to repeat.
 pub(super) async fn call<T>(admin: Admin, send: impl ChannelRequest<T>) -> Result<T, ClientError> {
     let reply = admin.with_growing_attempts().call(RetryPolicy::Always, send).await;
-    Ok(reply.map_err(|failure| explain_older_node(failure).without_effect())?)
+    Ok(reply.map_err(Failure::without_effect)?)
 }

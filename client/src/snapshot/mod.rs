@@ -29,7 +29,6 @@ mod get;
 mod history;
 mod keeper;
 mod lifecycle;
-pub(crate) mod messages;
 pub(crate) mod scope;
 
 pub(crate) use get::GetAtCall;
@@ -40,29 +39,7 @@ pub use keeper::SnapshotKeeper;
 pub use lifecycle::{CreateSnapshot, Snapshot, SnapshotList};
 pub use scope::ReadScope;
 
-use crate::{Failure, FailureKind};
-use kvorum_api::Retry;
 use std::time::Duration;
-
-/// Decodes the error of a method that a node of an older build lacks.
-pub(crate) fn failure_from(status: &tonic::Status, node: &str) -> Failure {
-    explain_older_node(Failure::from_status(status, node))
-}
-
-pub(crate) fn explain_older_node(failure: Failure) -> Failure {
-    if !failure.is_unknown_method() {
-        return failure;
-    }
-    let message = "the node runs an older build, which has no snapshots or history: upgrade every node, then run \
-                   `kvctl cluster upgrade finalize`";
-    Failure {
-        kind: FailureKind::Request,
-        reason: "UNIMPLEMENTED".to_owned(),
-        message: message.to_owned(),
-        retry: Retry::Never,
-        ..failure
-    }
-}
 
 /// Rounded up, because 0 means the default or off.
 fn millis(time: Duration) -> u64 {

@@ -26,12 +26,11 @@ use crate::{
     },
     watch::connection::WatchConnection,
 };
-use kvorum_api::proto;
-use parking_lot::Mutex;
-use proto::{
-    history_client::HistoryClient, kv_client::KvClient, kv_stream_client::KvStreamClient,
-    snapshot_reads_client::SnapshotReadsClient,
+use kvorum_api::{
+    live::{kv_client::KvClient, snapshots_client::SnapshotsClient},
+    proto::{self, kv_stream_client::KvStreamClient},
 };
+use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
     sync::{
@@ -131,16 +130,8 @@ impl Connection {
         KvClient::new(self.bulk_channel()).max_decoding_message_size(REPLY_BYTES_MAX)
     }
 
-    pub(crate) fn reads_at(&self) -> SnapshotReadsClient<Channel> {
-        SnapshotReadsClient::new(self.channel()).max_decoding_message_size(REPLY_BYTES_MAX)
-    }
-
-    pub(crate) fn scans_at(&self) -> SnapshotReadsClient<Channel> {
-        SnapshotReadsClient::new(self.bulk_channel()).max_decoding_message_size(REPLY_BYTES_MAX)
-    }
-
-    pub(crate) fn history(&self) -> HistoryClient<Channel> {
-        HistoryClient::new(self.channel()).max_decoding_message_size(REPLY_BYTES_MAX)
+    pub(crate) fn snapshots(&self) -> SnapshotsClient<Channel> {
+        SnapshotsClient::new(self.channel()).max_decoding_message_size(REPLY_BYTES_MAX)
     }
 
     /// The connection for streams whose readers may be slow.

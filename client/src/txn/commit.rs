@@ -13,7 +13,6 @@ use super::{
 };
 use crate::{
     Failure, ReadScope, RequestId,
-    admin::keyspace_options::needs_upgrade,
     client::Inner,
     failure::REQUEST_ID_EXPIRED,
     kv::{
@@ -22,9 +21,8 @@ use crate::{
     },
     retry::{Attempt, Call, RetryPolicy, request_id::CLIENT_BYTES, run, state::CallFailure},
     routing::{selector::Route, shard_map::Target},
-    snapshot::explain_older_node,
 };
-use kvorum_api::{Effect, ReadLevel, Retry, SessionToken, Stamp, proto};
+use kvorum_api::{Effect, ReadLevel, Retry, SessionToken, Stamp, live, proto};
 use parking_lot::Mutex;
 use rand::Rng as _;
 use std::{fmt, sync::Arc, time::Duration};
@@ -151,8 +149,7 @@ impl CommitCall {
     }
 
     /// An id that the caller gave may have been sent before, so only an outcome proves that it had no effect.
-    fn into_error(self, failure: Failure) -> TxnError {
-        let mut failure = needs_upgrade(failure);
+    fn into_error(self, mut failure: Failure) -> TxnError {
         if self.is_repeat || matches!(self.transaction.identity, Identity::Given(_)) {
             failure.effect = Effect::Unknown;
         }
@@ -169,7 +166,7 @@ impl CommitCall {
     }
 
     /// Returns the request, and whether it was sent before.
-    fn request(&self, inner: &Inner) -> (proto::TransactRequest, bool) {
+    fn request(&self, inner: &Inner) -> (live::TransactRequest, bool) {
         let mut progress = self.progress.lock();
         if progress.id.is_none() && self.has_own_id() {
             progress.id = Some(inner.txn_ids.take(inner));
@@ -177,45 +174,42 @@ impl CommitCall {
         progress.sends += 1;
         // The other requests of a client id that the caller gave are not known, so the shard may evict none.
         let lowest_unanswered = |id: RequestId| if self.has_own_id() { id.sequence } else { 1 };
-        let request = proto::TransactRequest {
+        let request = live::TransactRequest {
             operations: self.transaction.operations.clone(),
             request_id: progress.id.map(|id| id.to_proto(lowest_unanswered(id))),
             stamp: inner.pool.stamp().0,
             reservation: progress.reservation.clone(),
+            at: self.transaction.at.as_ref().map(proto::ReadAt::from),
         };
         (request, progress.sends > 1)
     }
 
-    /// Sends the request by the method that its moment needs. The scope is that of a transaction at a moment.
+    /// Sends the request once. Only a transaction at a moment has a scope.
     async fn transact(
         &self,
         inner: &Inner,
         attempt: &Attempt,
-        request: proto::TransactRequest,
-    ) -> Result<(proto::TransactReply, Option<ReadScope>), Failure> {
+        request: live::TransactRequest,
+    ) -> Result<(live::TransactReply, Option<ReadScope>), Failure> {
         let node = &*attempt.node.address;
-        let to_failure = |status| self.stalls.failure(inner, &status, node);
-        let Some(at) = &self.transaction.at else {
-            let mut request = with_timeout(request, attempt.budget);
-            crate::trace::add_to(request.metadata_mut(), &inner.options);
-            if attempt.is_in_doubt || self.is_repeat {
-                rpc::mark_in_doubt(request.metadata_mut());
-            }
-            let reply = rpc::txn(attempt.node.channel()).transact(request).await;
-            return Ok((reply.map_err(to_failure)?.into_inner(), None));
-        };
-        let request = proto::TransactAtRequest { transact: Some(request), at: Some(at.into()) };
         let mut request = with_timeout(request, attempt.budget);
         crate::trace::add_to(request.metadata_mut(), &inner.options);
-        let reply = attempt.node.reads_at().transact_at(request).await;
-        let reply = reply.map_err(|status| explain_older_node(to_failure(status)))?.into_inner();
-        Ok((reply.transact.unwrap_or_default(), Some(ReadScope::of_moment(reply.scope, node)?)))
+        if attempt.is_in_doubt || self.is_repeat {
+            rpc::mark_in_doubt(request.metadata_mut());
+        }
+        let reply = rpc::txn(attempt.node.channel()).transact(request).await;
+        let mut reply = reply.map_err(|status| self.stalls.failure(inner, &status, node))?.into_inner();
+        if self.transaction.at.is_none() {
+            return Ok((reply, None));
+        }
+        let scope = ReadScope::of_moment(reply.scope.take(), node)?;
+        Ok((reply, Some(scope)))
     }
 }
 
 impl Call for CommitCall {
     /// The failure is the transaction's final outcome.
-    type Reply = Result<(proto::TransactReply, Option<ReadScope>), Failure>;
+    type Reply = Result<(live::TransactReply, Option<ReadScope>), Failure>;
 
     fn keyspace(&self) -> &Arc<str> {
         &self.destination.keyspace

@@ -223,9 +223,6 @@ impl Acquisition<'_> {
             may_have_claim = true;
             match queue.claim(lease).await {
                 Ok(Claim::Granted(now)) => return queue.take_free(&survey, value, lease, now).await,
-                Ok(Claim::Unsupported) => {
-                    return queue.take_free(&survey, value, lease, queue.client().inner.pool.stamp()).await;
-                }
                 Ok(Claim::Busy) => self.pause_after(TxnError::LockBusy).await?,
                 Err(error) => self.pause_after(error).await?,
             }
@@ -246,7 +243,7 @@ impl Acquisition<'_> {
             timeout(self.left(), gone).await.map_err(|_elapsed| TxnError::LockBusy)??;
         }
         match queue.claim(lease).await? {
-            Claim::Granted(_) | Claim::Unsupported => queue.take_over(ticket).await,
+            Claim::Granted(_) => queue.take_over(ticket).await,
             // A later ticket holds the lock. Leaving now keeps tokens rising even if `holder` is deleted again.
             Claim::Busy if queue.is_overtaken(ticket).await? => Ok(None),
             Claim::Busy => Err(TxnError::LockBusy),

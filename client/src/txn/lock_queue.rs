@@ -13,9 +13,9 @@
 //! **Invariant.** A ticket becomes the holder only under its claim, while its queue key exists, and if `holder` is no
 //! higher. The first ticket of an empty queue is at least the time of its claim, so tickets grow even without the keys.
 
-use super::{Leader, LeaseId, Txn, TxnError};
+use super::{Leader, LeaseId, Txn, TxnError, rpc};
 use crate::{
-    Client, Condition, Cp, Entry, Failure, FailureKind, IntoBytes, Keyspace, Put,
+    Client, Condition, Cp, Entry, FailureKind, IntoBytes, Keyspace, Put,
     kv::{
         reply::{unexpected_response, version_from},
         write::with_timeout,
@@ -25,10 +25,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::TryStreamExt as _;
-use kvorum_api::{
-    Expiry, ReadLevel, Refused, Stamp, Version,
-    proto::{self, locks_client::LocksClient},
-};
+use kvorum_api::{Expiry, ReadLevel, Refused, Stamp, Version, proto};
 use std::{ops::RangeInclusive, time::Duration};
 use tokio::time::{sleep, timeout};
 
@@ -58,8 +55,6 @@ pub fn ticket_of(name: &[u8], key: &[u8]) -> Option<u64> {
 pub(super) enum Claim {
     Granted(Stamp),
     Busy,
-    /// The cluster is not finalized to a version with claims. The keys alone decide.
-    Unsupported,
 }
 
 /// `next` or `holder`, as it was read.
@@ -212,13 +207,11 @@ impl Queue {
     pub(super) async fn claim(&self, lease: LeaseId) -> Result<Claim, TxnError> {
         let keyspace = self.keyspace.name().to_owned();
         let request = proto::ClaimLockRequest { keyspace, name: self.name.clone(), lease: lease.get() };
-        let send =
-            async |channel, budget| LocksClient::new(channel).claim_lock(with_timeout(request.clone(), budget)).await;
-        match self.keyspace.lease_call(RetryPolicy::Always, send).await {
-            Ok(proto::ClaimLockReply { version: None }) => Ok(Claim::Busy),
-            Ok(reply) => Ok(Claim::Granted(version_from(reply.version).stamp)),
-            Err(failure) if is_unsupported(&failure) => Ok(Claim::Unsupported),
-            Err(failure) => Err(failure.into()),
+        let send = async |channel, budget| rpc::leases(channel).claim_lock(with_timeout(request.clone(), budget)).await;
+        let reply = self.keyspace.lease_call(RetryPolicy::Always, send).await?;
+        match reply.version {
+            None => Ok(Claim::Busy),
+            version => Ok(Claim::Granted(version_from(version).stamp)),
         }
     }
 
@@ -231,16 +224,15 @@ impl Queue {
         now: Stamp,
     ) -> Result<Option<Ownership>, TxnError> {
         let ticket = microseconds(now).max(survey.last_ticket() + 1);
-        let commit = |flag: Flag| {
-            let counter =
-                |suffix, seen: Counter| flag.put(self.key(suffix), ticket.to_string()).condition(seen.is_unchanged());
-            let candidate = flag.put(self.ticket_key(ticket), value);
-            let transaction = self.client().transaction().put_with_lease(&self.keyspace, candidate, lease);
-            transaction
-                .operation(&self.keyspace, counter("next", survey.next))
-                .operation(&self.keyspace, counter("holder", survey.holder))
-        };
-        let outcome = match flagged(commit).await {
+        let counter =
+            |suffix, seen: Counter| lock_row(self.key(suffix), ticket.to_string()).condition(seen.is_unchanged());
+        let transaction = self
+            .client()
+            .transaction()
+            .put_with_lease(&self.keyspace, lock_row(self.ticket_key(ticket), value), lease)
+            .operation(&self.keyspace, counter("next", survey.next))
+            .operation(&self.keyspace, counter("holder", survey.holder));
+        let outcome = match transaction.await {
             Err(TxnError::Unknown(unknown)) => unknown.retry().await,
             outcome => outcome,
         };
@@ -263,7 +255,7 @@ impl Queue {
         lease: LeaseId,
     ) -> Result<Option<u64>, TxnError> {
         let taken = &parking_lot::Mutex::new(None);
-        let take = |txn: Txn, flag: Flag| async move {
+        let take = |txn: Txn| async move {
             *taken.lock() = None;
             let next = self.number("next", txn.get(&self.keyspace, self.key("next")).await?.as_ref())?;
             // The ticket itself may be gone, or a client that is slower than the holders would never get one. But if
@@ -276,14 +268,14 @@ impl Queue {
             while txn.get(&self.keyspace, self.ticket_key(ticket)).await?.is_some() {
                 ticket += 1;
             }
-            txn.put_with(&self.keyspace, flag.put(self.key("next"), ticket.to_string()), None);
-            txn.put_with(&self.keyspace, flag.put(self.ticket_key(ticket), value), Some(lease));
+            txn.put_with(&self.keyspace, lock_row(self.key("next"), ticket.to_string()), None);
+            txn.put_with(&self.keyspace, lock_row(self.ticket_key(ticket), value), Some(lease));
             *taken.lock() = Some(ticket);
             Ok::<_, TxnError>(())
         };
         // A second ticket would wait for the first, so an unknown outcome must be resolved.
-        let client = &self.client();
-        let outcome = match flagged(|flag| Box::pin(client.transact(move |txn| take(txn, flag)))).await {
+        let client = self.client();
+        let outcome = match Box::pin(client.transact(take)).await {
             Err(TxnError::Unknown(unknown)) => unknown.retry().await.map(drop),
             outcome => outcome,
         };
@@ -301,13 +293,11 @@ impl Queue {
             return Ok(None);
         }
         let key = self.ticket_key(ticket);
-        let commit = |flag: Flag| {
-            let present =
-                self.client().transaction().get(&self.keyspace, &key).check(&self.keyspace, &key, Condition::Present);
-            let put = flag.put(self.key("holder"), ticket.to_string()).condition(holder.is_unchanged());
-            super::Transaction { takes_over_lock: true, ..present.operation(&self.keyspace, put) }
-        };
-        match flagged(commit).await {
+        let present =
+            self.client().transaction().get(&self.keyspace, &key).check(&self.keyspace, &key, Condition::Present);
+        let put = lock_row(self.key("holder"), ticket.to_string()).condition(holder.is_unchanged());
+        let transaction = super::Transaction { takes_over_lock: true, ..present.operation(&self.keyspace, put) };
+        match transaction.await {
             Ok(committed) => {
                 let entry = committed.results.first().and_then(|result| result.entry.as_ref());
                 let version = entry.ok_or_else(|| unexpected_response("a node"))?.version;
@@ -349,40 +339,15 @@ impl Queue {
     }
 }
 
-/// Whether a write flags its rows as a lock's.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Flag {
-    Set,
-    Unsupported,
-}
-
-impl Flag {
-    fn put(self, key: Bytes, value: impl IntoBytes) -> Put {
-        let put = Put::new(key, value);
-        if self == Flag::Set { put.expires_at_ms(Expiry::LOCK_ROW_MS) } else { put }
-    }
-}
-
-/// Commits with the flag; or without it if the cluster refuses it, as one does before feature version 5.
-async fn flagged<T, F>(commit: impl Fn(Flag) -> F) -> Result<T, TxnError>
-where
-    F: IntoFuture<Output = Result<T, TxnError>>,
-{
-    match commit(Flag::Set).await {
-        Err(error) if error.failure().is_some_and(|failure| failure.metadata("field") == Some("ttl_ms")) => {}
-        outcome => return outcome,
-    }
-    commit(Flag::Unsupported).await
+/// A write that flags its row as a lock's, so that queries leave the row out.
+fn lock_row(key: Bytes, value: impl IntoBytes) -> Put {
+    Put::new(key, value).expires_at_ms(Expiry::LOCK_ROW_MS)
 }
 
 /// The stamp's counter stands in for the microseconds within its millisecond.
 fn microseconds(stamp: Stamp) -> u64 {
     let counter = stamp.0 - Stamp::from_ms(stamp.ms()).0;
     stamp.ms() * 1_000 + counter.min(999)
-}
-
-fn is_unsupported(failure: &Failure) -> bool {
-    failure.is_unknown_method() || failure.is("MALFORMED") && failure.metadata("field") == Some("cluster")
 }
 
 pub(super) async fn next_change(changes: &mut WatchStream) -> Result<(), WatchError> {

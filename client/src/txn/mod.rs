@@ -55,7 +55,7 @@ pub use lock_queue::{queue_key, ticket_of};
 pub use one_shot::Transaction;
 pub use reply::{Committed, TxnResult};
 
-use crate::{Client, ClientError, admin::keyspace_options::needs_upgrade, kv::write::with_timeout, retry::RetryPolicy};
+use crate::{Client, ClientError, Failure, kv::write::with_timeout, retry::RetryPolicy};
 use kvorum_api::proto;
 
 impl Client {
@@ -65,6 +65,6 @@ impl Client {
         let send =
             async |channel, budget| rpc::txn(channel).list_transactions(with_timeout(request.clone(), budget)).await;
         let reply = self.admin().call(RetryPolicy::Always, send).await;
-        Ok(reply.map_err(|failure| needs_upgrade(failure).without_effect())?)
+        Ok(reply.map_err(Failure::without_effect)?)
     }
 }

@@ -42,8 +42,7 @@ pub struct Transaction {
 }
 
 impl Client {
-    /// Starts a one-shot transaction over any CP keyspaces: up to 100,000 operations and 16 MiB. A cluster that is not
-    /// finalized to feature version 5 takes 1,000 operations.
+    /// Starts a one-shot transaction over any CP keyspaces: up to 100,000 operations and 16 MiB.
     ///
     /// ```no_run
     /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::txn::TxnError> {

@@ -5,7 +5,7 @@ use crate::{
     Entry, ReadScope, RequestId,
     kv::reply::{entry_from, status_from, version_from},
 };
-use kvorum_api::{Version, proto};
+use kvorum_api::{Version, live, proto};
 
 /// The response to a transaction that committed.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -42,7 +42,7 @@ pub struct TxnResult {
 }
 
 pub(super) fn outcome_from(
-    reply: proto::TransactReply,
+    reply: live::TransactReply,
     request_id: Option<RequestId>,
     scope: Option<ReadScope>,
 ) -> Result<Committed, Box<NotCommitted>> {

@@ -1,7 +1,7 @@
 //! Routing and retries of the calls that any node can coordinate: transactions, reservations and leases.
 
 use crate::{
-    admin::{ChannelRequest, keyspace_options::needs_upgrade},
+    admin::ChannelRequest,
     client::Inner,
     failure::Failure,
     retry::{Attempt, Call, RetryPolicy, run},
@@ -10,7 +10,7 @@ use crate::{
 };
 use kvorum_api::{
     IN_DOUBT_HEADER, ReadLevel, Retry,
-    proto::{leases_client::LeasesClient, txn_client::TxnClient},
+    live::{leases_client::LeasesClient, txn_client::TxnClient},
 };
 use std::{
     marker::PhantomData,
@@ -87,7 +87,7 @@ impl Destination {
     ) -> Result<T, Failure> {
         let call = Rpc { destination: self, policy, send, stalls: Stalls::default(), reply: PhantomData };
         let response = Box::pin(run(inner, &call, timeout)).await;
-        response.map(|response| response.reply).map_err(|error| needs_upgrade(error.failure))
+        response.map(|response| response.reply).map_err(|error| error.failure)
     }
 }
 

@@ -7,7 +7,6 @@ use super::{
     lineage::{self, Successors},
 };
 use crate::{
-    admin::keyspace_options::needs_upgrade,
     client::Inner,
     failure::{Failure, NOT_LEADER, QUOTA_EXCEEDED, UNKNOWN_KEYSPACE},
     retry::state::RetryState,
@@ -311,8 +310,7 @@ impl Follower {
 }
 
 fn classify(failure: Failure) -> Interruption {
-    // In a rolling upgrade, another replica may know the service.
-    let is_final = failure.retry == Retry::Never && !failure.is("UNIMPLEMENTED") || failure.is(UNKNOWN_KEYSPACE);
-    let failure = Box::new(needs_upgrade(failure).without_effect());
+    let is_final = failure.retry == Retry::Never || failure.is(UNKNOWN_KEYSPACE);
+    let failure = Box::new(failure.without_effect());
     if is_final { Interruption::Refused(failure) } else { Interruption::Unavailable(failure) }
 }

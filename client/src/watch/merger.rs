@@ -96,7 +96,9 @@ async fn subscribe(
             }
             Err(Interruption::Cursor(error)) => return Err(error.into()),
             Err(Interruption::Replaced(successors)) => return Err(ClientError::from(successors.failure).into()),
-            Err(Interruption::Unavailable(failure) | Interruption::Refused(failure)) => return Err(refusal(failure)),
+            Err(Interruption::Unavailable(failure) | Interruption::Refused(failure)) => {
+                return Err(ClientError::Failed(failure).into());
+            }
         };
         all.positions.push(decode(first.as_ref())?.0);
         all.followers.push(follower);
@@ -115,17 +117,6 @@ fn decode(position: Option<&proto::ShardPosition>) -> Result<(OrderedPosition, p
 fn truncation(scope: &Arc<Scope>, shard: ShardId, positions: &[OrderedPosition]) -> WatchError {
     let oldest = OrderedCursor { position: MergePosition::of(positions), rows: None };
     WatchError::Truncated { shard, oldest: Cursor::of_ordered(scope.clone(), oldest) }
-}
-
-/// A node of an older build takes a position in version order for a damaged one.
-fn refusal(mut failure: Box<Failure>) -> WatchError {
-    if failure.message.contains("from: is damaged") {
-        failure.message =
-            "a node runs an older build, which has no watches of whole transactions: upgrade every node, \
-                           then run `kvctl cluster upgrade finalize`"
-                .to_owned();
-    }
-    ClientError::Failed(failure).into()
 }
 
 impl Merger {
@@ -200,7 +191,7 @@ impl Merger {
                     return Err(self.gap(index, &self.scope, &[oldest])?);
                 }
                 Step::Interrupted(Interruption::Unavailable(failure)) => Some(failure),
-                Step::Interrupted(Interruption::Refused(failure)) => return Err(refusal(failure)),
+                Step::Interrupted(Interruption::Refused(failure)) => return Err(ClientError::Failed(failure).into()),
                 Step::Interrupted(Interruption::Cursor(error)) => return Err(error.into()),
                 Step::Interrupted(Interruption::Replaced(_)) => return Err(damaged()),
             };

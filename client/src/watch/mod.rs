@@ -266,8 +266,8 @@ impl Watch {
         Watch { keys_only: true, ..self }
     }
 
-    /// Delivers [`Event::Transaction`]s in version order, and initial rows of one moment. For CP keyspaces, from
-    /// feature version 5. Its cursors and those of a plain watch do not mix.
+    /// Delivers [`Event::Transaction`]s in version order, and initial rows of one moment. For CP keyspaces. Its
+    /// cursors and those of a plain watch do not mix.
     ///
     /// ```no_run
     /// # async fn example(client: kvorum_client::Client) -> Result<(), Box<dyn std::error::Error>> {

@@ -3,7 +3,7 @@
 use crate::fake::{Fake, Fault, ScriptedError};
 use kvorum_client::{
     Client, Effect, FailureKind, NodeId, NodeState, OperatorId, Options, ShardId,
-    admin::{KeyspaceSpec, operators::ListOperatorsRequest, recovery::RecoverRequest},
+    admin::{KeyspaceOptions, KeyspaceSpec, operators::ListOperatorsRequest, recovery::RecoverRequest},
 };
 use std::time::Duration;
 use tonic::Code;
@@ -122,18 +122,15 @@ async fn recovery_is_planned_executed_and_listed() {
     assert_eq!(admin.recoveries().await.unwrap(), [done]);
 }
 
-/// The fake has no `Splits` service, like a released server.
+/// A node of the last release would ignore the option, and create the keyspace without it.
 #[tokio::test]
-async fn older_server_refuses_placement_instead_of_ignoring_it() {
-    use kvorum_client::admin::{KeyspaceOptions, PlacementOptions, SplitMode, SplitOptions};
+async fn option_of_an_unfinalized_upgrade_is_refused_before_it_is_sent() {
     let fake = Fake::start(1);
-    let admin = connected(&fake).await.admin().with_timeout(Duration::from_secs(1));
-    let placement = PlacementOptions::default().split(SplitMode::Auto);
-    let create = admin.create_keyspace_placed("carts", KeyspaceSpec::default(), KeyspaceOptions::default(), placement);
-    for error in [create.await.unwrap_err(), admin.split_shard(ShardId(1), SplitOptions::default()).await.unwrap_err()]
-    {
-        assert!(error.to_string().contains("older build"), "{error}");
-    }
-    assert!(admin.keyspaces(&[]).await.unwrap().iter().all(|keyspace| keyspace.name != "carts"));
-    assert_eq!(admin.placement("default").await.unwrap(), None);
+    let admin = connected(&fake).await.admin();
+    let mut options = KeyspaceOptions::default();
+    options.default_replicas = Some(true);
+    let error = admin.create_keyspace_with("carts", KeyspaceSpec::default(), options).await.unwrap_err();
+    assert_eq!((error.effect(), error.failure().unwrap().kind), (Effect::None, FailureKind::Request));
+    assert!(error.to_string().contains("kvctl cluster upgrade finalize"), "{error}");
+    assert_eq!(fake.world.lock().changes, 0);
 }

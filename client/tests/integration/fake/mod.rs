@@ -5,6 +5,25 @@
 
 #![allow(dead_code, reason = "each test binary uses its part")]
 
+/// Implements the methods of a service whose result does not depend on the request. `async_trait` does not look into
+/// macros, so the signatures are those that it would generate.
+macro_rules! fixed_results {
+    ($($method:ident($request:ident) -> $reply:ident = $result:expr;)*) => {$(
+        fn $method<'node, 'call>(
+            &'node self,
+            _: tonic::Request<proto::$request>,
+        ) -> futures::future::BoxFuture<'call, Result<tonic::Response<proto::$reply>, tonic::Status>>
+        where
+            'node: 'call,
+            Self: 'call,
+        {
+            let result: Result<proto::$reply, tonic::Status> = $result;
+            Box::pin(std::future::ready(result.map(tonic::Response::new)))
+        }
+    )*};
+}
+
+mod keyspaces;
 mod operator;
 mod recovery;
 mod service;
@@ -14,7 +33,10 @@ mod wire;
 use bytes::Bytes;
 use kvorum_api::{
     PlacementRange, Sharding,
-    proto::{admin_server::AdminServer, kv_server::KvServer, kv_stream_server::KvStreamServer},
+    proto::{
+        admin_server::AdminServer, keyspaces_server::KeyspacesServer, kv_server::KvServer,
+        kv_stream_server::KvStreamServer,
+    },
 };
 use parking_lot::Mutex;
 use shard::{START_MS, Shard, WireWrite};
@@ -25,6 +47,11 @@ use std::{
 };
 use tokio::{net::TcpListener, runtime::Runtime, time::Instant};
 use tonic::{Code, transport::server::TcpIncoming};
+
+/// The error of a method that no test needs.
+fn unserved() -> tonic::Status {
+    tonic::Status::unimplemented("the fake cluster does not serve this method")
+}
 
 /// What happens to the next request of a node.
 #[derive(Clone, Debug)]
@@ -227,6 +254,7 @@ impl Fake {
         let server = tonic::transport::Server::builder()
             .add_service(KvServer::new(service.clone()).max_decoding_message_size(64 << 20))
             .add_service(KvStreamServer::new(service.clone()).max_decoding_message_size(64 << 20))
+            .add_service(KeyspacesServer::new(service.clone()))
             .add_service(AdminServer::new(service));
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         listener.set_nonblocking(true).unwrap();

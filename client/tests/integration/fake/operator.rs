@@ -1,12 +1,22 @@
 //! The fake cluster's `Admin` gRPC service.
 
-use super::{FakeState, Fault, ScriptedError, recovery, service::FakeNode};
+use super::{Fault, ScriptedError, recovery, service::FakeNode, unserved};
 use kvorum_api::proto;
 use proto::admin_server::Admin;
 use tonic::{Code, Request, Response, Status};
 
+/// The fake cluster is in the middle of a rolling upgrade, and has none of the newest features.
+const FEATURE_VERSION: u32 = 6;
+
 #[tonic::async_trait]
 impl Admin for FakeNode {
+    fixed_results! {
+        list_torn(ListTornRequest) -> ListTornReply = Ok(proto::ListTornReply { known: true, ..Default::default() });
+        scrub(ScrubRequest) -> ScrubReply = Err(unserved());
+        split_shard(SplitShardRequest) -> SplitShardReply = Err(unserved());
+        unpin_leader(UnpinLeaderRequest) -> UnpinLeaderReply = Err(unserved());
+    }
+
     async fn node_status(
         &self,
         _request: Request<proto::NodeStatusRequest>,
@@ -56,22 +66,6 @@ impl Admin for FakeNode {
         }))
     }
 
-    async fn list_keyspaces(
-        &self,
-        request: Request<proto::ListKeyspacesRequest>,
-    ) -> Result<Response<proto::ListKeyspacesReply>, Status> {
-        let names = request.into_inner().names;
-        // Commands look up their keyspace first. Faults are meant for the request after that.
-        if names.is_empty() {
-            self.apply_fault()?;
-        }
-        let world = self.world.lock();
-        let is_requested = |name: &str| names.is_empty() || names.iter().any(|requested| requested == name);
-        let keyspaces = world.keyspaces.iter().filter(|(name, _)| is_requested(name));
-        let keyspaces = keyspaces.map(|(name, _)| describe(&world, name)).collect();
-        Ok(Response::new(proto::ListKeyspacesReply { keyspaces, map_revision: world.revision }))
-    }
-
     async fn list_nodes(&self, _: Request<proto::ListNodesRequest>) -> Result<Response<proto::ListNodesReply>, Status> {
         let world = self.world.lock();
         let node = |(node, address): (usize, &String)| proto::NodeDescription {
@@ -83,7 +77,11 @@ impl Admin for FakeNode {
             ..Default::default()
         };
         let nodes = world.addresses.iter().enumerate().map(node).collect();
-        Ok(Response::new(proto::ListNodesReply { nodes, map_revision: world.revision }))
+        Ok(Response::new(proto::ListNodesReply {
+            nodes,
+            map_revision: world.revision,
+            feature_version: FEATURE_VERSION,
+        }))
     }
 
     async fn capabilities(
@@ -92,46 +90,6 @@ impl Admin for FakeNode {
     ) -> Result<Response<proto::CapabilitiesReply>, Status> {
         let row = proto::Capability { feature: "scan".to_owned(), cp: "yes".to_owned(), ap: "yes".to_owned() };
         Ok(Response::new(proto::CapabilitiesReply { rows: vec![row] }))
-    }
-
-    async fn create_keyspace(
-        &self,
-        request: Request<proto::CreateKeyspaceRequest>,
-    ) -> Result<Response<proto::KeyspaceDescription>, Status> {
-        let request = request.into_inner();
-        self.world.lock().changes += 1;
-        self.apply_fault()?;
-        let mut world = self.world.lock();
-        if world.keyspaces.iter().any(|(name, _)| *name == request.name) {
-            return Err(
-                ScriptedError::new(Code::AlreadyExists, "EXISTS", &[("effect", "none"), ("retry", "never")]).status()
-            );
-        }
-        world.keyspaces.push((request.name.clone().leak(), "cp"));
-        world.revision += 1;
-        Ok(Response::new(proto::KeyspaceDescription { wish: request.wish, ..describe(&world, &request.name) }))
-    }
-
-    async fn alter_keyspace(
-        &self,
-        request: Request<proto::AlterKeyspaceRequest>,
-    ) -> Result<Response<proto::KeyspaceDescription>, Status> {
-        let request = request.into_inner();
-        let world = self.world.lock();
-        require_keyspace(&world, &request.name)?;
-        Ok(Response::new(proto::KeyspaceDescription { wish: request.wish, ..describe(&world, &request.name) }))
-    }
-
-    async fn drop_keyspace(
-        &self,
-        request: Request<proto::DropKeyspaceRequest>,
-    ) -> Result<Response<proto::DropKeyspaceReply>, Status> {
-        let request = request.into_inner();
-        let mut world = self.world.lock();
-        require_keyspace(&world, &request.name)?;
-        world.keyspaces.retain(|(name, _)| *name != request.name);
-        world.revision += 1;
-        Ok(Response::new(proto::DropKeyspaceReply { id: world.keyspace, map_revision: world.revision }))
     }
 
     async fn list_operators(
@@ -179,7 +137,11 @@ impl Admin for FakeNode {
         &self,
         _: Request<proto::UpgradeStatusRequest>,
     ) -> Result<Response<proto::UpgradeReply>, Status> {
-        Ok(Response::new(proto::UpgradeReply { behaviour: 1, newest: 1, ..Default::default() }))
+        Ok(Response::new(proto::UpgradeReply {
+            behaviour: FEATURE_VERSION,
+            newest: FEATURE_VERSION,
+            ..Default::default()
+        }))
     }
 
     async fn finalize_upgrade(
@@ -187,7 +149,11 @@ impl Admin for FakeNode {
         _: Request<proto::FinalizeUpgradeRequest>,
     ) -> Result<Response<proto::UpgradeReply>, Status> {
         self.apply_fault()?;
-        Ok(Response::new(proto::UpgradeReply { behaviour: 1, newest: 1, ..Default::default() }))
+        Ok(Response::new(proto::UpgradeReply {
+            behaviour: FEATURE_VERSION,
+            newest: FEATURE_VERSION,
+            ..Default::default()
+        }))
     }
 
     async fn foresee_recovery(
@@ -293,27 +259,11 @@ impl FakeNode {
     }
 
     /// Applies the next scripted fault to an admin request.
-    fn apply_fault(&self) -> Result<(), Status> {
+    pub fn apply_fault(&self) -> Result<(), Status> {
         match self.next_fault() {
             Some(Fault::Refuse(error)) => Err(error.status()),
             Some(_) => Err(Status::unavailable("connection lost by the script")),
             None => Ok(()),
         }
-    }
-}
-
-fn require_keyspace(world: &FakeState, name: &str) -> Result<(), Status> {
-    if world.keyspaces.iter().any(|(known, _)| *known == name) {
-        return Ok(());
-    }
-    Err(ScriptedError::new(Code::NotFound, "NOT_FOUND", &[("effect", "none"), ("retry", "never")]).status())
-}
-
-fn describe(world: &FakeState, name: &str) -> proto::KeyspaceDescription {
-    proto::KeyspaceDescription {
-        name: name.to_owned(),
-        id: world.keyspace,
-        map_revision: world.revision,
-        ..Default::default()
     }
 }

@@ -264,7 +264,7 @@ impl FakeNode {
         });
         let receipt = self.read(&header, key, level).await?;
         let entry = self.world.lock().shard_of(key).entries.get(key).cloned();
-        Ok(proto::GetReply { receipt: Some(receipt), entry, context: Bytes::new() })
+        Ok(proto::GetReply { receipt: Some(receipt), entry, context: Bytes::new(), scope: None })
     }
 }
 
@@ -437,7 +437,7 @@ impl Kv for FakeNode {
         }
         let parts = entries.chunks(world.entries_per_message.max(1)).map(<[_]>::to_vec);
         let mut messages: Vec<Result<proto::ScanReply, Status>> =
-            parts.map(|entries| Ok(proto::ScanReply { receipt: None, entries })).collect();
+            parts.map(|entries| Ok(proto::ScanReply { receipt: None, entries, scope: None })).collect();
         if messages.is_empty() {
             messages.push(Ok(proto::ScanReply::default()));
         }

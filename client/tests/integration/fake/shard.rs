@@ -1,7 +1,9 @@
 //! An in-memory fake shard with conditions, increments, atomic batches and request deduplication.
 
 use bytes::Bytes;
-use kvorum_api::{KeyspaceId, LogPosition, PlacementRange, SessionToken, ShardId, ShardPosition, Stamp, limits, proto};
+use kvorum_api::{
+    Expiry, KeyspaceId, LogPosition, PlacementRange, SessionToken, ShardId, ShardPosition, Stamp, limits, proto,
+};
 use proto::{condition::Kind as Condition, operation::Kind as Operation, operation_result::Status};
 use std::collections::BTreeMap;
 
@@ -140,7 +142,7 @@ impl Shard {
         match value {
             Some(value) => {
                 let expires_ms = match operation {
-                    Operation::Put(put) => put.ttl_ms.map(|ttl| self.now_ms + ttl),
+                    Operation::Put(put) => put.ttl_ms.map(|ttl_ms| Expiry::from_ttl_ms(ttl_ms).unix_ms(self.now_ms)),
                     _ => None,
                 };
                 let entry = proto::Entry { key: key.clone(), value, values: Vec::new(), version, expires_ms };
