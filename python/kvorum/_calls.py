@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import json
 import logging
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
@@ -62,9 +61,6 @@ TransactionEvent: TypeAlias = Change | Commit | Resolved
 """An initial row, a whole transaction, or a resolved time."""
 
 E = TypeVar("E", bound=TransactionEvent)
-
-STAR_ROWS = 1_000
-"""Until a cluster's upgrade is finalized, `*` stands for the fields of this many rows."""
 
 
 class Condition(TypedDict, total=False):
@@ -157,19 +153,6 @@ def _watched(key: Data | None, prefix: Data | None) -> Data:
     if key is not None and prefix is not None:
         raise ValueError("give a key or a prefix, not both")
     return key or prefix or b""
-
-
-def star_columns(entries: Iterable[Entry]) -> list[str]:
-    """The fields of these rows that are not objects, as in `kvctl query`."""
-    is_object: dict[str, bool] = {}
-    for entry in entries:
-        try:
-            row = json.loads(entry.value)
-        except (ValueError, RecursionError):
-            continue
-        for name, value in row.items() if isinstance(row, dict) else ():
-            is_object[name] = is_object.get(name, False) or isinstance(value, dict)
-    return [name for name, nests in is_object.items() if not nests] or ["_key", "_value"]
 
 
 class Client(Resource[_native.Client]):

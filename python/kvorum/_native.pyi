@@ -28,7 +28,7 @@ _Test: TypeAlias = tuple[str, Data]
 _Range: TypeAlias = tuple[Data | None, Data, Data]
 _Bounds: TypeAlias = tuple[Data | None, Data | None, Data | None, Data | None]
 _Parameters: TypeAlias = list[tuple[str, str]]
-_Query: TypeAlias = tuple[str, list[str]] | tuple[list[str], int | None]
+_Query: TypeAlias = str | tuple[list[str], int | None]
 
 @final
 class Op(Generic[_T]):

@@ -24,7 +24,7 @@ def report(notices: Iterable[Mapping[str, Any]]) -> None:
             parts = _COUNTED.fullmatch(warning["message"])
             alike.setdefault((warning["column"], parts["what"] if parts else warning["message"]), []).append(warning)
     lines = []
-    # Programs filter on this wording, and until an upgrade is finalized the nodes send only these counts.
+    # Programs filter on the wording of these warnings, so it must not change.
     for column, count in mismatched.items():
         lines.append(f"{count} values of {column!r} do not have the column's type: they count as null")
     if not_json:

@@ -400,7 +400,7 @@ def table(
     estimates: list[str],
     scope: ReadScope,
 ) -> pyarrow.Table:
-    """The result of a query. `types` is empty if the cluster's upgrade is not finalized."""
+    """The result of a query."""
     arrow = import_pyarrow()
     from . import _tables
 
@@ -412,7 +412,7 @@ def table(
         warn("\n".join(messages))
     columns = []
     for index, name in enumerate(names):
-        columns.append(_tables.column(name, types[index] if types else "", [row[index] for row in rows]))
+        columns.append(_tables.column(name, types[index], [row[index] for row in rows]))
     result = arrow.table(columns, names=names)
     metadata = {_SCOPE_KEY: json.dumps(scope._asdict(), default=datetime.isoformat)}
     metadata[_WARNINGS_KEY] = json.dumps(messages)

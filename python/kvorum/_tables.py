@@ -35,7 +35,7 @@ _DEPTH_MAX = 32
 
 
 def column(name: str, word: str, cells: list[Any]) -> pa.Array:
-    """A column of a query's result. `word` is its logical type, or empty if the nodes did not name it."""
+    """A column of a query's result. `word` is its logical type."""
     if word == "json":
         return documents(name, pa.array(cells, pa.string()))
     if word == "date":

@@ -234,13 +234,7 @@ class Keyspace(_calls.Keyspace):
         `parameters` is a list for `?` and `$1`, or a dict for `$name`.
         """
         import_pyarrow()
-        reader = self._reader(at)
-        encoded = _parameters.encode(parameters)
-        table = await run(reader.query((sql, []), encoded, schema, timeout))
-        if table is None:
-            star = _calls.star_columns([entry async for entry in self.scan(limit=_calls.STAR_ROWS, at=at)])
-            table = await run(reader.query((sql, star), encoded, schema, timeout))
-        return table
+        return await run(self._reader(at).query(sql, _parameters.encode(parameters), schema, timeout))
 
 
 class Client(_calls.Client):

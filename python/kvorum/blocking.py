@@ -242,13 +242,7 @@ class Keyspace(_calls.Keyspace):
         `parameters` is a list for `?` and `$1`, or a dict for `$name`.
         """
         import_pyarrow()
-        reader = self._reader(at)
-        encoded = _parameters.encode(parameters)
-        table = reader.query((sql, []), encoded, schema, timeout).wait()
-        if table is None:
-            star = _calls.star_columns(self.scan(limit=_calls.STAR_ROWS, at=at))
-            table = reader.query((sql, star), encoded, schema, timeout).wait()
-        return table
+        return self._reader(at).query(sql, _parameters.encode(parameters), schema, timeout).wait()
 
 
 class Client(_calls.Client):

@@ -240,9 +240,6 @@ def _with_zone(settings: Settings, command: Mapping[str, object]) -> Mapping[str
 
 def plan(settings: Settings, command: Mapping[str, object]) -> Dataset:
     """Requests the schema and the shards of a read."""
-    # Older nodes refuse these names, even with a null.
-    command = {name: value for name, value in command.items() if name not in ("at", "parameters") or value is not None}
-    command = {name: value for name, value in command.items() if name != "nested" or value}
     command = _with_zone(settings, command)
 
     def request(connection: Connection) -> flight.FlightInfo:
@@ -261,7 +258,7 @@ def plan(settings: Settings, command: Mapping[str, object]) -> Dataset:
     of_values = ("columns", "filter", "parameters", "schema", "nested")
     keys = {name: value for name, value in command.items() if name not in of_values}
     shards = [shard(endpoint) for endpoint in info.endpoints]
-    snapshot_command = None if "at" in command else {**keys, "raw": True}
+    snapshot_command = None if command.get("at") is not None else {**keys, "raw": True}
     return Dataset(info.schema, shards, snapshot_command)
 
 

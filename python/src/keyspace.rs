@@ -35,10 +35,10 @@ type Bounds = (Option<Data>, Option<Data>, Option<Data>, Option<Data>);
 /// The name and the JSON of each parameter; a positional one has an empty name.
 type Parameters = Vec<(String, String)>;
 
-/// A statement and what its `*` stands for; or aggregates, filter, groups, having and order, and a limit.
+/// A statement; or aggregates, filter, groups, having and order, and a limit.
 #[derive(FromPyObject)]
 enum Query {
-    Statement(String, Vec<String>),
+    Statement(String),
     Clauses([String; 5], Option<u64>),
 }
 
@@ -277,11 +277,9 @@ impl Keyspace {
         Ok(Op::new(async move { Ok(watch::opened(request.await?)) }))
     }
 
-    /// `None` if the statement has a `*` that the cluster cannot expand yet.
     fn query(&self, query: Query, parameters: Parameters, schema: String, timeout: Option<Seconds>) -> PyResult<Op> {
-        let lacks_star_columns = matches!(&query, Query::Statement(_, star) if star.is_empty());
         let query = match query {
-            Query::Statement(text, star) => self.handle()?.query(text).star_columns(star),
+            Query::Statement(text) => self.handle()?.query(text),
             Query::Clauses([aggregates, filter, groups, having, order], limit) => {
                 let query = self.handle()?.aggregate(aggregates).filter(filter).group_by(groups);
                 let query = query.having(having).order_by(order);
@@ -302,13 +300,7 @@ impl Keyspace {
         if let Some(at) = self.at.clone() {
             query = query.at(at);
         }
-        Ok(Op::new(async move {
-            match query.await {
-                Ok(answer) => Ok(Some(table(answer))),
-                Err(error) if lacks_star_columns && error.needs_star_columns() => Ok(None),
-                Err(error) => Err(error.into()),
-            }
-        }))
+        Ok(Op::new(async move { Ok(table(query.await?)) }))
     }
 
     fn put_with_lease(
