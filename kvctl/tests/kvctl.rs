@@ -492,17 +492,17 @@ fn export_and_import_round_trip() {
     assert_eq!((&run["expired"], &run["imported"], to.value("over")), (&json!(1), &json!(0), None));
 }
 
-/// The fake cluster has no snapshots, like a node of an older build.
+/// The fake cluster takes no snapshots, and answers a read at a moment with the present, which must not be printed.
 #[test]
-fn older_node_refuses_a_moment_and_an_export_goes_on_with_a_warning() {
+fn only_a_default_snapshot_is_given_up_with_a_warning() {
     let fake = Fake::start(1);
     kvctl(&fake, &["put", "k", "v"]);
     let reads: [&[&str]; 5] = [&["get", "k"], &["scan"], &["export"], &["aggregate", "count()"], &["correlate"]];
     for read in reads {
         for moment in [&["--snapshot"][..], &["--at", "-5m"][..]] {
             let run = kvctl(&fake, &[read, moment].concat());
-            assert_eq!((run.code, run.out.as_str()), (2, ""), "{read:?} {moment:?}: {}", run.err);
-            assert!(run.err.contains("upgrade every node"), "{read:?} {moment:?}: {}", run.err);
+            assert!([2, 6].contains(&run.code), "{read:?} {moment:?}: {}: {}", run.code, run.err);
+            assert_eq!(run.out, "", "{read:?} {moment:?}: {}", run.err);
         }
     }
     let export = kvctl(&fake, &["export", "-q"]);

@@ -110,7 +110,7 @@ async fn describe(admin: &Admin, output: &Output, id: u64) -> anyhow::Result<Exi
     let statuses = ShardStatuses::of(&reports);
     let request = ListOperatorsRequest { shard: Some(id), ..ListOperatorsRequest::default() };
     let operators = admin.operators(request).await?;
-    let placement = admin.placement(&keyspace.name).await?.unwrap_or_default();
+    let placement = admin.placement(&keyspace.name).await?;
     let is_pinned = placement.pinned_shards.contains(&ShardId(id));
     if output.format == OutputFormat::Json {
         let mut described = shards_json(keyspace, &statuses).pop().unwrap_or_default();
@@ -185,8 +185,7 @@ pub async fn resolve_shard(admin: &Admin, name: &ShardName) -> anyhow::Result<Sh
     if let Some(keyspace) = &name.keyspace {
         let found = find(admin, keyspace).await?;
         let is_named = |shard: &ShardDescription| shard.id == name.id;
-        if !found.shards.iter().any(is_named)
-            && !admin.placement(keyspace).await?.unwrap_or_default().inactive_shards.iter().any(is_named)
+        if !found.shards.iter().any(is_named) && !admin.placement(keyspace).await?.inactive_shards.iter().any(is_named)
         {
             let named = found.shards.iter().take(SHARDS_NAMED_MAX);
             let of: Vec<String> = named.map(|shard| shard.id.to_string()).collect();

@@ -360,14 +360,10 @@ impl Run {
     }
 
     /// Notes what the catalog lacks: protection, indexes, consumers, placement, bounds, newer options, history. The
-    /// client repeats each call until its timeout. A released server has none of these settings.
+    /// client repeats each call until its timeout.
     async fn follow_settings(&mut self) -> Result<(), ClientError> {
         let admin = self.shared.connections.cluster().client.admin();
         let drops = admin.drops().await?;
-        if !drops.is_enabled {
-            self.lacks_settings = false;
-            return Ok(());
-        }
         let indexes = admin.index_definitions().await?;
         let mut consumers = admin.consumer_definitions().await?;
         // A dropped keyspace may have had the name of a live one.
@@ -531,7 +527,7 @@ impl Run {
 async fn unlisted_placement(admin: &Admin, name: &str) -> Result<Option<Placement>, ClientError> {
     match admin.placement(name).await {
         Err(error) if error.failure().is_some_and(|failure| failure.kind == FailureKind::Request) => Ok(None),
-        found => found,
+        found => found.map(Some),
     }
 }
 

@@ -39,7 +39,7 @@ pub async fn run(
     }
     if !reply.unanswered.is_empty() && !output.quiet {
         let nodes = named("node", &reply.unanswered);
-        print_stderr(&format!("note: events that only {nodes} saw are missing: no answer, or an older build"));
+        print_stderr(&format!("note: events that only {nodes} saw are missing, for lack of an answer"));
     }
     Ok(ExitCode::SUCCESS)
 }

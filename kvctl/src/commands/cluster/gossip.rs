@@ -11,7 +11,7 @@ use std::cmp::Reverse;
 /// Two nodes that have both run for this long have heard of each other, unless UDP is blocked.
 const DISCOVERY_MS: u64 = 10_000;
 
-/// The view of the node that has run longest, and so knows the most. Nodes of an older build have none.
+/// The view of the node that has run longest, and so knows the most.
 pub async fn fetch_view(client: &Client, reports: &[NodeReport]) -> Option<GossipViewReply> {
     let mut responded: Vec<&NodeReport> = reports.iter().filter(|report| report.status.is_ok()).collect();
     responded.sort_by_key(|report| Reverse(uptime_ms(report)));

@@ -56,10 +56,7 @@ pub async fn run(globals: &Globals, output: &Output, doctor: Doctor) -> anyhow::
     let facts = facts?;
     let thresholds = Thresholds { backup_age_max: doctor.backup_age_max, cert_ttl_min: doctor.cert_ttl_min };
     let mut findings = checks::check(&facts, thresholds);
-    // An older build samples no requests.
-    if let Some(shards) = &hot_shards {
-        findings.extend(checks::check_load(shards));
-    }
+    findings.extend(checks::check_load(&hot_shards));
     findings.extend(checks::check_consumers(&consumers.map_err(|error| error.to_string()), &facts.sample));
     findings.extend(checks::check_splits(&Box::pin(split_sizes(&client)).await, &facts.sample));
     findings.extend(checks::check_conversions(&probed, &facts.sample));
@@ -96,7 +93,6 @@ pub async fn run(globals: &Globals, output: &Output, doctor: Doctor) -> anyhow::
     Ok(if has_failed { ExitCode::from(CONDITION_FAILED) } else { ExitCode::SUCCESS })
 }
 
-/// Uses only calls that released nodes know.
 async fn facts(client: &Client) -> anyhow::Result<Facts> {
     let admin = client.admin();
     let auth = client.auth();
@@ -114,13 +110,9 @@ async fn facts(client: &Client) -> anyhow::Result<Facts> {
     })
 }
 
-/// `None` if no node knows the call.
-async fn hot_shards(client: &Client) -> Option<Result<Vec<HotShard>, String>> {
-    match client.admin().hot_shards(ListHotRequest::default()).await {
-        Ok(reply) => Some(Ok(reply.shards)),
-        Err(error) if error.failure().is_some_and(|failure| failure.reason == "UNIMPLEMENTED") => None,
-        Err(error) => Some(Err(error.to_string())),
-    }
+async fn hot_shards(client: &Client) -> Result<Vec<HotShard>, String> {
+    let reply = client.admin().hot_shards(ListHotRequest::default()).await;
+    reply.map(|reply| reply.shards).map_err(|error| error.to_string())
 }
 
 /// Of the keyspaces that split automatically and keep keys together.
@@ -130,11 +122,11 @@ async fn split_sizes(client: &Client) -> Result<BTreeMap<String, u64>, String> {
     Ok(placements.into_iter().map(|(name, placement)| (name, placement.split_bytes)).collect())
 }
 
-/// One node's answer is enough, since nodes that are down or run an older build have findings of their own.
+/// One node's answer is enough, since nodes that are down have findings of their own.
 async fn conversion_facts(client: &Client) -> Result<ConversionFacts, String> {
     let admin = client.admin();
     let probes = admin.probe_shards().await;
-    if probes.iter().all(|probe| probe.as_ref().is_err_and(|failure| failure.reason != "UNIMPLEMENTED"))
+    if probes.iter().all(Result::is_err)
         && let Some(Err(failure)) = probes.first()
     {
         return Err(failure.to_string());

@@ -222,12 +222,6 @@ async fn copy(
         }
     }
     bar.finish_and_clear();
-    if source.may_have_leased() {
-        print_stderr(
-            "warning: a node runs an older build, so keys with a lease, such as those of locks, were exported too and \
-             would stay for ever after an import: upgrade every node",
-        );
-    }
     Ok(CopyOutcome::Complete(rows))
 }
 

@@ -67,7 +67,6 @@ pub struct Source<'a> {
     after: Option<Bytes>,
     /// Whether the current scan has returned an entry.
     has_progressed: bool,
-    may_have_leased: bool,
 }
 
 /// The level that reads a majority, if the keyspace's own level does not.
@@ -103,7 +102,6 @@ impl<'a> Source<'a> {
             stream: None,
             after: None,
             has_progressed: false,
-            may_have_leased: false,
         }
     }
 
@@ -166,9 +164,7 @@ impl<'a> Source<'a> {
     pub async fn next(&mut self) -> anyhow::Result<Option<ExportRow>> {
         let reader = RowReader { client: self.client, globals: self.globals, keyspace: self.keyspace };
         while let Some(stream) = &mut self.stream {
-            let next = stream.next().await;
-            self.may_have_leased |= stream.may_have_leased();
-            match next {
+            match stream.next().await {
                 Ok(None) => break,
                 Ok(Some(entry)) => {
                     let key = entry.key.clone();
@@ -192,11 +188,6 @@ impl<'a> Source<'a> {
             self.open().await?;
         }
         Ok(None)
-    }
-
-    /// Whether a node of an older build served a shard, with its leased keys.
-    pub fn may_have_leased(&self) -> bool {
-        self.may_have_leased
     }
 
     fn scan(&self) -> Scan {

@@ -37,20 +37,19 @@ pub async fn run(globals: &Globals, output: &Output, name: &str) -> anyhow::Resu
     let indexes = admin.indexes(Some(name)).await?;
     let usage = admin.describe_bound(name).await?;
     let placed = admin.placement(name).await?;
-    // An older node lacks the call, and a policy may deny it.
+    // A policy may deny this call, which must not hide the rest of the description.
     let conversion = Box::pin(admin.conversion(name, None)).await.ok().filter(|status| status.id != 0);
     if output.format == OutputFormat::Json {
         let mut document = super::options::add_to(keyspace_json(&keyspace, Some(&statuses)), &options);
         document["protected"] = is_protected.into();
         document["indexes"] = index::list_json(&indexes);
         document["bound"] = bound::description_json(&usage);
-        document["placement"] = json!(placed.as_ref().map(placement::json));
+        document["placement"] = placement::json(&placed);
         document["conversion"] = json!(conversion.as_ref().map(convert::status_json));
         document["history"] = json!(history.as_ref().map(HistoryReport::json));
         output.json(&super::mirrors::add_to(document, mirrors.as_deref()))?;
         return Ok(ExitCode::SUCCESS);
     }
-    let placed = placed.unwrap_or_default();
     let mut spec = spec_text(&keyspace) + &placement::text(&placed) + &super::options::text(&options);
     if let Some(report) = history.as_ref().filter(|report| !history::is_default(report.options)) {
         spec += &history::settings_text(report.options);

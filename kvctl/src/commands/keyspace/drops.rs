@@ -55,9 +55,7 @@ pub fn undo_note(name: &str, undrop_within: Option<Duration>) -> String {
             "note: `kvctl keyspace undrop {name}` undoes this within {}, or until a disk needs the room",
             duration_text(within)
         ),
-        None => "note: this drop is final. Undoing one needs `kvctl cluster upgrade finalize`, and a \
-                 storage.drop_retention above 0s"
-            .to_owned(),
+        None => "note: this drop is final. Undoing one needs a storage.drop_retention above 0s".to_owned(),
     }
 }
 

@@ -91,24 +91,18 @@ async fn create(globals: &Globals, output: &Output, create: Create) -> anyhow::R
     let history = create.flags.history.to_options();
     let has_history = !history::is_default(history);
     let bound = create.flags.bound.to_options();
-    let bound_flag = bound::flag_in_use(bound);
+    let has_bound = bound::flag_in_use(bound).is_some();
     let placement = create.flags.placement.to_create_options().map_err(Usage)?;
     let has_placement = placement != PlacementOptions::default();
     let is_split_chosen = create.flags.placement.is_split_given();
     let spec = spec::of_create(create).map_err(Usage)?;
     let timeout = globals.timeout.unwrap_or(TIMEOUT_LONG);
     let admin = client(globals, TIMEOUT_LONG)?.admin();
-    if protect || has_history {
-        require_version_5(&admin, if protect { "--protect" } else { "--history" }).await?;
-    }
-    if let Some(flag) = bound_flag {
-        require_version_5(&admin, flag).await?;
-    }
     let mut settings = KeyspaceSettings::from(spec).options(options.clone()).placement(placement).protect(protect);
     if has_history {
         settings = settings.history(history);
     }
-    if bound_flag.is_some() {
+    if has_bound {
         settings = settings.bound(bound);
     }
     let created = admin.create_keyspace_from(&name, settings).await?;
@@ -119,10 +113,10 @@ async fn create(globals: &Globals, output: &Output, create: Create) -> anyhow::R
             if has_history {
                 document["history"] = history::settings_json(history);
             }
-            if bound_flag.is_some() {
+            if has_bound {
                 document["bound"] = bound::settings_json(bound);
             }
-            if has_placement && let Ok(Some(placed)) = admin.placement(&name).await {
+            if has_placement && let Ok(placed) = admin.placement(&name).await {
                 document["placement"] = placement::json(&placed);
             }
             output.json(&document)?;
@@ -133,30 +127,18 @@ async fn create(globals: &Globals, output: &Output, create: Create) -> anyhow::R
             let how = if is_leaderless(&ready) { "ready" } else { "ready and led" };
             output.line(&format!("created {name} (id {}): {shards} shard{plural}, {how}", ready.id))?;
             if !is_split_chosen && !is_leaderless(&ready) && !output.quiet {
-                recommend_splits(&admin, &name).await;
+                recommend_splits(&name);
             }
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Only a cluster that can split shards gets this advice.
-async fn recommend_splits(admin: &Admin, name: &str) {
-    if admin.drops().await.is_ok_and(|drops| drops.is_enabled) {
-        print_stderr(&format!(
-            "note: {name} keeps its shards as it grows. To split them by size and load, which is recommended, run \
-             `kvctl keyspace alter {name} --split auto`"
-        ));
-    }
-}
-
-/// Refuses a flag before anything is changed. Undoable drops came with that version, and any user may ask for them.
-async fn require_version_5(admin: &Admin, flag: &str) -> anyhow::Result<()> {
-    if admin.drops().await?.is_enabled {
-        return Ok(());
-    }
-    let fix = "upgrade every node, then run `kvctl cluster upgrade finalize`";
-    Err(Usage(format!("{flag} needs feature version 5: {fix}")).into())
+fn recommend_splits(name: &str) {
+    print_stderr(&format!(
+        "note: {name} keeps its shards as it grows. To split them by size and load, which is recommended, run `kvctl \
+         keyspace alter {name} --split auto`"
+    ));
 }
 
 async fn alter(globals: &Globals, output: &Output, alter: Alter) -> anyhow::Result<ExitCode> {
@@ -171,11 +153,8 @@ async fn alter(globals: &Globals, output: &Output, alter: Alter) -> anyhow::Resu
     let spec = spec::of_alter(alter.flags, alter.replicas.as_ref()).map_err(Usage)?;
     let admin = client(globals, TIMEOUT_DEFAULT)?.admin();
     let name = &alter.keyspace.name;
-    if changes_history {
-        if is_leaderless(&find(&admin, name).await?) {
-            return Err(Usage(format!("--history: {}", history::NEEDS_CP)).into());
-        }
-        require_version_5(&admin, "--history").await?;
+    if changes_history && is_leaderless(&find(&admin, name).await?) {
+        return Err(Usage(format!("--history: {}", history::NEEDS_CP)).into());
     }
     if changes_bound {
         let keyspace = find(&admin, name).await?;
@@ -185,10 +164,11 @@ async fn alter(globals: &Globals, output: &Output, alter: Alter) -> anyhow::Resu
             after.max_bytes = Some(0);
         }
         bound::check(after, &mode, keyspace.shards.len()).map_err(Usage)?;
-        require_version_5(&admin, bound::flag_in_use(bound).unwrap_or("--max-bytes")).await?;
     }
     // Protection is set first and lifted last, so that a failure in between leaves the keyspace protected.
     if protect == Some(true) {
+        // The lookup gives an unknown name the same exit code as the other flags do.
+        find(&admin, name).await?;
         admin.protect_keyspace(name, true).await?;
     }
     let altered = if spec == KeyspaceSpec::default() && options == KeyspaceOptions::default() && !changes_placement {
@@ -211,7 +191,7 @@ async fn alter(globals: &Globals, output: &Output, alter: Alter) -> anyhow::Resu
     }
     // The change is made: a failure to read the other options back must not hide that.
     let options = options::of(&admin, &altered.name).await.unwrap_or(options);
-    let placed = if changes_placement { admin.placement(name).await.unwrap_or_default() } else { None };
+    let placed = if changes_placement { admin.placement(name).await.ok() } else { None };
     match output.format {
         OutputFormat::Json => {
             let mut document = options::add_to(keyspace_json(&altered, None), &options);

@@ -40,7 +40,8 @@ impl OptionFlags {
         options
     }
 
-    /// Leaves out what a new keyspace has anyway, so that `false` needs no newer cluster.
+    /// Leaves out a flag that is `false`, as it is in every new keyspace. With `read_only` in the request, the node
+    /// would wait for the shards.
     pub fn to_create_options(&self, replicas: Option<&Replicas>) -> KeyspaceOptions {
         let mut options = self.to_options();
         options.read_only.take_if(|is_on| !*is_on);

@@ -78,7 +78,7 @@ impl PlacementFlags {
         self.split.is_some()
     }
 
-    /// Leaves out what a new keyspace has anyway, so that `off` needs no newer cluster.
+    /// Leaves out a flag that is `off`, as it is in every new keyspace, so that only the settings in use are checked.
     pub fn to_create_options(&self) -> Result<PlacementOptions, String> {
         let mut options = self.to_options()?;
         options.split.take_if(|mode| *mode == SplitMode::Off);

@@ -19,7 +19,7 @@ fn listed(shards: &[u64]) -> String {
 fn gaps(torn: &Torn) -> Vec<String> {
     let reply = match torn {
         Ok(reply) if reply.known => reply,
-        Ok(_) => return vec!["they are listed only after `kvctl cluster upgrade finalize`".to_owned()],
+        Ok(_) => return vec!["the cluster kept no list of them at the time of this recovery".to_owned()],
         Err(error) => return vec![format!("their list could not be read: {error}")],
     };
     let mut gaps = Vec::new();

@@ -71,7 +71,7 @@ pub async fn run(globals: &Globals, output: &Output, top: Top) -> anyhow::Result
     Ok(ExitCode::SUCCESS)
 }
 
-/// A sample and the busiest shards, which an older build does not know.
+/// A sample and the busiest shards. If only the second call fails, the sample is shown without them.
 async fn measure(admin: &Admin) -> Result<(ClusterSample, Vec<HotShard>), ClientError> {
     let load = Box::pin(admin.hot_shards(ListHotRequest::default()));
     let (sample, load) = tokio::join!(Box::pin(admin.sample(false)), load);

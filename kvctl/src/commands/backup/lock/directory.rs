@@ -19,7 +19,7 @@ pub struct DirectoryLock {
     directory: PathBuf,
     /// `None` while there is no space to create it, since `prune` must work then.
     file: Option<File>,
-    /// An older kvctl locks only the directory itself.
+    /// The lock on the directory itself keeps other processes of this machine out while there is no `file`.
     _locked_directory: File,
 }
 
