@@ -101,7 +101,6 @@ pub struct Loader<'a> {
     routes: Vec<proto::Shard>,
     sharding: Sharding,
     has_counters: bool,
-    keeps_protection: bool,
     /// For each shard, how many of its nodes have failed.
     failures: Vec<AtomicUsize>,
     /// One permit for each batch in flight.
@@ -126,17 +125,11 @@ impl<'a> Loader<'a> {
             pace,
             sharding: Sharding::parse(&spec.shard_by).unwrap_or(Sharding::Range),
             has_counters: spec.merge == "counter",
-            keeps_protection: false,
             failures: routes.iter().map(|_| AtomicUsize::new(0)).collect(),
             in_flight: Semaphore::new(pace.batches),
             pacer: Pacer::default(),
             routes,
         }
-    }
-
-    /// Says whether the cluster can store that a row is protected from eviction.
-    pub fn keeping_protection(self, keeps_protection: bool) -> Self {
-        Loader { keeps_protection, ..self }
     }
 
     /// Loads the rows as of `time_ms`. Each old shard has its files, newest first, and the position to continue from.
@@ -267,8 +260,7 @@ impl<'a> Loader<'a> {
 
     async fn send_once(&self, node: &str, shard: u64, records: &[BackupRecord]) -> Result<(), Failure> {
         let backups = &self.cluster.backups;
-        let is_protected = |record: &BackupRecord| record.is_protected && self.keeps_protection;
-        if records.iter().any(|record| record.kind() != Kind::Present || is_protected(record)) {
+        if records.iter().any(|record| record.kind() != Kind::Present || record.is_protected) {
             let records = records.to_vec();
             return Box::pin(backups.load_records(node, proto::LoadRecordsRequest { shard, records })).await;
         }

@@ -107,7 +107,7 @@ impl<'a> Comparison<'a> {
 
     async fn plan(&self) -> anyhow::Result<PlanContext> {
         let mut client = client(self.globals, self.timeout)?;
-        let caller = state::caller(&client).await?;
+        let caller = client.auth().who_am_i().await?;
         let mut tokens = BTreeMap::new();
         if state::is_administrator(&caller) {
             let current = state::catch_up(self.globals, self.timeout).await;
@@ -160,7 +160,7 @@ async fn diff(globals: &Globals, output: &Output, args: Diff) -> anyhow::Result<
 
 async fn dump(globals: &Globals, output: &Output) -> anyhow::Result<ExitCode> {
     let mut client = client(globals, TIMEOUT_DEFAULT)?;
-    let caller = state::caller(&client).await?;
+    let caller = client.auth().who_am_i().await?;
     match state::catch_up(globals, TIMEOUT_DEFAULT).await {
         Ok(current) => client = current.client,
         // A cluster that has lost its majority is when a dump is needed most.

@@ -14,7 +14,6 @@ use crate::{
     },
 };
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use kvorum_api::Feature;
 use kvorum_client::{
     Client, ClientError, FailureKind,
     admin::KeyspaceDescription,
@@ -43,7 +42,6 @@ pub struct State {
     pub active_nodes: usize,
     /// The zone of each active node.
     pub zones: Vec<String>,
-    pub feature_version: u32,
 }
 
 #[derive(Debug, Default)]
@@ -62,18 +60,6 @@ pub struct Access {
     pub users: BTreeMap<String, UserDescription>,
     /// Bytes by keyspace name. A quota outlives its keyspace.
     pub quotas: BTreeMap<String, u64>,
-}
-
-/// The caller. A release without access control has none.
-pub async fn caller(client: &Client) -> Result<WhoAmIReply, ClientError> {
-    or_default_if_unimplemented(client.auth().who_am_i().await)
-}
-
-fn or_default_if_unimplemented<T: Default>(reply: Result<T, ClientError>) -> Result<T, ClientError> {
-    match reply {
-        Err(error) if error.failure().is_some_and(|failure| failure.reason == "UNIMPLEMENTED") => Ok(T::default()),
-        reply => reply,
-    }
 }
 
 /// The result of [`catch_up`].
@@ -115,11 +101,9 @@ async fn catch_up_at(globals: &Globals, endpoint: &str, timeout: Duration) -> Re
     Ok(Current { client: client_of(globals, endpoints, timeout)?, tokens })
 }
 
-/// Whether the node could not catch up. It has other reasons to refuse the catalog: its clock, its release, a policy.
+/// Whether the node could not catch up. It has other reasons to refuse the catalog: its clock, or a policy.
 fn is_behind(error: &ClientError) -> bool {
-    error.failure().is_some_and(|failure| {
-        failure.kind == FailureKind::Unavailable && !["CLOCK_SUSPECT", "UNIMPLEMENTED"].contains(&&*failure.reason)
-    })
+    error.failure().is_some_and(|failure| failure.kind == FailureKind::Unavailable && failure.reason != "CLOCK_SUSPECT")
 }
 
 /// Whether the caller may do everything.
@@ -142,9 +126,8 @@ pub async fn read(client: &Client, caller: WhoAmIReply) -> Result<State, ClientE
         ..State::default()
     };
     let descriptions = admin.keyspaces(&[]).await?;
-    let may_have_history = |keyspace: &&KeyspaceDescription| drops.is_enabled && !is_leaderless(keyspace);
-    let names: Vec<&str> =
-        descriptions.iter().filter(may_have_history).map(|keyspace| keyspace.name.as_str()).collect();
+    let with_history = descriptions.iter().filter(|keyspace| !is_leaderless(keyspace));
+    let names: Vec<&str> = with_history.map(|keyspace| keyspace.name.as_str()).collect();
     let mut histories = Box::pin(history::settings_of(&admin, &names)).await?;
     for description in descriptions {
         let placement = placements.remove(&description.name).unwrap_or_default();
@@ -170,12 +153,7 @@ pub async fn read(client: &Client, caller: WhoAmIReply) -> Result<State, ClientE
         state.consumers.insert(consumer.spec.name.clone(), consumer);
     }
     if is_administrator(&caller) {
-        state.feature_version = admin.upgrade_status().await?.behaviour;
         state.access = Some(read_access(client).await?);
-    } else {
-        // An earlier release does not tell this caller. Access control is on, which needs version 4.
-        let newest = if drops.is_enabled { Feature::Undrop } else { Feature::AccessControl };
-        state.feature_version = newest.version().max(admin.feature_version().await?);
     }
     state.caller = caller;
     Ok(state)
@@ -193,7 +171,7 @@ pub async fn sinks(client: &Client) -> Option<BTreeSet<String>> {
 }
 
 async fn read_access(client: &Client) -> Result<Access, ClientError> {
-    let all = or_default_if_unimplemented(client.auth().describe().await)?;
+    let all = client.auth().describe().await?;
     let mut access = Access::default();
     for mut role in all.roles.into_iter().filter(|role| role.name != ADMIN_ROLE) {
         role.grants.sort_by(super::grant_order);

@@ -37,7 +37,7 @@ use crate::{
 use checkpoint::{Checkpoint, RestoreState, SavedKeyspace};
 use choice::{Choice, Request};
 use indicatif::HumanCount;
-use kvorum_api::{Feature, live, proto::KeyspaceDescription, text::plural};
+use kvorum_api::{live, proto::KeyspaceDescription, text::plural};
 use kvorum_client::{
     ClientError, FailureKind,
     admin::{KeyspaceOptions, KeyspaceSpec, WriteOrder},
@@ -60,8 +60,6 @@ struct Restore<'a> {
     choice: Choice<'a>,
     checkpoint: Checkpoint<'a>,
     active_nodes: u32,
-    /// Whether the cluster has feature version 5, which brought both collections and undoable drops.
-    is_finalized: bool,
 }
 
 /// The outcome of the steps after the rows.
@@ -109,7 +107,6 @@ impl<'a> Restore<'a> {
             Err(error) => return Err(chosen.err().unwrap_or_else(|| error.into())),
         };
         let active_nodes = catalog.active_nodes;
-        let is_finalized = cluster.client.admin().drops().await?.is_enabled;
         let mut earlier = Checkpoint::find(cluster, request).await?;
         let saved = earlier.as_ref().map(|checkpoint| checkpoint.saved.lock().clone()).unwrap_or_default();
         let is_chosen = chosen.as_ref().is_ok_and(|it| it.chain[0].id == saved.backup && it.time_ms == saved.time_ms);
@@ -119,7 +116,7 @@ impl<'a> Restore<'a> {
             && let Ok(choice) = request.choice(inventory, &saved.backup, saved.time_ms)
             && let Some(checkpoint) = earlier.take()
         {
-            let restore = Restore { cluster, request, output, choice, checkpoint, active_nodes, is_finalized };
+            let restore = Restore { cluster, request, output, choice, checkpoint, active_nodes };
             names::check(cluster, &catalog.keyspaces, &restore.names()).await?;
             let time = time_text(saved.time_ms);
             let rows = HumanCount(saved.rows());
@@ -129,18 +126,10 @@ impl<'a> Restore<'a> {
         }
         let chosen = chosen?;
         target::check(&chosen, request.args)?;
-        if let Some(name) = chosen.keyspace_with(|file| file.has_streams)
-            && !Feature::Streams.is_in(cluster.client.admin().upgrade_status().await?.behaviour)
-        {
-            anyhow::bail!(needs_upgrade(name, "streams", Feature::Streams));
-        }
-        if !is_finalized && let Some(name) = chosen.keyspace_with(|file| file.has_collections) {
-            anyhow::bail!(needs_upgrade(name, "collections", Feature::Collections));
-        }
         let names = chosen.keyspaces.iter().map(|(_, name)| (*name, None)).collect();
         names::check(cluster, &catalog.keyspaces, &names).await?;
         if !request.args.without_regions {
-            placement::check_regions(cluster, &chosen, request.args, active_nodes, is_finalized).await?;
+            placement::check_regions(cluster, &chosen, request.args, active_nodes).await?;
         }
         if let Some(earlier) = earlier {
             note(output, "dropping what an interrupted restore to the same name has loaded");
@@ -155,7 +144,7 @@ impl<'a> Restore<'a> {
             ..RestoreState::default()
         };
         let checkpoint = Checkpoint::create(cluster, request, saved).await?;
-        Ok(Restore { cluster, request, output, choice: chosen, checkpoint, active_nodes, is_finalized })
+        Ok(Restore { cluster, request, output, choice: chosen, checkpoint, active_nodes })
     }
 
     fn names(&self) -> names::Names<'a> {
@@ -288,7 +277,6 @@ impl<'a> Restore<'a> {
     ) -> anyhow::Result<()> {
         let routes = temporary::routes(self.cluster, keyspace).await?;
         let loader = Loader::new(self.cluster, self.request.destination, progress, pace, keyspace, routes);
-        let loader = loader.keeping_protection(self.is_finalized);
         let positions = self.checkpoint.saved.lock().keyspaces[name].shards.clone();
         let shards = backup.files_in(&self.choice.chain).into_iter().zip(positions).collect();
         let advance = |shard: usize, position: ShardPosition| {
@@ -428,11 +416,4 @@ fn unfinished(error: anyhow::Error) -> anyhow::Error {
 fn counted(count: u64, noun: &str) -> String {
     let plural = if count == 1 { "" } else { "s" };
     format!("{} {noun}{plural}", HumanCount(count))
-}
-
-fn needs_upgrade(keyspace: &str, content: &str, feature: Feature) -> Usage {
-    let name = escaped(keyspace.as_bytes());
-    let version = feature.version();
-    let fix = "upgrade every node, then run `kvctl cluster upgrade finalize`";
-    Usage(format!("{name} has {content}, which need feature version {version}: {fix}"))
 }

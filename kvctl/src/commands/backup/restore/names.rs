@@ -46,7 +46,7 @@ pub async fn check<'a>(
 
 async fn can_make_way(cluster: &Cluster, keyspace: &BackupKeyspace) -> anyhow::Result<bool> {
     let drops = cluster.client.admin().drops().await?;
-    if !drops.is_enabled || drops.protected.contains(&keyspace.name) {
+    if drops.protected.contains(&keyspace.name) {
         return Ok(false);
     }
     let spec = keyspace.settings.as_ref().and_then(|settings| settings.spec.as_ref());

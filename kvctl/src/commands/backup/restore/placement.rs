@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** Only `--without-regions` leaves a region out.
 
-use super::{choice::Choice, needs_upgrade, temporary};
+use super::{choice::Choice, temporary};
 use crate::{
     args::{RestoreBackup, parse::LOCAL_QUORUM},
     commands::backup::{Cluster, manifest::KeyspaceBackup},
@@ -10,7 +10,6 @@ use crate::{
     output::escaped,
 };
 use kvorum_api::{
-    Feature,
     limits::{REPLICAS_DEFAULT, SPLIT_BYTES_MAX},
     live,
     placement::zone_counts,
@@ -49,21 +48,13 @@ pub async fn options(
     spec: &mut proto::KeyspaceSpec,
 ) -> anyhow::Result<live::KeyspaceOptions> {
     let mut options = live::BackupSettings::decode(backup.settings.0.clone())?.options.unwrap_or_default();
-    let is_strict = backup.has_strict_regions && !args.without_regions;
-    if backup.zone_replicas.is_none() && !is_strict && spec.read_level != LOCAL_QUORUM {
-        return Ok(options);
-    }
-    let admin = cluster.client.admin();
-    if !Feature::ZoneReplicas.is_in(admin.upgrade_status().await?.behaviour) {
-        anyhow::bail!(needs_upgrade(name, "options for zones", Feature::ZoneReplicas));
-    }
-    if is_strict {
+    if backup.has_strict_regions && !args.without_regions {
         options.strict_regions = Some(true);
     }
     let Some(text) = &backup.zone_replicas else { return Ok(options) };
     let warn = |rest: String| print_stderr(&format!("warning: keyspace {name} is restored {rest}"));
     if args.replicas.is_none() {
-        let nodes = admin.nodes().await?;
+        let nodes = cluster.client.admin().nodes().await?;
         let nodes_in = |zone: &str| nodes.iter().filter(|node| node.state == "active" && node.zone == zone).count();
         if zone_counts(text).is_ok_and(|counts| counts.iter().all(|(zone, count)| nodes_in(zone) >= *count as usize)) {
             options.zone_replicas = Some(text.clone());
@@ -87,7 +78,6 @@ pub async fn check_regions(
     choice: &Choice<'_>,
     args: &RestoreBackup,
     active_nodes: u32,
-    is_finalized: bool,
 ) -> anyhow::Result<()> {
     for (backup, name) in &choice.keyspaces {
         let regions = PlacementOptions::decode(backup.placement.0.clone())?.regions;
@@ -99,7 +89,7 @@ pub async fn check_regions(
         let mut nodes = cluster.client.admin().nodes().await?;
         nodes.retain(|node| node.state == "active");
         for region in &regions {
-            if let Some(problem) = region_problem(region, &nodes, needed, is_finalized) {
+            if let Some(problem) = region_problem(region, &nodes, needed) {
                 let name = escaped(name.as_bytes());
                 let rule = format!("{}={}", escaped(&region.prefix), escaped(region.zones.join(",").as_bytes()));
                 anyhow::bail!(Usage(format!(
@@ -113,15 +103,7 @@ pub async fn check_regions(
 }
 
 /// Why the active `nodes` cannot hold a region, and the fix.
-fn region_problem(
-    region: &proto::Region,
-    nodes: &[proto::NodeDescription],
-    replicas: u32,
-    is_finalized: bool,
-) -> Option<String> {
-    if !is_finalized {
-        return Some("the cluster's upgrade is not finalized: run `kvctl cluster upgrade finalize`".to_owned());
-    }
+fn region_problem(region: &proto::Region, nodes: &[proto::NodeDescription], replicas: u32) -> Option<String> {
     if let Some(zone) = region.zones.iter().find(|zone| nodes.iter().all(|node| node.zone != **zone)) {
         return Some(format!("no active node is in zone {zone:?}: add one"));
     }
@@ -172,7 +154,7 @@ pub fn fit_split_keys(spec: &mut proto::KeyspaceSpec) {
 }
 
 pub fn is_refusal(error: &ClientError) -> bool {
-    error.failure().is_some_and(|failure| failure.kind == FailureKind::Request || failure.reason == "UNIMPLEMENTED")
+    error.failure().is_some_and(|failure| failure.kind == FailureKind::Request)
 }
 
 /// Default leaders take `Restores/BeginPlaced`, but a Rego policy may allow only `Backup/BeginRestore`.

@@ -11,10 +11,7 @@ use crate::commands::cluster_file::{
     state::Access,
     yaml::quoted,
 };
-use kvorum_api::{
-    Feature,
-    limits::{ACCESS_LIST_MAX, ACCESS_ROWS_MAX},
-};
+use kvorum_api::limits::{ACCESS_LIST_MAX, ACCESS_ROWS_MAX};
 use kvorum_client::auth::{Grant, Permission, TokenDescription};
 use std::{collections::BTreeMap, iter::successors};
 
@@ -39,7 +36,7 @@ pub fn plan(input: Input<'_>, plan: &mut Plan) {
     let mut planner = Planner { input, access, plan };
     for (name, entry) in file.keyspaces.iter().flatten() {
         let from = access.quotas.get(name).copied().unwrap_or(0);
-        planner.quota(name, entry.line, from, entry.quota, |from, to| Action::SetKeyspaceQuota { from, to });
+        planner.quota(name, from, entry.quota, |from, to| Action::SetKeyspaceQuota { from, to });
     }
     for (name, entry) in file.roles.iter().flatten() {
         planner.role(name, entry);
@@ -62,8 +59,7 @@ fn is_unlisted<Entry>(section: &Section<Entry>, name: &str) -> bool {
 }
 
 impl Planner<'_> {
-    fn add(&mut self, name: &str, line: usize, action: Action) {
-        self.plan.require(self.input.state, Feature::AccessControl, line, "a role, user or quota");
+    fn add(&mut self, name: &str, action: Action) {
         self.plan.changes.push(Change::new(name, action));
     }
 
@@ -71,9 +67,9 @@ impl Planner<'_> {
         self.plan.kept.push(Change::new(name, action));
     }
 
-    fn quota(&mut self, name: &str, line: usize, from: u64, wanted: Option<u64>, action: fn(u64, u64) -> Action) {
+    fn quota(&mut self, name: &str, from: u64, wanted: Option<u64>, action: fn(u64, u64) -> Action) {
         match wanted {
-            Some(to) if to != from => self.add(name, line, action(from, to)),
+            Some(to) if to != from => self.add(name, action(from, to)),
             None if from > 0 => self.remove(name, action(from, 0)),
             _ => {}
         }
@@ -82,7 +78,7 @@ impl Planner<'_> {
     fn role(&mut self, name: &str, entry: &RoleEntry) {
         let held = self.access.roles.get(name).cloned();
         if held.is_none() {
-            self.add(name, entry.line, Action::AddRole);
+            self.add(name, Action::AddRole);
         }
         let held = held.unwrap_or_default();
         let missing: Vec<Grant> = entry.grants.iter().filter(|grant| !held.contains(grant)).cloned().collect();
@@ -96,7 +92,7 @@ impl Planner<'_> {
             // The old and the new grants do not fit together, so the old ones go first, but not the caller's right.
             let early: Vec<Grant> = extra.extract_if(.., |grant| !is_cluster_admin(grant)).collect();
             count -= early.len();
-            self.add(name, entry.line, Action::Revoke(early));
+            self.add(name, Action::Revoke(early));
         }
         if count > ACCESS_LIST_MAX {
             let problem =
@@ -105,7 +101,7 @@ impl Planner<'_> {
         }
         if !missing.is_empty() {
             self.check_grants(&subject, entry.line, &missing);
-            self.add(name, entry.line, Action::Grant(missing));
+            self.add(name, Action::Grant(missing));
         }
         if !extra.is_empty() {
             self.remove(name, Action::Revoke(extra));
@@ -114,9 +110,6 @@ impl Planner<'_> {
 
     fn check_grants(&mut self, subject: &str, line: usize, grants: &[Grant]) {
         let Input { file, state, .. } = self.input;
-        if grants.iter().any(|grant| Permission::of(grant) == Some(Permission::Monitor)) {
-            self.plan.require(state, Feature::MonitorGrant, line, &format!("{subject}: monitor"));
-        }
         for same in grants.chunk_by(|one, next| one.keyspace == next.keyspace) {
             let keyspace = &same[0].keyspace;
             let is_listed = file.keyspaces.as_ref().is_some_and(|listed| listed.contains_key(keyspace));
@@ -144,17 +137,17 @@ impl Planner<'_> {
             self.plan.problems.add(entry.line, format!("{subject}: {problem}: remove some first"));
         }
         if current.is_none() {
-            self.add(name, entry.line, Action::AddUser(missing));
+            self.add(name, Action::AddUser(missing));
         } else {
             for role in missing {
-                self.add(name, entry.line, Action::AssignRole(role));
+                self.add(name, Action::AssignRole(role));
             }
         }
         for role in held.iter().filter(|role| !entry.roles.contains_key(*role)) {
             self.remove(name, Action::UnassignRole(role.clone()));
         }
         let from = current.map_or(0, |user| user.requests_per_second);
-        self.quota(name, entry.line, from, entry.quota, |from, to| Action::SetUserQuota { from, to });
+        self.quota(name, from, entry.quota, |from, to| Action::SetUserQuota { from, to });
     }
 
     /// Why a user cannot have this role.

@@ -9,10 +9,7 @@ use crate::commands::cluster_file::{
     state::is_administrator,
     yaml::{flow, quoted},
 };
-use kvorum_api::{
-    Feature,
-    limits::{CLUSTER_CONSUMERS_MAX, KEYSPACE_CONSUMERS_MAX},
-};
+use kvorum_api::limits::{CLUSTER_CONSUMERS_MAX, KEYSPACE_CONSUMERS_MAX};
 use kvorum_client::{
     auth::Permission,
     consumer::{ConsumerStatus, SinkKind},
@@ -76,7 +73,6 @@ pub fn check_drops(input: Input<'_>, plan: &mut Plan) {
 
 fn create(input: Input<'_>, entry: &ConsumerEntry, plan: &mut Plan) {
     let spec = &entry.spec;
-    plan.require(input.state, Feature::Consumers, entry.line, &format!("consumer {}", spec.name));
     if let Some(problem) = source_problem(input, &spec.keyspace) {
         refuse(entry, "keyspace", &problem, plan);
     }

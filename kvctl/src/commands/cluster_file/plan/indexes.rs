@@ -11,7 +11,7 @@ use crate::commands::{
     index::Definition,
 };
 use kvorum_analytics::keyspace::parse_schema;
-use kvorum_api::{Feature, limits::INDEXES_MAX};
+use kvorum_api::limits::INDEXES_MAX;
 
 /// Drops the indexes whose type changes. That comes before their keyspaces are altered, since a schema must agree with
 /// the indexes.
@@ -40,11 +40,7 @@ pub fn create_and_prune(Input { file, state, .. }: Input<'_>, plan: &mut Plan) {
                 count += 1;
             }
         }
-        let new: Vec<&Definition> = listed.definitions.iter().filter(|wanted| !current.contains(wanted)).collect();
-        if !new.is_empty() {
-            plan.require(state, Feature::Indexes, listed.line, &subject);
-        }
-        for wanted in new {
+        for wanted in listed.definitions.iter().filter(|wanted| !current.contains(wanted)) {
             plan.changes.push(Change::new(name, Action::CreateIndex(wanted.clone())));
         }
         if count > INDEXES_MAX {

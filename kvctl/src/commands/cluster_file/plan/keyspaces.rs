@@ -8,7 +8,7 @@ use crate::commands::cluster_file::{
     state::{Keyspace, State},
     yaml::{flow, quoted},
 };
-use kvorum_api::{Feature, Mode, limits::CLUSTER_SHARDS_MAX};
+use kvorum_api::{Mode, limits::CLUSTER_SHARDS_MAX};
 use kvorum_client::auth::Permission;
 use kvorum_doctor::restore_target;
 use serde_json::Value;
@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 /// Every cluster begins with it and commands use it without `-k`, so files seldom list it. It is never pruned.
 const DEFAULT_KEYSPACE: &str = "default";
 
-/// Whatever may belong to a restore, of any release, is never pruned either.
+/// Whatever may belong to a restore is never pruned either.
 const RESTORING_PREFIX: &str = "restoring-";
 
 /// The settings that give a keyspace's first shards.
@@ -218,9 +218,6 @@ impl FileKeyspace<'_> {
             if let Some(problem) = keyspace.problem(name) {
                 self.refuse(*line, &format!("{name}: {problem}"), plan);
             }
-            if let Some(feature) = keyspace.feature(name) {
-                plan.require(self.state, feature, *line, &format!("keyspace {}: {name}", quoted(self.name)));
-            }
         }
     }
 
@@ -250,9 +247,6 @@ pub fn drop_unlisted(Input { file, state, is_pruning }: Input<'_>, plan: &mut Pl
         }
         plan.kept.push(Change::new(name, Action::DropKeyspace));
         has_drops = true;
-    }
-    if is_pruning && has_drops && !Feature::Undrop.is_in(state.feature_version) {
-        plan.warnings.push("a drop is final until `kvctl cluster upgrade finalize` has been run".to_owned());
     }
     let keeps_one = listed.keys().any(|name| name != DEFAULT_KEYSPACE && state.keyspaces.contains_key(name));
     let is_known_whole = file.ending == Ending::Whole && !listed.is_empty();

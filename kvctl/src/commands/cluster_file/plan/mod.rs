@@ -17,7 +17,6 @@ use super::{
     problems::Problems,
     state::State,
 };
-use kvorum_api::Feature;
 
 #[derive(Debug, Default)]
 pub struct Plan {
@@ -61,12 +60,5 @@ impl Plan {
             }
         }
         plan
-    }
-
-    /// Refuses `what` unless the cluster has `feature`.
-    fn require(&mut self, state: &State, feature: Feature, line: usize, what: &str) {
-        if let Err(refusal) = feature.require(state.feature_version) {
-            self.problems.add(line, format!("{what}: {refusal}"));
-        }
     }
 }

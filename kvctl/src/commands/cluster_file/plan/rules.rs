@@ -1,15 +1,13 @@
 //! The rules for a keyspace's settings that the flags' parser leaves to the cluster.
 //!
-//! The cluster checks them at each change. They are repeated here to refuse a file before its first change, on nodes of
-//! any release.
+//! The cluster checks them at each change. They are repeated here to refuse a file before its first change.
 
 use crate::commands::{
     cluster_file::settings::{Settings, size_text},
-    keyspace::{bound, history, placement},
+    keyspace::{bound, placement},
 };
 use kvorum_analytics::keyspace::parse_schema;
 use kvorum_api::{
-    Feature,
     limits::{DELIMITER_BYTES_MAX, SCHEMA_BYTES_MAX, SPLIT_BYTES_MAX, VALUE_BYTES_CEILING},
     placement::{SHARDS_MAX, kept_prefix, zone_counts},
     prefix_end,
@@ -87,29 +85,6 @@ impl Keyspace<'_> {
             _ => return None,
         };
         Some(problem.to_owned())
-    }
-
-    /// The feature that the cluster needs to accept this setting.
-    pub fn feature(&self, setting: &str) -> Option<Feature> {
-        match setting {
-            "mode" if self.is("mode", &["ap"]) => Some(Feature::ApKeyspaces),
-            "changes" if self.is("mode", &["ap"]) => Some(Feature::KeyspaceOptions),
-            "columnar" | "schema" | "row-cache" => Some(Feature::KeyspaceOptions),
-            "protect" if self.after["protect"] == true => Some(Feature::Undrop),
-            "history" | "history-bytes-max" if !history::is_default(self.wanted.history) => Some(Feature::Snapshots),
-            "max-bytes" | "default-ttl" if bound::flag_in_use(self.wanted.bound).is_some() => Some(Feature::Bounds),
-            "split" | "keep-together" | "leader-zone" if !self.is(setting, &[placement::OFF]) => Some(Feature::Layout),
-            "leaders" if !self.is(setting, &["spread"]) => Some(Feature::Layout),
-            "region" if self.is_pinned_whole() => Some(Feature::ZoneReplicas),
-            "region" if self.wanted.placement.regions.is_some() => Some(Feature::Layout),
-            "eviction" if bound::has_policy(self.wanted.bound) => Some(Feature::EvictionByUse),
-            "read-only" if self.after[setting] == true => Some(Feature::Conversions),
-            "strict-regions" if self.after[setting] == true => Some(Feature::ZoneReplicas),
-            "replicas" if self.wanted.options.zone_replicas.is_some() => Some(Feature::ZoneReplicas),
-            "read-level" if self.is(setting, &["local_quorum"]) => Some(Feature::ZoneReplicas),
-            "write-order" => Some(Feature::WriteOrder),
-            _ => None,
-        }
     }
 
     fn zone_counts_problem(&self, counts: &str) -> Option<String> {

@@ -13,7 +13,7 @@ use kvorum_client::{
 
 /// Three nodes with access control, the keyspaces `default` and `orders`, and the caller `ops`.
 fn state() -> State {
-    let mut state = State { active_nodes: 3, feature_version: 5, ..State::default() };
+    let mut state = State { active_nodes: 3, ..State::default() };
     for name in ["default", "orders"] {
         let settings = Settings::of_create(&[]).unwrap();
         state.keyspaces.insert(name.to_owned(), Keyspace { settings, ..Keyspace::default() });
@@ -75,17 +75,6 @@ fn pruning_distrusts_a_file_that_may_be_cut_off() {
 }
 
 #[test]
-fn features_that_are_not_finalized_are_refused() {
-    let text = "keyspaces:\n  orders: {protect: true}\n  new: {columnar: true}\nroles:\n  operators:\n    grants: \
-                {actions: [admin, monitor], cluster: true}\n";
-    for (feature_version, count) in [(4, 2), (3, 4)] {
-        let problems = pruning(&State { feature_version, ..state() }, text).unwrap_err();
-        assert_eq!(problems.len(), count, "{problems:?}");
-        assert!(problems.iter().all(|problem| problem.contains("kvctl cluster upgrade finalize")));
-    }
-}
-
-#[test]
 fn history_is_a_change_of_its_own() {
     let text = "keyspaces:\n  new: {history: 1d}\n  orders: {history: off, history-bytes-max: 2GiB, leases: true}\n";
     let expected = [
@@ -97,9 +86,7 @@ fn history_is_a_change_of_its_own() {
     let changes = pruning(&state(), text).unwrap();
     assert_eq!(changes.iter().map(|line| line.replace('"', "")).collect::<Vec<_>>(), expected);
 
-    let unfinalized = State { feature_version: 4, ..state() };
-    assert!(pruning(&unfinalized, text).unwrap_err()[0].contains("kvctl cluster upgrade finalize"));
-    assert!(pruning(&unfinalized, "keyspaces:\n  orders: {}\n  new: {history: off}\n").is_ok());
+    assert!(pruning(&state(), "keyspaces:\n  orders: {}\n  new: {history: off}\n").is_ok());
     let leaderless = "keyspaces:\n  orders: {}\n  new: {mode: ap, history: 1h}\n";
     assert!(pruning(&state(), leaderless).unwrap_err()[0].contains("mode cp"));
 }
@@ -145,16 +132,12 @@ fn placement_is_checked_before_any_change() {
         ("region: ['eu/=a,b', 'eu/de/=a,b']", "overlap"),
         ("region: [eu/=a]", "a has 2"),
         ("mode: ap, replicas: 'a=2,b=2'", "b has 1"),
-        ("read-only: true", "finalize"),
         ("leader-zone: c", "no active node"),
         ("mode: ap, leaders: together", "no leaders"),
     ] {
         assert!(pruning(&state, &file(settings)).unwrap_err()[0].contains(reason), "{settings}");
     }
-    let unfinalized = State { feature_version: 4, ..state };
-    assert!(pruning(&unfinalized, &valid).unwrap_err()[0].contains("kvctl cluster upgrade finalize"));
-    assert!(pruning(&unfinalized, &file("split: off, region: [], leader-zone: off, leaders: spread")).is_ok());
-    assert!(pruning(&unfinalized, &file("leaders: auto")).unwrap_err()[0].contains("finalize"));
+    assert!(pruning(&state, &file("split: off, region: [], leader-zone: off, leaders: spread")).is_ok());
 }
 
 #[test]
@@ -178,8 +161,6 @@ fn indexes_are_created_replaced_and_pruned() {
     assert!(pruning(&state, leaderless).unwrap_err()[0].contains("mode cp"));
     let schema = "keyspaces:\n  orders: {columnar: true, schema: zip:text}\n";
     assert!(pruning(&state, schema).unwrap_err()[0].contains("is text in the schema"));
-    let unfinalized = State { feature_version: 4, ..state };
-    assert!(pruning(&unfinalized, text).unwrap_err()[0].contains("kvctl cluster upgrade finalize"));
 }
 
 #[test]
