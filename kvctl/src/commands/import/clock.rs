@@ -1,6 +1,5 @@
-//! The cluster's clock, to convert an export's expiry times into what a put carries.
+//! The cluster's clock, which decides whether a row has expired before it is imported.
 
-use kvorum_api::Expiry;
 use kvorum_client::{Client, ClientError};
 use tokio::{sync::OnceCell, time::Instant};
 
@@ -12,8 +11,6 @@ pub struct Clock(Client, OnceCell<Reading>);
 struct Reading {
     cluster_ms: u64,
     taken: Instant,
-    /// Whether a put can carry the time itself. A time to live would end a little later after each import.
-    takes_unix_time: bool,
 }
 
 impl Clock {
@@ -32,20 +29,14 @@ impl Clock {
         Ok(reading.cluster_ms.saturating_add(elapsed_ms))
     }
 
-    /// The expiry to write an entry with; `None` if it has expired.
-    pub async fn expiry(&self, expires_ms: u64) -> Result<Option<Expiry>, ClientError> {
-        let reading = self.reading().await?;
-        Ok(match expires_ms.saturating_sub(self.now_ms().await?) {
-            0 => None,
-            _ if reading.takes_unix_time => Some(Expiry::At(expires_ms)),
-            remaining_ms => Some(Expiry::After(remaining_ms)),
-        })
+    /// Whether the cluster's time has reached `expires_ms`. A row without an expiry never expires.
+    pub async fn has_expired(&self, expires_ms: Option<u64>) -> Result<bool, ClientError> {
+        let Some(expires_ms) = expires_ms else { return Ok(false) };
+        Ok(expires_ms <= self.now_ms().await?)
     }
 }
 
-/// From a handshake, because the caller may have no right to read.
+/// The time comes from a handshake, because the caller may have no right to read.
 async fn read(client: &Client) -> Result<Reading, ClientError> {
-    // Undoable drops came with the same feature version, which only an administrator may ask for.
-    let takes_unix_time = client.admin().drops().await.is_ok_and(|drops| drops.is_enabled);
-    Ok(Reading { cluster_ms: client.stamp().await?.ms(), taken: Instant::now(), takes_unix_time })
+    Ok(Reading { cluster_ms: client.stamp().await?.ms(), taken: Instant::now() })
 }

@@ -8,13 +8,12 @@ use super::{
     workers::{ImportContext, is_row_error},
 };
 use crate::output::escaped;
-use kvorum_api::Expiry;
 use kvorum_client::{
     ClientError, Condition, Delete, ReadLevel, Version,
     collections::{CollectionError, Element, Part},
 };
 use kvorum_collections::Collection;
-use std::{slice, time::Duration};
+use std::slice;
 
 /// What became of a collection.
 enum Outcome {
@@ -25,12 +24,11 @@ enum Outcome {
 }
 
 /// The part that replaces what the row's key holds.
-pub fn first_part(row: &Row, collection: &RowCollection, expiry: Option<Expiry>) -> Part {
+pub fn first_part(row: &Row, collection: &RowCollection) -> Part {
     let part = part_of(row, collection, 0, collection.elements.first_part());
-    match expiry {
+    match row.expires_ms {
         None => part,
-        Some(Expiry::After(ttl_ms)) => part.ttl(Duration::from_millis(ttl_ms)),
-        Some(Expiry::At(unix_ms)) => part.expires_at_ms(unix_ms),
+        Some(unix_ms) => part.expires_at_ms(unix_ms),
     }
 }
 
@@ -92,14 +90,10 @@ struct Writer<'a> {
 impl Writer<'_> {
     async fn write_all(&mut self) -> Result<Outcome, ClientError> {
         let context = self.context;
-        let mut expiry = None;
-        if let Some(expires_ms) = self.row.expires_ms {
-            expiry = context.clock.expiry(expires_ms).await?;
-            if expiry.is_none() {
-                return Ok(Outcome::Expired);
-            }
+        if context.clock.has_expired(self.row.expires_ms).await? {
+            return Ok(Outcome::Expired);
         }
-        let mut first = first_part(self.row, self.collection, expiry);
+        let mut first = first_part(self.row, self.collection);
         if context.is_if_absent && !self.is_own_leftover().await? {
             first = first.if_absent();
         }
@@ -151,9 +145,7 @@ impl Writer<'_> {
     }
 
     async fn explain_change(&self) -> Result<Outcome, ClientError> {
-        if let Some(expires_ms) = self.row.expires_ms
-            && self.context.clock.expiry(expires_ms).await?.is_none()
-        {
+        if self.context.clock.has_expired(self.row.expires_ms).await? {
             return Ok(Outcome::Expired);
         }
         let name = escaped(&self.row.key);

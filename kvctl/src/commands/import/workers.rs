@@ -9,14 +9,13 @@ use super::{
 };
 use crate::{commands::export::spool::PART_WEIGHT_MAX, output::escaped};
 use futures::future::join_all;
-use kvorum_api::{Expiry, proto::KeyspaceDescription};
+use kvorum_api::proto::KeyspaceDescription;
 use kvorum_client::{ClientError, Condition, Cp, Effect, Keyspace, Operation, Pacer, Put, WriteAck};
 use std::{
     collections::{BTreeMap, BTreeSet},
     hash::{DefaultHasher, Hash as _, Hasher as _},
     mem, slice,
     sync::Arc,
-    time::Duration,
 };
 use tokio::{
     sync::{Semaphore, mpsc},
@@ -260,35 +259,33 @@ impl ImportContext {
         let mut puts = Vec::with_capacity(newest.len());
         let mut expired = Vec::new();
         for row in newest.into_values() {
-            match row.expires_ms {
-                None => puts.push((row, None)),
-                Some(expires_ms) => match self.clock.expiry(expires_ms).await? {
-                    Some(expiry) => puts.push((row, Some(expiry))),
-                    None => expired.push(row.clone()),
-                },
+            if self.clock.has_expired(row.expires_ms).await? {
+                expired.push(row.clone());
+            } else {
+                puts.push(row);
             }
         }
         let mut collections = Vec::new();
-        for (row, expiry) in &puts {
+        for row in &puts {
             if let Some(whole) = &row.collection {
-                collections.push(collection::first_part(row, whole, *expiry));
+                collections.push(collection::first_part(row, whole));
             }
         }
         if !collections.is_empty() {
             collection::write(self, collections).await?;
-            puts.retain(|(row, _)| row.collection.is_none());
+            puts.retain(|row| row.collection.is_none());
         }
         match &self.mode {
             WriteMode::Batched if puts.is_empty() => {}
             WriteMode::Batched => {
-                let puts = puts.into_iter().map(|(row, expiry)| put_of(row, expiry).into());
+                let puts = puts.into_iter().map(|row| put_of(row).into());
                 self.keyspace.batch().operations(puts).await?;
             }
             WriteMode::Individual(ack, permits) => {
-                let writes = puts.into_iter().map(|(row, expiry)| self.store_row(row, expiry, *ack, permits));
+                let writes = puts.into_iter().map(|row| self.store_row(row, *ack, permits));
                 worst(join_all(writes).await)?;
             }
-            WriteMode::Crdt(writer) => worst(join_all(puts.into_iter().map(|(row, _)| writer.store(row))).await)?,
+            WriteMode::Crdt(writer) => worst(join_all(puts.into_iter().map(|row| writer.store(row))).await)?,
         }
         let is_expired = |row: &&Row| expired.iter().any(|expired| expired.line == row.line);
         self.report.stored(rows.iter().filter(|row| !is_expired(row)));
@@ -322,16 +319,12 @@ impl ImportContext {
         let mut sent = Vec::with_capacity(rows.len());
         let mut puts = Vec::with_capacity(rows.len());
         for row in rows {
-            let mut expiry = None;
-            if let Some(expires_ms) = row.expires_ms {
-                expiry = self.clock.expiry(expires_ms).await?;
-                if expiry.is_none() {
-                    self.report.expired(slice::from_ref(&row));
-                    self.checkpointer.complete(slice::from_ref(&row), false);
-                    continue;
-                }
+            if self.clock.has_expired(row.expires_ms).await? {
+                self.report.expired(slice::from_ref(&row));
+                self.checkpointer.complete(slice::from_ref(&row), false);
+                continue;
             }
-            puts.push(Operation::from(put_of(&row, expiry).condition(Condition::Absent)));
+            puts.push(Operation::from(put_of(&row).condition(Condition::Absent)));
             sent.push(row);
         }
         let replies = self.keyspace.write_many(puts).await;
@@ -355,19 +348,12 @@ impl ImportContext {
         worst(failures)
     }
 
-    async fn store_row(
-        &self,
-        row: &Row,
-        expiry: Option<Expiry>,
-        ack: Option<WriteAck>,
-        permits: &Semaphore,
-    ) -> Result<(), ClientError> {
+    async fn store_row(&self, row: &Row, ack: Option<WriteAck>, permits: &Semaphore) -> Result<(), ClientError> {
         let _permit = permits.acquire().await.expect("the semaphore is never closed");
         let write = self.keyspace.leaderless().put(row.key.clone(), row.value.clone());
-        let write = match expiry {
+        let write = match row.expires_ms {
             None => write,
-            Some(Expiry::After(ttl_ms)) => write.ttl(Duration::from_millis(ttl_ms)),
-            Some(Expiry::At(unix_ms)) => write.expires_at_ms(unix_ms),
+            Some(unix_ms) => write.expires_at_ms(unix_ms),
         };
         match ack {
             Some(ack) => write.ack(ack).await.map(drop),
@@ -381,12 +367,11 @@ fn weight_of(request: &[Row]) -> usize {
     request.iter().map(|row| if row.large_collection().is_some() { PART_WEIGHT_MAX } else { row.weight() }).sum()
 }
 
-fn put_of(row: &Row, expiry: Option<Expiry>) -> Put {
+fn put_of(row: &Row) -> Put {
     let put = Put::new(row.key.clone(), row.value.clone());
-    match expiry {
+    match row.expires_ms {
         None => put,
-        Some(Expiry::After(ttl_ms)) => put.ttl(Duration::from_millis(ttl_ms)),
-        Some(Expiry::At(unix_ms)) => put.expires_at_ms(unix_ms),
+        Some(unix_ms) => put.expires_at_ms(unix_ms),
     }
 }
 
@@ -395,11 +380,7 @@ pub fn is_row_error(error: &ClientError) -> bool {
     match error {
         ClientError::Refused(_) => true,
         ClientError::Failed(failure) => {
-            // A cluster that is not finalized takes no collection at all.
-            let field = failure.details().and_then(|(_, metadata)| metadata.get("field"));
-            let is_not_finalized = failure.reason == "MALFORMED" && field.is_some_and(|field| field == "collection");
             failure.effect == Effect::None
-                && !is_not_finalized
                 && matches!(failure.reason.as_str(), "OVER_LIMIT" | "KEY_EMPTY" | "MALFORMED")
         }
         ClientError::NotApplied(_) | ClientError::Unknown(_) => false,
