@@ -76,7 +76,7 @@ mod transport;
 pub mod txn;
 pub mod watch;
 
-pub use admin::operators::{NodeFate, NodeState};
+pub use admin::operators::NodeState;
 pub use admin::status::NodeReport;
 pub use admin::{Admin, operators, recovery, repair, upgrade};
 pub use client::Client;
@@ -96,7 +96,7 @@ pub use kvorum_api::{
     Version, WriteAck, collection::Kind as CollectionKind,
 };
 pub use options::{Options, Routing, Transport};
-pub use retry::request_id::{ParseRequestIdError, RequestId, RequestIdUnreadable};
+pub use retry::request_id::{ParseRequestIdError, RequestId};
 pub use retry::unknown_write::UnknownWrite;
 pub use security::Security;
 #[doc(hidden)]

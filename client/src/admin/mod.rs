@@ -56,7 +56,7 @@ pub use keyspace_options::{KeyspaceOptions, KeyspaceRowCache, RowCacheStats};
 pub(crate) use keyspace_settings::Change;
 pub use keyspace_settings::KeyspaceSettings;
 pub use kvorum_api::live::KeyspaceDescription;
-pub use kvorum_api::proto::{Capability, KeyspaceSpec, KeyspaceWish, NodeDescription, ShardDescription, ShardReplica};
+pub use kvorum_api::proto::{Capability, KeyspaceSpec, NodeDescription, ShardDescription, ShardReplica};
 pub use kvorum_api::{EvictionPolicy, RowCachePolicy, WriteOrder};
 pub use placement::{LeaderMode, MisplacedReplica, Placement, PlacementOptions, Region, SplitMode};
 pub use splits::{Split, SplitOptions};

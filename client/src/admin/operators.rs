@@ -28,9 +28,6 @@ pub enum NodeState {
     Forgotten,
 }
 
-/// Alias of [`NodeState`], kept for compatibility.
-pub use NodeState as NodeFate;
-
 impl NodeState {
     /// The state's name on the wire.
     #[must_use]
@@ -146,16 +143,6 @@ impl Admin {
                 Some(_) | None => sleep(POLL_INTERVAL).await,
             }
         }
-    }
-
-    /// Alias of [`Self::wait_for_operator`].
-    #[deprecated(note = "use `wait_for_operator`")]
-    pub async fn operator_ended(
-        &self,
-        id: OperatorId,
-        timeout: Option<Duration>,
-    ) -> Result<OperatorDescription, ClientError> {
-        self.wait_for_operator(id, timeout).await
     }
 }
 

@@ -28,12 +28,6 @@ impl Admin {
         .await
     }
 
-    /// Alias of [`Self::plan_recovery`].
-    #[deprecated(note = "use `plan_recovery`")]
-    pub async fn foresee_recovery(&self, lost: &[NodeId]) -> Result<RecoveryForecast, ClientError> {
-        self.plan_recovery(lost).await
-    }
-
     /// Recovers the cluster from the surviving replicas. May lose data.
     ///
     /// # Errors

@@ -16,9 +16,6 @@ pub struct RepairStarted {
     pub shards: Result<Vec<ShardId>, Failure>,
 }
 
-/// Alias of [`RepairStarted`], kept for compatibility.
-pub use RepairStarted as RepairBegun;
-
 impl Admin {
     /// Starts a full repair on every replica of `shards` (all if empty) of an AP keyspace. Returns once the nodes have
     /// accepted the request; those that did not are listed with their error.

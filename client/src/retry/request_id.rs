@@ -60,9 +60,6 @@ impl fmt::Debug for RequestId {
 #[error("request id {0:?} is not <32 hexadecimal digits>.<sequence>.<first sent>: use the id as it was printed")]
 pub struct ParseRequestIdError(String);
 
-/// Alias of [`ParseRequestIdError`], kept for compatibility.
-pub use ParseRequestIdError as RequestIdUnreadable;
-
 impl FromStr for RequestId {
     type Err = ParseRequestIdError;
 

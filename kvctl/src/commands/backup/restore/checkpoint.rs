@@ -112,7 +112,7 @@ impl<'a> Checkpoint<'a> {
     }
 
     pub async fn create(cluster: &'a Cluster, request: Request<'_>, saved: RestoreState) -> anyhow::Result<Self> {
-        let spec = proto::KeyspaceWish { value_bytes_max: VALUE_BYTES_MAX, ..Default::default() };
+        let spec = proto::KeyspaceSpec { value_bytes_max: VALUE_BYTES_MAX, ..Default::default() };
         let settings = live::BackupSettings { spec: Some(spec), options: None };
         let keyspace =
             temporary::create(cluster, &name_of(request), settings, proto::PlacementOptions::default()).await?;
