@@ -10,7 +10,6 @@ use super::{
     check::KnownFiles,
     connections::Connections,
     destination::{Destination, FileSummary},
-    envelope::Format,
     manifest::{Base64, DataFile, FileKind, ShardBackup, Window},
     progress::Progress,
 };
@@ -393,9 +392,8 @@ impl State {
         let (Some(directory), Some(buffer)) = (&self.directory, &self.buffer) else { return Ok(()) };
         let path = format!("{directory}/{}-{}-{:08x}.rows", self.backup.id, self.backup.files.len(), shared.token);
         let Buffer { kind, after_ms, rows, has_collections, has_streams, .. } = *buffer;
-        let format = Format::of(has_collections, has_streams);
         // The buffer stays until it is stored, in case this fails or is cancelled.
-        let stored = shared.destination.put_as(&path, format, buffer.pages.clone());
+        let stored = shared.destination.put(&path, buffer.pages.clone());
         let FileSummary { bytes, checksum, tag } = stored.await?;
         shared.files.add_written(path.clone(), tag);
         self.backup.files.push(DataFile { path, kind, after_ms, rows, bytes, checksum, has_collections, has_streams });

@@ -3,7 +3,7 @@
 //! **Invariant.** No attempt to write or delete in S3 begins while the lock may have run out.
 
 use super::{
-    envelope::{self, Envelope, EnvelopeError, FILE_BYTES_MAX, Format},
+    envelope::{self, Envelope, EnvelopeError, FILE_BYTES_MAX},
     manifest::{DataFile, Manifest},
     s3,
     store_error::{Action, StoreError},
@@ -155,13 +155,9 @@ impl Destination {
 
     /// Writes a file whole or not at all. Its content is the parts, one after the other.
     pub async fn put(&self, path: &str, parts: Vec<Bytes>) -> anyhow::Result<FileSummary> {
-        self.put_as(path, Format::Rows, parts).await
-    }
-
-    pub async fn put_as(&self, path: &str, format: Format, parts: Vec<Bytes>) -> anyhow::Result<FileSummary> {
         let envelope = self.envelope.clone();
         let name = path.to_owned();
-        let file = spawn_blocking(move || envelope.pack(&name, format, &parts)).await??;
+        let file = spawn_blocking(move || envelope.pack(&name, &parts)).await??;
         let bytes = file.len() as u64;
         let checksum = envelope::checksum(&file);
         let tag = self.put_stored(path, file.into()).await?;
@@ -209,9 +205,7 @@ impl Destination {
     }
 
     pub async fn put_manifest(&self, path: &str, manifest: &Manifest) -> anyhow::Result<()> {
-        let has_streams = manifest.files().any(|file| file.has_streams);
-        let format = Format::of(manifest.has_collections() || manifest.has_splits(), has_streams);
-        self.put_as(path, format, vec![serde_json::to_vec(manifest)?.into()]).await.map(drop)
+        self.put(path, vec![serde_json::to_vec(manifest)?.into()]).await.map(drop)
     }
 
     pub async fn get_manifest(&self, path: &str) -> anyhow::Result<Option<Manifest>> {

@@ -29,26 +29,9 @@ const COMPRESSION_LEVEL: i32 = 1;
 /// Of a file, packed or not. The largest is a manifest, or a data file that ends with rows of the largest size.
 pub const FILE_BYTES_MAX: usize = 512 << 20;
 
-/// The formats differ only in their content, so that an older kvctl opens no file that it would misread.
-#[derive(Clone, Copy)]
-pub enum Format {
-    Rows = 1,
-    /// With collections or splits.
-    Extended = 2,
-    Streams = 3,
-}
-
-impl Format {
-    pub fn of(is_extended: bool, has_streams: bool) -> Format {
-        if has_streams {
-            Format::Streams
-        } else if is_extended {
-            Format::Extended
-        } else {
-            Format::Rows
-        }
-    }
-}
+/// The format that is written. Format 1 has only rows, 2 may have collections and splits, and 3 may have streams. Each
+/// contains the one before, so one reader opens them all.
+const FORMAT: u8 = 3;
 
 /// Why a file cannot be opened. Reads as the end of a sentence about it.
 #[derive(Debug, Error, PartialEq, Eq)]
@@ -87,10 +70,10 @@ impl Envelope {
     }
 
     /// The content is the parts, one after the other.
-    pub fn pack(&self, path: &str, format: Format, parts: &[Bytes]) -> anyhow::Result<Vec<u8>> {
+    pub fn pack(&self, path: &str, parts: &[Bytes]) -> anyhow::Result<Vec<u8>> {
         let content_bytes: usize = parts.iter().map(Bytes::len).sum();
         let mut file = Vec::with_capacity(zstd::zstd_safe::compress_bound(content_bytes) + 64);
-        file.extend(MAGIC.iter().chain(&[format as u8, self.0.is_some().into()]));
+        file.extend(MAGIC.iter().chain(&[FORMAT, self.0.is_some().into()]));
         let mut nonce = XNonce::default();
         if self.0.is_some() {
             rand::rngs::OsRng.try_fill_bytes(&mut nonce)?;
@@ -115,17 +98,17 @@ impl Envelope {
     pub fn open(&self, path: &str, file: &[u8]) -> Result<Vec<u8>, EnvelopeError> {
         let mut decrypted;
         let body = match (checked(file).ok_or(EnvelopeError::Damaged)?, &self.0) {
-            ([1..=3, 0, body @ ..], None) => body,
-            ([1..=3, 0, ..], Some(_)) => return Err(EnvelopeError::NotEncrypted),
-            ([1..=3, 1, ..], None) => return Err(EnvelopeError::NoKey),
-            ([1..=3, 1, rest @ ..], Some(cipher)) => {
+            ([1..=FORMAT, 0, body @ ..], None) => body,
+            ([1..=FORMAT, 0, ..], Some(_)) => return Err(EnvelopeError::NotEncrypted),
+            ([1..=FORMAT, 1, ..], None) => return Err(EnvelopeError::NoKey),
+            ([1..=FORMAT, 1, rest @ ..], Some(cipher)) => {
                 let (nonce, body) = rest.split_first_chunk::<NONCE_BYTES>().ok_or(EnvelopeError::Damaged)?;
                 decrypted = body.to_vec();
                 let opened = cipher.decrypt_in_place(&XNonce::from(*nonce), path.as_bytes(), &mut decrypted);
                 opened.map_err(|_| EnvelopeError::WrongKey)?;
                 &decrypted[..]
             }
-            ([] | [1..=3, ..], _) => return Err(EnvelopeError::Damaged),
+            ([] | [1..=FORMAT, ..], _) => return Err(EnvelopeError::Damaged),
             ([format, ..], _) => return Err(EnvelopeError::Format(*format)),
         };
         let size = zstd::zstd_safe::get_frame_content_size(body).ok().flatten();
@@ -157,7 +140,7 @@ mod tests {
     #[test]
     fn every_flipped_byte_and_every_truncation_is_damage() {
         for envelope in [Envelope::default(), keyed(1)] {
-            let file = envelope.pack("a/1-0.rows", Format::Rows, &["some ".into(), "rows".into()]).unwrap();
+            let file = envelope.pack("a/1-0.rows", &["some ".into(), "rows".into()]).unwrap();
             assert_eq!(envelope.open("a/1-0.rows", &file).unwrap(), b"some rows");
             for at in 0..file.len() {
                 let mut flipped = file.clone();
@@ -169,21 +152,36 @@ mod tests {
     }
 
     #[test]
+    fn every_earlier_format_opens_and_a_later_one_is_named() {
+        let open_as = |format: u8| {
+            let mut file = Envelope::default().pack("a", &["some rows".into()]).unwrap();
+            file.truncate(file.len() - CHECKSUM_BYTES);
+            file[MAGIC.len()] = format;
+            file.extend(xxh3_128(&file).to_be_bytes());
+            Envelope::default().open("a", &file)
+        };
+        for format in 1..=FORMAT {
+            assert_eq!(open_as(format).unwrap(), b"some rows");
+        }
+        assert_eq!(open_as(FORMAT + 1), Err(EnvelopeError::Format(FORMAT + 1)));
+    }
+
+    #[test]
     fn empty_and_large_contents_come_back() {
         let large: Vec<Bytes> = (0..9).map(|byte| vec![byte; 300_000].into()).collect();
         for parts in [Vec::new(), large] {
-            let file = keyed(1).pack("a", Format::Extended, &parts).unwrap();
+            let file = keyed(1).pack("a", &parts).unwrap();
             assert!(keyed(1).open("a", &file).unwrap() == parts.concat());
         }
     }
 
     #[test]
     fn encrypted_file_needs_its_key_and_its_path() {
-        let file = keyed(1).pack("a", Format::Rows, &["some rows".into()]).unwrap();
+        let file = keyed(1).pack("a", &["some rows".into()]).unwrap();
         assert_eq!(keyed(2).open("a", &file), Err(EnvelopeError::WrongKey));
         assert_eq!(keyed(1).open("b", &file), Err(EnvelopeError::WrongKey));
         assert_eq!(Envelope::default().open("a", &file), Err(EnvelopeError::NoKey));
-        let plain = Envelope::default().pack("a", Format::Rows, &[]).unwrap();
+        let plain = Envelope::default().pack("a", &[]).unwrap();
         assert_eq!(keyed(1).open("a", &plain), Err(EnvelopeError::NotEncrypted));
     }
 }

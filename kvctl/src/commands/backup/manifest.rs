@@ -335,14 +335,6 @@ impl Manifest {
         self.files().any(|file| file.has_collections)
     }
 
-    /// Whether a shard has files under another shard's id.
-    pub fn has_splits(&self) -> bool {
-        let is_split = |keyspace: &KeyspaceBackup| {
-            !keyspace.retired.is_empty() || keyspace.shards.iter().any(|shard| !shard.ancestors.is_empty())
-        };
-        self.keyspaces.iter().any(is_split)
-    }
-
     pub fn kind(&self) -> &'static str {
         match (self.is_continuous, &self.parent) {
             (true, None) => "full, continuous",

@@ -39,11 +39,8 @@ use source::{Source, Start};
 use std::{ffi::OsString, fs, path::Path, process::ExitCode, time::Duration};
 use tokio::time::{Instant, timeout};
 
-/// Format version of the checkpoint.
-const FORMAT: u32 = 1;
-
-/// That of an export at a moment that was asked for, which an older kvctl must not continue in the present.
-const FORMAT_AT: u32 = 2;
+/// The format of the checkpoint that is written. Format 1 is the same without a requested moment, and is read too.
+const FORMAT: u32 = 2;
 
 /// How long an export that stops waits for the renewal of its snapshot.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -251,7 +248,7 @@ fn load_checkpoint(keyspace: &KeyspaceDescription, export: &Export) -> anyhow::R
             );
             return Err(Usage(problem).into());
         }
-        Some(checkpoint) if ![FORMAT, FORMAT_AT].contains(&checkpoint.format) => {
+        Some(checkpoint) if !(1..=FORMAT).contains(&checkpoint.format) => {
             return Err(Usage(format!(
                 "{sidecar_path} was written by another version of kvctl: use --overwrite to start over"
             ))
@@ -284,10 +281,7 @@ fn load_checkpoint(keyspace: &KeyspaceDescription, export: &Export) -> anyhow::R
         None if !export.overwrite && fs::metadata(&export.file).is_ok_and(|file| file.len() > 0) => {
             return Err(Usage(format!("{shown} already exists and is not empty: --overwrite replaces it")).into());
         }
-        None => {
-            let format = if at.is_some() { FORMAT_AT } else { FORMAT };
-            ExportCheckpoint { format, scope, rows: 0, bytes: 0, last_key: None, snapshot: None, at }
-        }
+        None => ExportCheckpoint { format: FORMAT, scope, rows: 0, bytes: 0, last_key: None, snapshot: None, at },
     };
     if checkpoint.rows > 0 {
         print_stderr(&format!("resuming after {} rows", HumanCount(checkpoint.rows)));
