@@ -52,18 +52,15 @@ impl Dump {
             }
             users.push(Entry { name: name.clone(), fields });
         }
-        let mut sections = vec![("keyspaces", keyspaces), ("roles", roles), ("users", users)];
-        let mut entries = Vec::new();
+        let mut managed = Vec::new();
         for consumer in state.consumers.values().filter(|consumer| consumers::is_managed(consumer)) {
             let mut spec = consumer.spec.clone();
             spec.start_paused = consumer.is_paused;
-            entries.push(Entry { name: spec.name.clone(), fields: consumers::values(&spec) });
+            managed.push(Entry { name: spec.name.clone(), fields: consumers::values(&spec) });
         }
-        // An older kvctl refuses the section, even if it is empty.
-        if !entries.is_empty() {
-            sections.insert(1, ("consumers", entries));
-        }
-        Ok(Dump { sections })
+        Ok(Dump {
+            sections: vec![("keyspaces", keyspaces), ("consumers", managed), ("roles", roles), ("users", users)],
+        })
     }
 
     pub fn yaml(&self) -> String {

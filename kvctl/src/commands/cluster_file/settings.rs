@@ -10,7 +10,7 @@ use crate::{
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use clap::{Arg, ArgAction, Args, Command, FromArgMatches as _};
 use kvorum_client::{
-    admin::{BoundOptions, KeyspaceOptions, KeyspaceSpec, PlacementOptions, SplitMode, WriteOrder},
+    admin::{BoundOptions, KeyspaceOptions, KeyspaceSpec, PlacementOptions, SplitMode},
     snapshot::HistoryOptions,
 };
 use serde_json::{Value, json};
@@ -186,24 +186,16 @@ impl Settings {
         ]
     }
 
-    /// Whether a dump of this keyspace needs the setting.
+    /// Whether a dump of this keyspace has the setting. It has those that are off too, so that applying the dump undoes
+    /// a later change. It leaves out those that do not apply to the keyspace.
     pub fn is_dumped(&self, name: &str) -> bool {
         match name {
             "merge" | "durability" | "write-ack" => self.spec.mode == "ap",
-            "leases" | "history" | "history-bytes-max" | "max-bytes" | "default-ttl" => self.spec.mode == "cp",
-            // Also `spread`, since the default depends on the cluster.
-            "leaders" => self.spec.mode == "cp",
-            "split-at" => self.spec.shard_by == "range",
-            // Left out while they are off, so that the dump suits a cluster of an older release.
-            "split" => self.placement.split.is_some(),
+            "write-order" => self.spec.mode == "ap" && ["", "lww"].contains(&self.spec.merge.as_str()),
+            "leases" | "history" | "history-bytes-max" | "max-bytes" | "eviction" | "default-ttl" | "split"
+            | "leader-zone" | "leaders" => self.spec.mode == "cp",
+            "split-at" | "keep-together" => self.spec.shard_by == "range",
             "split-size" => self.placement.split == Some(SplitMode::Auto),
-            "keep-together" => self.placement.keep_together.is_some(),
-            "region" => self.placement.regions.is_some(),
-            "leader-zone" => self.placement.leader_zone.is_some(),
-            "write-order" => self.options.write_order == Some(WriteOrder::Clock),
-            "read-only" => self.options.read_only == Some(true),
-            "strict-regions" => self.options.strict_regions == Some(true),
-            "eviction" => bound::has_policy(self.bound),
             "schema" => self.options.columnar == Some(true),
             "replicas" => self.options.default_replicas != Some(true),
             "shards" => false,
