@@ -2,7 +2,7 @@
 //!
 //! - `reader`, `load` and `keyspace` turn files, or the keys and JSON values of a keyspace, into columns.
 //! - `store` and `chunk` hold them: 65,536 rows per chunk, each column in its smallest encoding.
-//! - `query` parses and type-checks SQL.
+//! - `query` parses and type-checks SQL, and compiles it to the typed expressions of `expr`.
 //! - `executor` picks a `kernel` (scalar, cpu or cuda), which computes `aggregate` states.
 //! - The result set is written as a table, JSON, CSV or Arrow.
 //! - `correlate` computes correlation matrices of time series.
@@ -14,10 +14,14 @@
 //! bit-reproducible. The choice of kernel never changes a result. Stored data carries a version and a checksum.
 
 pub mod aggregate;
+mod cell;
 pub mod chunk;
 pub mod correlate;
 pub mod executor;
+mod expr;
+mod format;
 pub mod intern;
+mod json;
 pub mod kernel;
 pub mod keyspace;
 pub mod limits;

@@ -2,8 +2,6 @@
 //!
 //! **Invariant.** Exceeding a limit is an error that names the limit.
 
-use crate::{aggregate::group_bytes, query::Query};
-
 /// Rows in a full chunk.
 pub const CHUNK_ROWS: usize = 65_536;
 
@@ -22,18 +20,6 @@ pub struct Limits {
     pub query_bytes_max: usize,
     /// Nesting depth of expressions.
     pub depth_max: usize,
-}
-
-impl Limits {
-    /// The limits of a query that has `bytes` of memory: `groups_max` is the number of its groups that fit. Texts and
-    /// states that grow, such as those of `top_k`, are limited by
-    /// [`Executor::with_memory`](crate::executor::Executor::with_memory).
-    #[must_use]
-    pub fn for_memory(query: &Query, bytes: usize) -> Limits {
-        // Kernels keep a group's number in 32 bits.
-        let groups_max = (bytes / group_bytes(query)).clamp(1, 1 << 31);
-        Limits { groups_max, top_values_max: usize::MAX, ..Limits::default() }
-    }
 }
 
 impl Default for Limits {

@@ -5,9 +5,8 @@
 //! **Invariant.** [`LogicalType::parse`] reads what [`LogicalType::text`] writes, and never rounds a decimal.
 
 use crate::{
-    chunk::Cell,
-    load::cells,
-    result::{json_of, text_of},
+    cell::{self, Cell},
+    format::{json_of, text_of},
     timestamp,
     value::{Value, ValueType},
 };
@@ -188,7 +187,7 @@ impl LogicalType {
                     }
                 });
             }
-            plain => return cells::read(plain.physical(), text),
+            plain => return cell::read(plain.physical(), text),
         };
         Some(Cell::Pattern(number.cast_unsigned()))
     }

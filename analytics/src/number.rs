@@ -76,6 +76,13 @@ pub fn without_separators(text: &str, decimal: char) -> Option<String> {
     Some(plain)
 }
 
+/// Rounds an f64 half to even; `None` if the result does not fit in an i64.
+pub fn whole(number: f64) -> Option<i64> {
+    let rounded = number.round_ties_even();
+    // 2^63 itself does not fit, and is the first f64 that does not.
+    (-9_223_372_036_854_775_808.0..9_223_372_036_854_775_808.0).contains(&rounded).then_some(rounded as i64)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -13,6 +13,9 @@ use thiserror::Error;
 /// The most columns in a schema.
 pub const COLUMNS_MAX: usize = 4_096;
 
+/// The column that holds the key of a keyspace's row as text.
+pub const KEY_COLUMN: &str = "_key";
+
 /// Where a column's value comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ColumnSource {

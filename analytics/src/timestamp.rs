@@ -235,7 +235,7 @@ pub(crate) fn parse_months_and_micros(text: &str) -> Option<(i64, i64)> {
             (Unit::Months(step), count) => months = months.checked_add(count.ok()?.checked_mul(step)?)?,
             (Unit::Micros(step), Ok(count)) => micros = micros.checked_add(count.checked_mul(step)?)?,
             (Unit::Micros(step), Err(_)) => {
-                micros = micros.checked_add(crate::query::whole(word.parse::<f64>().ok()? * step as f64)?)?;
+                micros = micros.checked_add(crate::number::whole(word.parse::<f64>().ok()? * step as f64)?)?;
             }
         }
     }

@@ -138,6 +138,11 @@ impl Value {
     }
 }
 
+/// The text of a value; empty for a value of another type.
+pub(crate) fn text_in(value: &Value) -> &str {
+    if let Value::Text(text) = value { text } else { "" }
+}
+
 /// A total order of f64: NaN is above every number and equal to itself, and both zeros are equal.
 #[must_use]
 pub fn compare_numbers(left: f64, right: f64) -> Ordering {

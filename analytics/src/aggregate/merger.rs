@@ -1,7 +1,7 @@
 //! Merges a long sequence of partials in order, without copying a large result once for every small input.
 
 use super::{Distinct, Partial, State};
-use crate::{limits::Limits, query::QueryError, value::Value};
+use crate::{expr::QueryError, limits::Limits, value::Value};
 
 /// Estimated overhead of one entry of a B-tree, as a factor.
 const TREE_FACTOR: usize = 2;

@@ -1,7 +1,7 @@
 //! Memory accounting inside one kernel call, which stops at the row that exceeds its limit.
 
 use super::{State, merger::tree_bytes};
-use crate::{limits::Limits, query::QueryError, value::Value};
+use crate::{expr::QueryError, limits::Limits, value::Value};
 
 #[derive(Clone, Debug)]
 pub(crate) struct Meter<'a> {

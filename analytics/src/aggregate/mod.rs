@@ -29,16 +29,16 @@ pub use histogram::{Histogram, bin_of};
 pub use merger::Merger;
 pub(crate) use meter::Meter;
 pub use moments::Moments;
-pub use partial::{Group, Partial, PartialBuilder, check_groups, group_bytes, states};
+pub use partial::{Group, Partial, PartialBuilder, check_groups, group_bytes, limits_for_memory, states};
 pub use quantile::{Quantile, cell_of as quantile_cell};
 pub use sum::FloatSum;
 pub(crate) use sum::two_sum;
 pub use wire::WireError;
 
 use crate::{
+    expr::{Aggregate, Function, QueryError},
     intern,
     limits::Limits,
-    query::{Aggregate, Function, QueryError},
     value::{Value, ValueType},
 };
 use std::collections::BTreeMap;

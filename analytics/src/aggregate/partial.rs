@@ -8,8 +8,8 @@ use super::{
     columns::{StateColumn, ValueColumn},
 };
 use crate::{
+    expr::{Query, QueryError},
     limits::Limits,
-    query::{Query, QueryError},
     value::Value,
 };
 use std::{borrow::Cow, cmp::Ordering, fmt, sync::OnceLock};
@@ -284,6 +284,15 @@ pub fn group_bytes(query: &Query) -> usize {
     };
     let states: usize = query.aggregates.iter().map(State::new).map(state_bytes).sum();
     GROUP_BYTES + query.groups.len() * KEY_COLUMN_BYTES + states
+}
+
+/// The limits of a query that has `bytes` of memory: `groups_max` is the number of its groups that fit. Texts and
+/// states that grow, such as those of `top_k`, are limited by `Executor::with_memory`.
+#[must_use]
+pub fn limits_for_memory(query: &Query, bytes: usize) -> Limits {
+    // Kernels keep a group's number in 32 bits.
+    let groups_max = (bytes / group_bytes(query)).clamp(1, 1 << 31);
+    Limits { groups_max, top_values_max: usize::MAX, ..Limits::default() }
 }
 
 /// One empty state per aggregate of the query.

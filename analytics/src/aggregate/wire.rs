@@ -11,7 +11,7 @@
 
 use super::{Distinct, Partial, PartialBuilder, State, distinct::REGISTERS};
 use crate::{
-    query::Query,
+    expr::Query,
     value::{Value, ValueType},
 };
 use thiserror::Error;

@@ -3,18 +3,7 @@
 //! **Invariant.** Between rows every column has the same length, at most [`CHUNK_ROWS`].
 
 use super::{Chunk, Column, Selection};
-use crate::{intern::TextInterner, limits::CHUNK_ROWS, value::ValueType};
-
-/// One input value.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Cell<'a> {
-    /// A missing value.
-    Missing,
-    /// The bit pattern of a value ([`crate::Value::pattern`]).
-    Pattern(u64),
-    /// Text.
-    Text(&'a str),
-}
+use crate::{cell::Cell, intern::TextInterner, limits::CHUNK_ROWS, value::ValueType};
 
 #[derive(Debug)]
 enum Pending {

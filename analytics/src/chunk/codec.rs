@@ -443,7 +443,7 @@ fn read_header(input: &mut impl Read) -> Result<Schema, DecodeError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::chunk::{Builder, builder::Cell};
+    use crate::chunk::{Builder, Cell};
 
     fn sample_chunk() -> Chunk {
         let kinds = [

@@ -19,7 +19,8 @@ mod encode;
 pub mod packed;
 mod selection;
 
-pub use builder::{Builder, Cell};
+pub use crate::cell::Cell;
+pub use builder::Builder;
 pub use codec::{DecodeError, decode_chunk, encode_chunk, read_chunks, write_chunks};
 pub use column::{Column, Encoding, ZoneMap};
 pub use dictionary::Dictionary;

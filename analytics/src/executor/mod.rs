@@ -11,6 +11,8 @@
 //! kernel by name is an error; a kernel that fails during a scan is replaced.
 
 pub(crate) mod call_queue;
+#[cfg(feature = "gpu")]
+pub(crate) mod check;
 mod cost;
 mod device;
 mod memory;
@@ -549,7 +551,7 @@ pub fn open_device_with_budget(_bytes: u64) -> Result<Arc<dyn Kernel>, String> {
 /// If there is no usable GPU, a check fails, or `out` does.
 #[cfg(feature = "gpu")]
 pub fn check_device(out: &mut dyn std::io::Write) -> Result<(), CheckError> {
-    crate::kernel::cuda::check(&crate::kernel::cuda::open().map_err(CheckError::NoDevice)?, out)
+    check::check(&crate::kernel::cuda::open().map_err(CheckError::NoDevice)?, out)
 }
 
 /// For builds without GPU support.

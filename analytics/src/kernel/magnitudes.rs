@@ -4,7 +4,7 @@
 
 use crate::{
     chunk::Chunk,
-    query::{Arithmetic, Expr},
+    expr::{Arithmetic, Expr},
     value::Value,
 };
 use std::sync::Arc;

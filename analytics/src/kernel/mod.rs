@@ -17,7 +17,7 @@ mod magnitudes;
 pub mod offload;
 mod row_scan;
 #[cfg(any(test, feature = "gpu", feature = "suite"))]
-mod sample;
+pub(crate) mod sample;
 pub mod scalar;
 #[cfg(any(test, feature = "suite"))]
 pub mod suite;
@@ -27,10 +27,10 @@ pub use row_scan::{RowScan, TopN};
 pub use scalar::Scalar;
 
 use crate::{
-    aggregate::Partial,
+    aggregate::{Partial, limits_for_memory},
     chunk::{Chunk, Selection},
+    expr::{PruneResult, Query, QueryError, verdict},
     limits::Limits,
-    query::{PruneResult, Query, QueryError, verdict},
 };
 use std::sync::Arc;
 use thiserror::Error;
@@ -103,7 +103,7 @@ pub trait Kernel: Send + Sync {
         limits: &Limits,
         bytes_max: usize,
     ) -> Result<(Partial, Cost), ScanError> {
-        let groups_max = limits.groups_max.min(Limits::for_memory(query, bytes_max).groups_max);
+        let groups_max = limits.groups_max.min(limits_for_memory(query, bytes_max).groups_max);
         self.scan(query, chunks, &Limits { groups_max, ..*limits })
     }
 

@@ -1,7 +1,7 @@
 //! Offload: what a kernel with its own memory reports to the executor, for the cost model and for metrics.
 
 use super::RowScan;
-use crate::{chunk::Chunk, query::Query};
+use crate::{chunk::Chunk, expr::Query};
 use std::sync::Arc;
 
 /// Why no device opens on a machine without a driver. Unlike other failures it is expected, and final.

@@ -1,7 +1,7 @@
 //! Row scans: the filter and the top-N by which a kernel selects rows instead of aggregating them.
 
 use crate::{
-    query::{Expr, Query},
+    expr::{Expr, Query},
     value::Value,
 };
 use std::cmp::Ordering;

@@ -3,8 +3,8 @@
 use crate::{
     aggregate::Partial,
     chunk::{Builder, Cell, Chunk},
+    expr::Query,
     intern::mix,
-    query::Query,
     schema::Schema,
     value::Value,
 };

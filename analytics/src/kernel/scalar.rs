@@ -6,8 +6,8 @@ use super::{Cost, Kernel, RowScan, ScanError};
 use crate::{
     aggregate::{Group, Partial, State, check_groups, states},
     chunk::{Chunk, Selection},
+    expr::{Expr, Query, QueryError},
     limits::Limits,
-    query::{Expr, Query, QueryError},
     value::Value,
 };
 use std::{collections::BTreeMap, sync::Arc};

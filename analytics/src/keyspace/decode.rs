@@ -5,11 +5,11 @@
 //!
 //! **Invariant.** No key or value makes it panic. Of a field that occurs twice, the last occurrence counts.
 
-use super::{KEY_COLUMN, STAR_COLUMN, VALUE_COLUMN, flat, shapes::has_nanoseconds, table::COLUMNS_MAX};
+use super::{KEY_COLUMN, STAR_COLUMN, VALUE_COLUMN, byte_range, flat, shapes::has_nanoseconds, table::COLUMNS_MAX};
 use crate::{
+    cell,
     chunk::Cell,
     intern::{TextInterner, Texts},
-    load::{cells, key_value},
     logical::{FLOAT_DIGITS, LogicalType, compact, parse_decimal, significant_digits},
     number::Number,
     schema::{ColumnSource, Field},
@@ -374,7 +374,7 @@ fn number(raw: &str) -> Datum<'_> {
     }
     // Programs write an f64 with up to 17 digits.
     let is_long = raw.len() > FLOAT_DIGITS + 3 && significant_digits(raw) > FLOAT_DIGITS + 2;
-    match cells::read(ValueType::F64, raw) {
+    match cell::read(ValueType::F64, raw) {
         Some(Cell::Pattern(pattern)) if is_long => Datum::Rounded(ValueType::F64, pattern, raw),
         Some(cell) => Datum::Value(ValueType::F64, cell),
         None => Datum::Misfit(raw),
@@ -441,7 +441,7 @@ fn positional(column: &ColumnSpec, key: &[u8], value: &[u8], emit: impl FnOnce(D
                 Err(_) => emit(Datum::Misfit(key_text(bytes, &mut String::new()))),
             },
         },
-        ColumnSource::Bytes { offset, width } => match key_value::fixed(field, value, offset, width) {
+        ColumnSource::Bytes { offset, width } => match byte_range::read(field, value, offset, width) {
             None => emit(Datum::Misfit(key_text(&value[offset as usize..][..width as usize], &mut String::new()))),
             Some(Cell::Missing) => emit(Datum::Null),
             Some(cell) => emit(Datum::Value(field.kind, cell)),

@@ -3,12 +3,16 @@
 //! **Invariant.** What the fast path accepts is valid JSON. It decides nothing about the rest, which goes to
 //! `serde_json`.
 
-use serde::de::{Deserializer, MapAccess, Visitor};
+use super::decode::NAME_BYTES_MAX;
+use serde::de::{Deserializer, Error as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use std::{fmt, ops::Range};
 
 /// Levels of arrays and objects that the fast path follows.
 const DEPTH_MAX: usize = 32;
+
+/// Levels of objects whose fields have names.
+const NAMED_DEPTH_MAX: usize = 16;
 
 /// Calls `member` with the name and the JSON text of each member of an object. The first members may be reported twice,
 /// in the same order, and some may be reported before an error.
@@ -20,6 +24,42 @@ pub fn members<'a>(object: &'a str, mut member: impl FnMut(&str, &'a str)) -> se
     let mut parser = serde_json::Deserializer::from_str(object);
     parser.deserialize_map(Members(&mut member))?;
     parser.end()
+}
+
+/// Calls `field` with the name and the JSON text of each field of an object, and of the objects within it under names
+/// like `user.age`. A field may be reported more than once; the last time counts.
+///
+/// # Errors
+/// The text is not a JSON object; `field` may have been called by then.
+pub fn for_each_field<'a>(text: &'a str, mut field: impl FnMut(&str, &'a str)) -> Result<(), serde_json::Error> {
+    if !text.starts_with('{') {
+        return Err(serde_json::Error::custom("not a JSON object"));
+    }
+    visit(text, "", 0, &mut field)
+        .map_err(|error| serde_json::Error::custom(format!("not JSON: {}", error.to_string().replace(" line 1 ", " "))))
+}
+
+fn visit<'a>(
+    object: &'a str,
+    prefix: &str,
+    depth: usize,
+    field: &mut impl FnMut(&str, &'a str),
+) -> serde_json::Result<()> {
+    let mut path = prefix.to_owned();
+    members(object, |name, json| {
+        let name = if depth == 0 {
+            name
+        } else {
+            path.truncate(prefix.len());
+            path.push_str(name);
+            &path
+        };
+        field(name, json);
+        if json.starts_with('{') && depth < NAMED_DEPTH_MAX && name.len() < NAME_BYTES_MAX {
+            // The text was validated; only a name with an unpaired surrogate fails here.
+            let _ = visit(json, &format!("{name}."), depth + 1, field);
+        }
+    })
 }
 
 struct Members<'a, 'f>(&'f mut dyn FnMut(&str, &'a str));

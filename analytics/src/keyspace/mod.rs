@@ -12,6 +12,7 @@
 //! **Invariant.** The counts and the typed columns depend only on the live rows: not on how they are split into
 //! shards or segments, and not on whether they come from a [`Batch`] or a [`Table`].
 
+mod byte_range;
 pub(crate) mod decode;
 mod extractor;
 pub(crate) mod field;
@@ -31,6 +32,7 @@ pub(crate) mod typing;
 mod typing_tests;
 mod view;
 
+pub use crate::{result::Warning, schema::KEY_COLUMN};
 pub use decode::Projection;
 pub use extractor::{Extracted, Extractor};
 pub use key_limit::KeyLimit;
@@ -39,12 +41,9 @@ pub use segment::RowKind;
 pub use selection::IndexCondition;
 pub use star::{star_columns, star_needs_names};
 pub use table::{COLUMNS_MAX, Table};
-pub use types::{Profile, TypeCounts, Usage};
-pub use typing::{ColumnType, Warning};
+pub use types::{Profile, TypeCounts};
+pub use typing::ColumnType;
 pub use view::{Batch, View};
-
-/// The column that holds a row's key as text.
-pub const KEY_COLUMN: &str = "_key";
 
 /// The column that holds a row's whole value, if that is JSON.
 pub const VALUE_COLUMN: &str = "_value";

@@ -3,7 +3,7 @@
 //! **Invariant.** The same text and schema give the same columns in the same order on every node.
 
 use super::{
-    ColumnType, IndexCondition, KEY_COLUMN, KeyLimit, Profile, Projection, STAR_COLUMN, Usage, Warning,
+    ColumnType, IndexCondition, KEY_COLUMN, KeyLimit, Profile, Projection, STAR_COLUMN, Warning,
     decode::{ColumnSpec, Decoder, NAME_BYTES_MAX},
     selection::Selector,
     star,
@@ -14,7 +14,7 @@ use crate::{
     limits::CHUNK_ROWS,
     logical::LogicalType,
     query::{
-        CompileOptions, Program, QueryError, SourceLocation, Statement, key_ranges,
+        CompileOptions, Program, QueryError, SourceLocation, Statement, Usage, key_ranges,
         references::{self, Reference},
     },
     result::ResultSet,

@@ -5,13 +5,13 @@
 use super::{
     KEY_COLUMN, STAR_COLUMN, VALUE_COLUMN, View, Warning,
     decode::{ColumnSpec, Decoder, NAME_BYTES_MAX},
+    flat::for_each_field,
     plan::{COLUMNS_MAX, Plan, limit},
     segment::{RowKind, SegmentBuilder, Source},
     typing::{Declaration, Evidence},
 };
 use crate::{
-    intern::TextInterner, limits::CHUNK_ROWS, logical::LogicalType, query::QueryError, reader::for_each_field,
-    result::ResultSet, value::Value,
+    intern::TextInterner, limits::CHUNK_ROWS, logical::LogicalType, query::QueryError, result::ResultSet, value::Value,
 };
 use sqlparser::{
     dialect::DuckDbDialect,

@@ -6,20 +6,6 @@ use super::shapes::{Shape, Shapes};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// What a query does with a column, from the least to the most demanding.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
-pub enum Usage {
-    /// Groups by it, counts it, shows it, or treats it as text.
-    Label,
-    /// Tests it as true or false.
-    Condition,
-    /// Takes its minimum or maximum.
-    Order,
-    /// Computes with it, or compares it with a number.
-    Number,
-}
-
 /// How many rows hold each class of value in one column. Rows without the field are not counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]

@@ -5,10 +5,10 @@
 use super::shapes::{Shape, Shapes};
 use crate::{
     logical::{LogicalType, Readings},
+    result::Warning,
     text::{escaped, quoted},
     value::ValueType,
 };
-use std::fmt;
 
 /// The type of a column in one query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,35 +93,6 @@ fn flags(readings: &mut Readings) -> [(&'static str, &mut bool); 7] {
         ("bool", &mut readings.is_bool),
         ("documents", &mut readings.has_documents),
     ]
-}
-
-/// A query changed or dropped values of a column.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Warning {
-    /// The column.
-    pub column: String,
-    /// How many of the values that the query read.
-    pub count: u64,
-    /// The beginning of the smallest of them.
-    pub example: String,
-    /// One line with all of this and the fix.
-    pub message: String,
-    /// The type that could not hold them, if they count as null.
-    pub dropped_as: Option<LogicalType>,
-}
-
-impl Warning {
-    /// One that concerns no column.
-    pub(crate) fn of_statement(message: String) -> Warning {
-        Warning { column: String::new(), count: 0, example: String::new(), message, dropped_as: None }
-    }
-}
-
-impl fmt::Display for Warning {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(&self.message)
-    }
 }
 
 /// What a source says about the values of a column.

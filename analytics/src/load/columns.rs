@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** No spelling is lost before the last row is read, so any column can still become text.
 
-use super::{LoadError, cells::ColumnReport, dataset::FileColumn};
+use super::{dataset::FileColumn, report::ColumnReport};
 use crate::{
     chunk::{Cell, Column, Packed, Selection, packed::width_for},
     intern::{TextInterner, Texts},
@@ -12,7 +12,7 @@ use crate::{
     },
     limits::CHUNK_ROWS,
     logical::LogicalType,
-    reader::{ColumnType, ReadError, Reader, Record, Warning, profile::Profile, types::resolve},
+    reader::{ColumnType, LoadError, ReadError, Reader, Record, Warning, profile::Profile, types::resolve},
     schema::{COLUMNS_MAX, SchemaError},
     text::quoted,
     value::ValueType,

@@ -1,10 +1,9 @@
 //! Dataset: the typed columns of a file, and what was noticed while reading it.
 
 use super::{
-    LoadError,
-    cells::ColumnReport,
     columns::{self, Collection},
     objects,
+    report::ColumnReport,
 };
 use crate::{
     chunk::{Cell, Chunk, Column, Selection, read_chunks},
@@ -16,7 +15,7 @@ use crate::{
     },
     logical::{LogicalType, NARROW_PRECISION_MAX, unscaled},
     number::without_separators,
-    reader::{Format, ReadError, ReadOptions, Reader, Warning, profile::Profile},
+    reader::{Format, LoadError, ReadError, ReadOptions, Reader, Warning, profile::Profile},
     schema::Schema,
     store::Store,
     text::quoted,

@@ -1,6 +1,6 @@
 //! Collects the columns of JSON and Parquet files. Their values are stored and typed as those of a keyspace are.
 
-use super::{LoadError, columns::Collection, dataset::FileColumn};
+use super::{columns::Collection, dataset::FileColumn};
 use crate::{
     intern::TextInterner,
     keyspace::{
@@ -11,7 +11,7 @@ use crate::{
     },
     limits::CHUNK_ROWS,
     logical::{DAY_MICROS, LogicalType},
-    reader::{ReadError, ReadOptions, Reader, Record, Warning, for_each_field, profile::parse_date},
+    reader::{LoadError, ReadError, ReadOptions, Reader, Record, Warning, for_each_field, profile::parse_date},
     schema::{COLUMNS_MAX, SchemaError},
     text::quoted,
     value::Value,

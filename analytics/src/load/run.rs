@@ -2,14 +2,14 @@
 
 use super::Dataset;
 use crate::{
-    aggregate::{Merger, Partial, State},
+    aggregate::{Merger, Partial, State, limits_for_memory},
     chunk::Chunk,
     executor::{Clock, ExecuteError, Executor, Explain, KernelChoice},
-    keyspace::{ColumnType, Usage},
+    keyspace::ColumnType,
     limits::{CHUNK_ROWS, Limits},
     logical::LogicalType,
     query::{
-        CompileOptions, Program, Query, QueryError, Statement,
+        CompileOptions, Program, Query, QueryError, Statement, Usage,
         references::{self, Reference},
     },
     result::ResultSet,
@@ -37,7 +37,7 @@ impl Memory {
     fn limits(self, query: &Query) -> Limits {
         let state_bytes: usize = query.aggregates.iter().map(|it| State::new(it).bytes()).sum();
         let free = FREE_GROUPS_MAX.min(FREE_GROUP_BYTES_MAX / state_bytes);
-        let limits = Limits::for_memory(query, self.bytes_max);
+        let limits = limits_for_memory(query, self.bytes_max);
         Limits { groups_max: limits.groups_max.max(free), ..limits }
     }
 

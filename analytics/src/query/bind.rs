@@ -7,7 +7,7 @@ use super::{
     parameters::{self, Budget},
     parse::source_location,
 };
-use crate::{keyspace::KEY_COLUMN, text::quoted, timestamp};
+use crate::{schema::KEY_COLUMN, text::quoted, timestamp};
 use sqlparser::{
     ast::{
         AccessExpr, Array, BinaryOperator, CastKind, DataType, Expr as Syntax, FunctionArg, FunctionArgExpr,

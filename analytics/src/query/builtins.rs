@@ -107,7 +107,7 @@ static BUILTINS: &[Builtin] = &[
     of("epoch_ms", &[Timestamp], I64, |it| whole(integer(&it[0]).div_euclid(1_000))),
     of("epoch_ms", &[I64], Timestamp, |it| integer(&it[0]).checked_mul(1_000).map(Value::Timestamp)),
     of("epoch_us", &[Timestamp], I64, |it| whole(integer(&it[0]))),
-    of("to_timestamp", &[F64], Timestamp, |it| super::whole(number(&it[0]) * 1e6).map(Value::Timestamp)),
+    of("to_timestamp", &[F64], Timestamp, |it| crate::number::whole(number(&it[0]) * 1e6).map(Value::Timestamp)),
     of("dayname", &[Timestamp], Text, |it| strftime(&it[0], "%A")),
     of("monthname", &[Timestamp], Text, |it| strftime(&it[0], "%B")),
     of("strftime", &[Timestamp, Text], Text, |it| strftime(&it[0], text(&it[1]))),
@@ -151,7 +151,7 @@ static BUILTINS: &[Builtin] = &[
     of("make_timestamp", &[I64, I64, I64, I64, I64, F64], Timestamp, |it| {
         let part = |index: usize| u32::try_from(integer(&it[index])).ok();
         let day = NaiveDate::from_ymd_opt(integer(&it[0]).try_into().ok()?, part(1)?, part(2)?)?;
-        let micros = super::whole(number(&it[5]) * 1e6).filter(|micros| (0..60_000_000).contains(micros))?;
+        let micros = crate::number::whole(number(&it[5]) * 1e6).filter(|micros| (0..60_000_000).contains(micros))?;
         Some(Value::Timestamp(day.and_hms_opt(part(3)?, part(4)?, 0)?.and_utc().timestamp_micros() + micros))
     }),
     of("try_strptime", &[Text, Text], Timestamp, |it| {

@@ -6,13 +6,13 @@ use super::{
     decimal, documents,
     functions::builtin,
     translate::Translator,
-    typed::{Translated, Typed, integer_in, text_in},
+    typed::{Translated, Typed, integer_in},
 };
 use crate::{
     logical::LogicalType::{self, Bool, Date, Decimal, F64, I64, Interval, Json, Text, Time, Timestamp},
     text::quoted,
     timestamp::{self, DAY_MICROS},
-    value::Value,
+    value::{Value, text_in},
 };
 use sqlparser::ast::{CastKind, DataType, ExactNumberInfo, Expr as Syntax, Spanned as _};
 

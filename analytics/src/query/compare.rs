@@ -8,12 +8,12 @@ use super::{
     decimal, documents, patterns,
     syntax::string_of,
     translate::{Operand, Translator, negated_if},
-    typed::{Translated, Typed, parse, text_in},
+    typed::{Translated, Typed, parse},
 };
 use crate::{
     limits::Limits,
     logical::LogicalType::{self, Bool, Json, Text},
-    value::{Value, ValueType},
+    value::{Value, ValueType, text_in},
 };
 use sqlparser::ast::Expr as Syntax;
 use std::collections::BTreeSet;

@@ -6,10 +6,12 @@
 //! **Invariant.** A computed column refers only to earlier columns. Its arguments are evaluated on demand, so a `CASE`
 //! arm that is not taken cannot fail.
 
-use super::{Expr, QueryError, SourceLocation, builtins::Builtin, whole};
+use super::{Expr, QueryError, SourceLocation, builtins::Builtin};
 use crate::{
+    cell,
     chunk::Cell,
-    load::cells,
+    expr::Input,
+    number::whole,
     result::text_of,
     text::quoted,
     value::{Value, ValueType},
@@ -21,9 +23,6 @@ pub const ROW_NUMBER: usize = usize::MAX;
 
 /// Bytes of text in the arguments of one call. Nested calls can double a text at each level.
 const ARGUMENT_BYTES_MAX: usize = 64 << 20;
-
-/// Reads a column of the current row.
-pub type Input<'a> = &'a dyn Fn(usize) -> Result<Value, QueryError>;
 
 #[derive(Clone, Debug)]
 pub enum Operation {
@@ -198,7 +197,7 @@ pub fn cast(value: &Value, kind: ValueType) -> Option<Value> {
         (Value::Text(text), ValueType::Bool) if matches!(&**text, "t" | "1" | "f" | "0") => {
             Value::Bool(matches!(&**text, "t" | "1"))
         }
-        (Value::Text(text), _) => match cells::read(kind, text) {
+        (Value::Text(text), _) => match cell::read(kind, text) {
             Some(Cell::Pattern(pattern)) => Value::of_pattern(kind, pattern),
             _ if kind == ValueType::I64 && text.contains(['.', 'e', 'E']) => {
                 Value::I64(whole(text.trim().parse::<f64>().ok()?.round())?)
@@ -218,7 +217,7 @@ pub fn cast(value: &Value, kind: ValueType) -> Option<Value> {
 const KEY_END: &str = "\0\0";
 
 fn sort_key(order: &Value, carried: &Value) -> String {
-    let sorted = match super::json::ordered_bits(order) {
+    let sorted = match crate::json::ordered_bits(order) {
         Some(bits) => format!("{bits:016x}"),
         None => text_of(order).replace('\0', "\0\u{1}"),
     };

@@ -12,7 +12,7 @@
 use super::{
     Arithmetic, Comparison, Expr, QueryError,
     translate::Translator,
-    typed::{Translated, Typed, text_in},
+    typed::{Translated, Typed},
 };
 use crate::{
     logical::{
@@ -20,7 +20,7 @@ use crate::{
         wide_text,
     },
     text::quoted,
-    value::{Value, ValueType},
+    value::{Value, ValueType, text_in},
 };
 use sqlparser::ast::Expr as Syntax;
 use std::cmp::Ordering;

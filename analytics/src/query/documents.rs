@@ -6,15 +6,15 @@
 use super::{
     Comparison, Expr, QueryError,
     computed::Operation,
-    json::{self, Comparand},
     translate::Translator,
-    typed::{Translated, Typed, integer_in, text_in},
+    typed::{Translated, Typed, integer_in},
 };
 use crate::{
+    json::{self, Comparand},
     logical::LogicalType,
     number::Number,
     text::quoted,
-    value::{Value, ValueType},
+    value::{Value, ValueType, text_in},
 };
 use sqlparser::ast::{AccessExpr, Expr as Syntax, Subscript};
 

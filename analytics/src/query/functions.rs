@@ -11,13 +11,13 @@ use super::{
     syntax::string_of,
     temporal,
     translate::{Operand, Translator, nearest},
-    typed::{Translated, Typed, text_in},
+    typed::{Translated, Typed},
 };
 use crate::{
     logical::LogicalType,
     result::text_of,
     timestamp::DAY_MICROS,
-    value::{Value, ValueType},
+    value::{Value, ValueType, text_in},
 };
 use sqlparser::ast::{BinaryOperator, CaseWhen, Expr as Syntax, FunctionArguments, Spanned as _};
 

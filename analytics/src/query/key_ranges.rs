@@ -8,7 +8,7 @@ use super::{
     syntax::{bare, call_of, column_name, comparison_of, digits_of, string_of},
 };
 use crate::{
-    keyspace::KEY_COLUMN,
+    schema::KEY_COLUMN,
     timestamp::{self, DAY_MICROS},
     value::Value,
 };

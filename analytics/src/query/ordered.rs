@@ -8,15 +8,15 @@ use super::{
     Function, QueryError,
     aggregates::{Call, Finish, VALUE_COUNTS, is_distinct},
     computed::Operation,
-    json,
     syntax::order_of,
     translate::Translator,
-    typed::{Typed, text_in},
+    typed::Typed,
 };
 use crate::{
+    json,
     logical::LogicalType,
     result::text_of,
-    value::{Value, ValueType},
+    value::{Value, ValueType, text_in},
 };
 use sqlparser::ast::{self, Expr as Syntax, OrderBySort};
 use std::collections::{BTreeMap, BTreeSet};

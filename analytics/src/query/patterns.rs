@@ -4,11 +4,16 @@
 //! proportion to the text, and the searches for all matches in one text are bounded together.
 
 use super::{
-    QueryError, builtins, json,
+    QueryError, builtins,
     translate::Translator,
-    typed::{Translated, Typed, text_in},
+    typed::{Translated, Typed},
 };
-use crate::{logical::LogicalType, text::quoted, value::Value};
+use crate::{
+    json,
+    logical::LogicalType,
+    text::quoted,
+    value::{Value, text_in},
+};
 use regex::{Captures, Regex, RegexBuilder};
 use sqlparser::ast::Expr as Syntax;
 

@@ -11,13 +11,14 @@ use super::{
     Expr, Query, QueryError, SourceLocation,
     aggregates::{Call, Finish},
     computed::ComputedColumns,
-    decimal, json,
+    decimal,
     rows::RowReader,
     top_rows::{TopRows, row_bytes},
 };
 use crate::{
     aggregate::Partial,
     chunk::{Builder, Chunk, Column, Selection},
+    json,
     kernel::Cpu,
     logical::LogicalType,
     result::ResultSet,

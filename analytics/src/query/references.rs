@@ -9,8 +9,22 @@ use super::{
     syntax::{bare, call_of, column_name, digits_of, operands, string_of},
     translate::nearest,
 };
-use crate::{keyspace::Usage, text::escaped, value::ValueType};
+use crate::{text::escaped, value::ValueType};
 use sqlparser::ast::{BinaryOperator, Expr as Syntax, UnaryOperator, Value as Literal};
+
+/// What a query does with a column, from the least to the most demanding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Usage {
+    /// Groups by it, counts it, shows it, or treats it as text.
+    Label,
+    /// Tests it as true or false.
+    Condition,
+    /// Takes its minimum or maximum.
+    Order,
+    /// Computes with it, or compares it with a number.
+    Number,
+}
 
 /// A column that a statement names.
 #[derive(Clone, Debug)]

@@ -150,7 +150,7 @@ pub fn arithmetic(
                     Value::F64(divisor) if divisor != 0.0 => length / divisor,
                     _ => return Ok(Value::Missing),
                 };
-                super::whole(scaled).map(Value::I64).ok_or_else(|| "an interval is out of range".to_owned())
+                crate::number::whole(scaled).map(Value::I64).ok_or_else(|| "an interval is out of range".to_owned())
             })?
         }
         _ => return Ok(None),

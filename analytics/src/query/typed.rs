@@ -5,12 +5,13 @@
 //! **Invariant.** A conversion that can drop a value of a column is recorded, so that the caller can warn of it. Any
 //! other fails the query.
 
-use super::{Expr, QueryError, decimal, json, translate::Translator};
+use super::{Expr, QueryError, decimal, translate::Translator};
 use crate::{
+    json,
     logical::{LogicalType, Readings},
     number::Number,
     text::quoted,
-    value::{Value, ValueType},
+    value::{Value, ValueType, text_in},
 };
 use sqlparser::ast::Expr as Syntax;
 
@@ -111,10 +112,6 @@ pub fn parse(text: &str, logical: LogicalType) -> Option<Value> {
         LogicalType::Bool if text.eq_ignore_ascii_case("f") => Some(Value::Bool(false)),
         _ => logical.parse(text),
     }
-}
-
-pub fn text_in(value: &Value) -> &str {
-    if let Value::Text(text) = value { text } else { "" }
 }
 
 pub fn integer_in(value: &Value) -> i64 {

@@ -1,12 +1,12 @@
 //! Dialect detection for delimited text: the delimiter, the header, and titles above it.
 
 use super::{
-    ReadError, ReadOptions,
+    LoadError, ReadError, ReadOptions,
     delimited::{CELLS_MAX, RawCells, next_row, split},
     input::{Buffer, extension},
     profile::NULL_MARKERS,
 };
-use crate::{load::LoadError, number::Number, text::quoted, timestamp};
+use crate::{number::Number, text::quoted, timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
 const DELIMITERS: [u8; 4] = [b',', b'\t', b';', b'|'];

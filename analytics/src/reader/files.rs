@@ -1,7 +1,6 @@
 //! Folders and globs: the files that a path stands for.
 
-use super::ReadError;
-use crate::load::LoadError;
+use super::{LoadError, ReadError};
 use std::{
     fs,
     path::{Path, PathBuf},

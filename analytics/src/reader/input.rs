@@ -1,10 +1,9 @@
 //! Input: opens a file or stdin, decompresses and transcodes it, and detects its format from name and first bytes.
 
 use super::{
-    Format, ROW_BYTES_MAX, ReadError, ReadOptions,
+    Format, LoadError, ROW_BYTES_MAX, ReadError, ReadOptions,
     encoding::{self, TextEncoding},
 };
-use crate::load::LoadError;
 use std::{
     fs::File,
     io::{self, Cursor, Read},

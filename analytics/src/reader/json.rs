@@ -1,18 +1,13 @@
-//! JSON input: splits JSON Lines, arrays and concatenated objects into objects, and an object into its fields.
+//! JSON input: splits JSON Lines, arrays and concatenated objects into objects.
 
 use super::{
     ReadError, Record,
     encoding::{TextEncoding, count_lines},
     input::Buffer,
 };
-use crate::keyspace::{decode::NAME_BYTES_MAX, flat};
-use serde::de::Error as _;
 
 /// Levels of objects and arrays in one row.
 const DEPTH_MAX: usize = 128;
-
-/// Levels of objects whose fields have names, as in queries over keyspaces.
-const NAMED_DEPTH_MAX: usize = 16;
 
 /// Rows' worth of bytes that are skipped to find the end of a line that is too long.
 const SKIPPED_ROWS_MAX: usize = 4;
@@ -190,40 +185,4 @@ fn measure(bytes: &[u8]) -> (Option<usize>, usize) {
         }
     }
     (None, deepest)
-}
-
-/// Calls `field` with the name and the JSON text of each field of an object, and of the objects within it under names
-/// like `user.age`. A field may be reported more than once; the last time counts.
-///
-/// # Errors
-/// The text is not a JSON object; `field` may have been called by then.
-pub fn for_each_field<'a>(text: &'a str, mut field: impl FnMut(&str, &'a str)) -> Result<(), serde_json::Error> {
-    if !text.starts_with('{') {
-        return Err(serde_json::Error::custom("not a JSON object"));
-    }
-    visit(text, "", 0, &mut field)
-        .map_err(|error| serde_json::Error::custom(format!("not JSON: {}", error.to_string().replace(" line 1 ", " "))))
-}
-
-fn visit<'a>(
-    object: &'a str,
-    prefix: &str,
-    depth: usize,
-    field: &mut impl FnMut(&str, &'a str),
-) -> serde_json::Result<()> {
-    let mut path = prefix.to_owned();
-    flat::members(object, |name, json| {
-        let name = if depth == 0 {
-            name
-        } else {
-            path.truncate(prefix.len());
-            path.push_str(name);
-            &path
-        };
-        field(name, json);
-        if json.starts_with('{') && depth < NAMED_DEPTH_MAX && name.len() < NAME_BYTES_MAX {
-            // The text was validated; only a name with an unpaired surrogate fails here.
-            let _ = visit(json, &format!("{name}."), depth + 1, field);
-        }
-    })
 }

@@ -12,6 +12,7 @@
 mod delimited;
 mod dialect;
 mod encoding;
+mod error;
 mod files;
 mod input;
 mod json;
@@ -20,12 +21,13 @@ mod parquet_types;
 pub(crate) mod profile;
 pub(crate) mod types;
 
+pub use crate::keyspace::flat::for_each_field;
 pub use delimited::Cells;
 pub use encoding::{NotText, decode_text};
-pub use json::for_each_field;
+pub use error::LoadError;
 pub use types::ColumnType;
 
-use crate::{keyspace::typing::Declaration, load::LoadError, schema::Schema, text::escaped};
+use crate::{keyspace::typing::Declaration, schema::Schema, text::escaped};
 use delimited::Delimited;
 use input::{Buffer, Input};
 use profile::Profile;

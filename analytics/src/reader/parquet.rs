@@ -1,12 +1,11 @@
 //! Parquet input: each row becomes the JSON object that `import` stores, so that it means the same either way.
 
 use super::{
-    ROW_BYTES_MAX, ReadError, Record,
+    LoadError, ROW_BYTES_MAX, ReadError, Record,
     parquet_types::{Durations, declare, element_of, fields_of},
 };
 use crate::{
     keyspace::typing::Declaration,
-    load::LoadError,
     logical::{DAY_MICROS, decimal_json, format_iso_interval},
     timestamp,
 };

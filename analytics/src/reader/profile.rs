@@ -5,8 +5,8 @@
 
 use super::{ReadError, ReadOptions};
 use crate::{
+    cell,
     keyspace::shapes::has_nanoseconds,
-    load::cells,
     logical::{DAY_MICROS, FLOAT_DIGITS, LogicalType, significant_digits},
     number::{Number, without_separators},
     text::quoted,
@@ -239,7 +239,7 @@ impl Profile {
             }
         }
         for (reading, kind) in [(BOOL, ValueType::Bool), (ISO, ValueType::Timestamp)] {
-            fits |= Readings::from(self.fits & reading != 0 && cells::read(kind, cell).is_some()) * reading;
+            fits |= Readings::from(self.fits & reading != 0 && cell::read(kind, cell).is_some()) * reading;
         }
         // An ISO timestamp fits no other known format, but may appear among dates like 2024-1-6.
         let dates = if fits & ISO != 0 { self.fits & GIVEN_DATE } else { self.fits };

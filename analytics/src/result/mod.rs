@@ -5,14 +5,15 @@
 
 mod arrow;
 mod nested;
+mod warning;
 
+pub use crate::format::text_of;
 pub use arrow::{ArrowError, arrow_array, arrow_type};
 pub use nested::DocumentType;
+pub use warning::Warning;
 
-use crate::{
-    aggregate::Partial, keyspace::Warning, logical::LogicalType, query::Query, schema::Schema, timestamp, value::Value,
-};
-use serde_json::{Map, Value as Json, json};
+use crate::{aggregate::Partial, expr::Query, format::json_of, logical::LogicalType, schema::Schema, value::Value};
+use serde_json::{Map, Value as Json};
 use std::io::Write;
 
 /// A query result: named columns and rows of values.
@@ -191,41 +192,6 @@ impl ResultSet {
         }
         writer.flush()?;
         Ok(())
-    }
-}
-
-/// Formats a value for text and CSV output.
-#[must_use]
-pub fn text_of(value: &Value) -> String {
-    match value {
-        Value::I64(number) => number.to_string(),
-        Value::Wide(number) => number.to_string(),
-        Value::F64(number) => format_number(*number),
-        Value::Bool(flag) => flag.to_string(),
-        Value::Timestamp(micros) => timestamp::format(*micros),
-        Value::Text(text) => text.to_string(),
-        Value::List(_) => json_of(value).to_string(),
-        Value::Missing => String::new(),
-    }
-}
-
-/// The shortest text that reads back as the same number.
-fn format_number(number: f64) -> String {
-    if number.is_nan() { "NaN".to_owned() } else { format!("{number:?}") }
-}
-
-pub(crate) fn json_of(value: &Value) -> Json {
-    match value {
-        Value::I64(number) => json!(number),
-        Value::Wide(number) => json!(number.to_string()),
-        // JSON has no NaN or infinities. They are written as strings because null means missing.
-        Value::F64(number) if !number.is_finite() => json!(format_number(*number)),
-        Value::F64(number) => json!(number),
-        Value::Bool(flag) => json!(flag),
-        Value::Timestamp(micros) => json!(timestamp::format(*micros)),
-        Value::Text(text) => json!(text.as_ref()),
-        Value::List(values) => values.iter().map(json_of).collect(),
-        Value::Missing => Json::Null,
     }
 }
 

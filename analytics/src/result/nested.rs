@@ -6,9 +6,9 @@
 //! **Invariant.** No number is rounded and no value dropped, but an absent member cannot be told from a null.
 
 use crate::{
+    json,
     logical::{FLOAT_DIGITS, significant_digits},
     number::Number,
-    query::json,
 };
 use arrow_array::{ArrayRef, BooleanArray, Float64Array, Int64Array, ListArray, StringArray, StructArray};
 use arrow_buffer::OffsetBuffer;

@@ -1,4 +1,4 @@
-//! Layers inside `consensus` and `server`: a module imports only from the layers below its own.
+//! Layers inside `consensus`, `server` and `analytics`: a module imports only from the layers below its own.
 
 use crate::{Source, dependencies::code_only};
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,6 +42,27 @@ const SERVER: [&[&str]; 6] = [
 
 /// The modules of `server` that know no protocol.
 const WITHOUT_GRPC: [&str; 2] = ["frontend", "services"];
+
+const ANALYTICS_FOLDER: &str = "analytics/src/";
+
+/// Every module of `analytics`, from the top down. The modules of one layer do not import each other.
+const ANALYTICS: [&[&str]; 15] = [
+    &["load"],
+    &["executor", "reader"],
+    &["keyspace"],
+    &["query"],
+    &["correlate", "result"],
+    &["kernel"],
+    &["aggregate"],
+    &["expr", "store"],
+    &["chunk"],
+    &["json", "schema"],
+    &["logical"],
+    &["cell", "format"],
+    &["timestamp"],
+    &["number"],
+    &["intern", "limits", "text", "value"],
+];
 
 /// A path in the code that leads through `crate` or `super`.
 struct Import {
@@ -134,6 +155,31 @@ pub fn check_consensus(source: &Source) -> Vec<String> {
         let to = if NODE_EXPORTS.contains(&import.to[0].as_str()) { "node" } else { &import.to[0] };
         let is_down = layer(to) > layer(from) || layer(to) == CONSENSUS.len();
         if from != to && !is_down && !WITHIN_LAYER.contains(&(from, to)) {
+            violations.push(import.violation(from, to));
+        }
+    }
+    violations.dedup();
+    violations
+}
+
+/// Finds the paths in one file of `analytics` that lead to a higher layer, or sideways. Tests are exempt, because those
+/// of every layer write their queries in SQL.
+pub fn check_analytics(source: &Source) -> Vec<String> {
+    let layer = |module: &str| ANALYTICS.iter().position(|layer| layer.contains(&module));
+    let Some(module) = module_of(source, ANALYTICS_FOLDER) else { return Vec::new() };
+    let from = module[0].as_str();
+    if from == "bin" || source.path.ends_with("tests.rs") || module == ["kernel", "suite"] {
+        return Vec::new();
+    }
+    let Some(own_layer) = layer(from) else {
+        return vec![format!("{}: `{from}` is in no layer: add it to tools/tidy/tests/layers.rs", source.path)];
+    };
+    let tests_start = source.text.find("mod tests {").unwrap_or(source.text.len());
+    let product = Source { path: source.path.clone(), text: source.text[..tests_start].to_owned() };
+    let mut violations = Vec::new();
+    for import in imports(&product, ANALYTICS_FOLDER) {
+        let to = import.to[0].as_str();
+        if from != to && layer(to).is_some_and(|other_layer| other_layer <= own_layer) {
             violations.push(import.violation(from, to));
         }
     }
@@ -236,6 +282,20 @@ fn import_that_points_down_is_allowed() {
         ("net/peers.rs", "// See crate::node::Node.\nuse crate::clock::hlc::Hlc;"),
     ] {
         assert!(violations_in(path, text).is_empty(), "{path}: {text}");
+    }
+}
+
+#[test]
+fn analytics_import_that_points_up_or_sideways_is_found_outside_tests() {
+    for (path, text, count) in [
+        ("kernel/scalar.rs", "use crate::query::Query;", 1),
+        ("reader/mod.rs", "use crate::executor::Executor;", 1),
+        ("unplaced.rs", "", 1),
+        ("kernel/scalar.rs", "use crate::expr::Query;\nmod tests {\n    use crate::query::Text;\n}", 0),
+        ("kernel/hostile_tests.rs", "use crate::query::Text;", 0),
+    ] {
+        let source = Source { path: format!("{ANALYTICS_FOLDER}{path}"), text: text.to_owned() };
+        assert_eq!(check_analytics(&source).len(), count, "{path}: {text}");
     }
 }
 

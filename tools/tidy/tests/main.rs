@@ -135,6 +135,11 @@ fn server_modules_import_only_from_below() {
 }
 
 #[test]
+fn analytics_modules_import_only_downwards() {
+    assert_tidy(&sources().iter().flat_map(layers::check_analytics).collect::<Vec<_>>());
+}
+
+#[test]
 fn restricted_words_stay_in_their_directories() {
     assert_tidy(&sources().iter().flat_map(dependencies::check_words).collect::<Vec<_>>());
 }

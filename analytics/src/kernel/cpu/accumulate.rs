@@ -17,8 +17,8 @@ use super::{
 use crate::{
     aggregate::{FloatSum, Meter, Moments, Partial, PartialBuilder, State},
     chunk::{Encoding, Lanes},
+    expr::{Aggregate, Expr, Function, Query, QueryError},
     limits::CHUNK_ROWS,
-    query::{Aggregate, Expr, Function, Query, QueryError},
     value::{Value, ValueType},
 };
 

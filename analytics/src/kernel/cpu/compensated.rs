@@ -6,8 +6,8 @@ use super::dispatch::{Level, Work, run};
 use crate::{
     aggregate::{FloatSum, two_sum},
     chunk::Chunk,
+    expr::{Aggregate, Function},
     kernel::magnitudes::Magnitudes,
-    query::{Aggregate, Function},
     value::ValueType,
 };
 use std::sync::Arc;

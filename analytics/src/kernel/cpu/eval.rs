@@ -9,7 +9,7 @@
 use super::{decode, dispatch::Level, loops};
 use crate::{
     chunk::{Chunk, Column, Encoding, Lanes, Packed},
-    query::{Arithmetic, Comparison, Expr, QueryError, SourceLocation},
+    expr::{Arithmetic, Comparison, Expr, QueryError, SourceLocation},
     value::{Value, ValueType},
 };
 use std::borrow::Cow;
@@ -117,7 +117,7 @@ impl<'a> Batch<'a> {
             Expr::Absolute(inner, location) => self
                 .try_mapped(inner, selected, location, |bits| bits.cast_signed().checked_abs().map(i64::cast_unsigned)),
             Expr::ToWhole(inner, location) => self.try_mapped(inner, selected, location, |bits| {
-                crate::query::whole(f64::from_bits(bits)).map(i64::cast_unsigned)
+                crate::number::whole(f64::from_bits(bits)).map(i64::cast_unsigned)
             }),
             condition => {
                 let truth = self.truth(condition, selected)?;

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     chunk::{Chunk, Encoding, Lanes, Packed},
-    query::{Comparison, Expr, Function, Query},
+    expr::{Comparison, Expr, Function, Query},
     value::{Value, ValueType},
 };
 use std::ops::IndexMut;

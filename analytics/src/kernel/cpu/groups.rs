@@ -12,9 +12,9 @@ use super::{decode, eval::Batch, hash_table::HashTable, loops};
 use crate::{
     aggregate::check_groups,
     chunk::{Chunk, Encoding},
+    expr::{Query, QueryError},
     intern::TextInterner,
     limits::Limits,
-    query::{Query, QueryError},
     value::{Value, ValueType},
 };
 use std::sync::Arc;

@@ -7,7 +7,7 @@
 //! **Invariant.** A value whose mask is 0x00 has no effect, even if it is NaN.
 
 use super::dispatch::{Level, Work, run};
-use crate::query::Comparison;
+use crate::expr::Comparison;
 use std::cmp::Ordering;
 
 /// Independent accumulators per sum.

@@ -21,8 +21,8 @@ use super::{Cost, Kernel, RowScan, ScanError, pruned};
 use crate::{
     aggregate::{Meter, Partial, State, group_bytes},
     chunk::{Chunk, Selection},
+    expr::{Aggregate, Expr, Query, QueryError},
     limits::Limits,
-    query::{Aggregate, Expr, Query, QueryError},
 };
 use accumulate::GroupAccumulators;
 use dispatch::Level;
@@ -304,6 +304,7 @@ impl<'a> Scan<'a> {
 mod tests {
     use super::*;
     use crate::{
+        aggregate::limits_for_memory,
         kernel::{Scalar, sample::difference, suite},
         query::Text,
     };
@@ -331,7 +332,7 @@ mod tests {
                 let query = Query::parse(text, &schema, &Limits::default()).unwrap();
                 let (expected, _) = Scalar.scan(&query, &chunks, &Limits::default()).unwrap();
                 let bytes = expected.len() * group_bytes(&query);
-                let scan = |bytes| Cpu::new(2).scan(&query, &chunks, &Limits::for_memory(&query, bytes));
+                let scan = |bytes| Cpu::new(2).scan(&query, &chunks, &limits_for_memory(&query, bytes));
                 assert_eq!(difference(&query, &scan(bytes).unwrap().0, &expected), None, "{text:?}");
                 assert!(matches!(scan(bytes - 1), Err(ScanError::Query(QueryError::Limit { .. }))), "{text:?}");
             }

@@ -13,8 +13,8 @@ use super::{
 };
 use crate::{
     chunk::{Chunk, Column, Selection, set_bits},
+    expr::{Expr, QueryError, cannot_overflow},
     kernel::{Cost, RowScan, TopN, pruned},
-    query::{Expr, QueryError, cannot_overflow},
     value::ValueType,
 };
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Backoff for scans whose sums or groups were beyond the device, so that `auto` does not run each of them twice.
 
 use super::residency::column_id;
-use crate::{chunk::Chunk, intern::text_hash, query::Query};
+use crate::{chunk::Chunk, expr::Query, intern::text_hash};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// Scans that go straight to the CPU before the device is tried again, because the rows may have changed.

@@ -4,7 +4,7 @@
 
 use super::*;
 use crate::{
-    executor::{Executor, call_queue::tests::run_queued},
+    executor::{Executor, call_queue::tests::run_queued, check::check},
     intern::mix,
     kernel::{Cpu, Scalar, suite},
     keyspace::Table,

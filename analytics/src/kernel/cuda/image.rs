@@ -10,8 +10,8 @@ use super::{
 };
 use crate::{
     chunk::{Chunk, Column, Encoding},
+    expr::Expr,
     limits::CHUNK_ROWS,
-    query::Expr,
 };
 
 /// Words beyond the end that a load may touch.

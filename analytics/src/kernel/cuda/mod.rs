@@ -15,7 +15,6 @@
 //! Sketches, variances and sums of f64 expressions are left to the CPU.
 
 mod backoff;
-mod check;
 mod device;
 #[cfg(any(test, feature = "suite"))]
 mod emulator;
@@ -43,8 +42,6 @@ pub use emulator::Emulator;
 pub use mock::MockDriver;
 pub use nvrtc::compile_embedded;
 
-pub(crate) use check::check;
-
 use super::{
     Cost, Kernel, RowScan, ScanError,
     offload::{DeviceStats, Forecast, Offload, Unsupported},
@@ -53,14 +50,14 @@ use super::{
 use crate::{
     aggregate::Partial,
     chunk::{Chunk, Selection},
+    expr::Query,
     limits::Limits,
-    query::Query,
 };
 use backoff::Backoff;
 use engine::Engine;
 use group_table::GroupTable;
 use kernel_cache::KernelCache;
-use plan::{Output, Plan, Target};
+use plan::{Kernels, Output, Plan, Target};
 use residency::{Residency, column_id};
 use select::SelectPlan;
 use source::CONSTANTS_MAX;
@@ -368,6 +365,16 @@ impl Cuda {
     #[must_use]
     pub fn device_name(&self) -> &str {
         &self.name
+    }
+
+    /// Whether it compiles a kernel for each query.
+    pub(crate) fn generates_kernels(&self) -> bool {
+        self.target.kernels == Kernels::Generated
+    }
+
+    /// A handle to the same device that runs only the embedded kernel.
+    pub(crate) fn with_embedded_kernel(&self) -> Cuda {
+        Cuda { target: Target { kernels: Kernels::Embedded, ..self.target }, ..self.clone() }
     }
 
     /// The dot product of every pair of columns, as a row-major matrix. The columns must be finite and of equal length.

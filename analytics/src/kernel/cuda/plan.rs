@@ -13,9 +13,9 @@ use super::{
 use crate::{
     aggregate::{Partial, PartialBuilder, check_groups},
     chunk::Chunk,
+    expr::{Expr, Query, QueryError, SourceLocation},
     kernel::{RowScan, ScanError, offload::Unsupported},
     limits::{CHUNK_ROWS, Limits},
-    query::{Expr, Query, QueryError, SourceLocation},
 };
 use std::sync::Arc;
 

@@ -13,8 +13,8 @@ use super::{
     shape::{AggregateLayout, GroupLayout, Op, exponent_max},
 };
 use crate::{
+    expr::{Arithmetic, Comparison, Expr, Query, SourceLocation},
     kernel::offload::Unsupported,
-    query::{Arithmetic, Comparison, Expr, Query, SourceLocation},
     value::{Value, ValueType},
 };
 

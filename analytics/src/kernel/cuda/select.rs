@@ -16,8 +16,8 @@ use super::{
 };
 use crate::{
     chunk::{Chunk, Selection},
+    expr::QueryError,
     kernel::{RowScan, offload::Unsupported},
-    query::QueryError,
 };
 use std::{collections::BTreeMap, sync::Arc};
 

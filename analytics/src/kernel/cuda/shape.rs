@@ -14,8 +14,8 @@
 use crate::{
     aggregate::{FloatSum, Histogram, State},
     chunk::Chunk,
+    expr::{Aggregate, Expr, Function, Query},
     kernel::{magnitudes::Magnitudes, offload::Unsupported},
-    query::{Aggregate, Expr, Function, Query},
     value::{Value, ValueType},
 };
 use std::sync::Arc;

@@ -19,9 +19,9 @@ use crate::{
 };
 use file::Request;
 use kvorum_analytics::{
-    load::{Dataset, LoadError},
+    load::Dataset,
     query::{Clauses, Statement, Table},
-    reader::ReadError,
+    reader::{LoadError, ReadError},
 };
 use parameters::Argument;
 use std::{path::Path, process::ExitCode};

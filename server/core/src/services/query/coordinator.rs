@@ -16,8 +16,9 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kvorum_analytics::{
     ValueType,
     aggregate::{Merger, Partial},
-    keyspace::{ColumnType, Plan, Profile, Usage, Warning},
+    keyspace::{ColumnType, Plan, Profile, Warning},
     limits::Limits,
+    query::Usage,
     result::ResultSet,
 };
 use kvorum_api::{KeyspaceId, Receipt, proto};

@@ -16,7 +16,7 @@ use super::{
 use crate::config::QueryConfig;
 use bytes::Bytes;
 use kvorum_analytics::{
-    aggregate::Partial,
+    aggregate::{Partial, limits_for_memory},
     executor::{Executor, KernelChoice},
     keyspace::{BoundQuery, ColumnType, Plan, Profile, RowKind, View},
     limits::Limits,
@@ -246,7 +246,7 @@ impl ShardRunner {
 
     /// The kernel limits of a query. What they leave open is bounded by its reservations.
     pub(super) fn limits(&self, bound: &BoundQuery) -> Limits {
-        let limits = Limits::for_memory(bound.program.query(), self.config.memory_max as usize);
+        let limits = limits_for_memory(bound.program.query(), self.config.memory_max as usize);
         Limits { groups_max: limits.groups_max.min(self.config.groups_max), ..limits }
     }
 

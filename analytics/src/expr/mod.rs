@@ -1,4 +1,4 @@
-//! Typed expressions and their row-at-a-time evaluation.
+//! Typed expressions and their row-at-a-time evaluation. `query` compiles SQL to them, and the kernels run them.
 //!
 //! - Integer arithmetic is exact or an error. f64 arithmetic follows IEEE 754, and `/` is always f64.
 //! - Arithmetic and comparisons with a missing value are missing. `and`, `or` and `not` use three-valued logic.
@@ -7,12 +7,26 @@
 //! **Invariant.** Both operands of an operator have the same type, because translation inserts casts. [`Expr::value`]
 //! is the reference for all faster evaluators.
 
-use super::{QueryError, SourceLocation, StringPredicate, computed::Input};
+mod error;
+mod prune;
+mod query;
+mod text;
+
+pub use error::{QueryError, SourceLocation};
+pub(crate) use prune::cannot_overflow;
+pub use prune::{PruneResult, verdict};
+pub use query::{Aggregate, Function, Query};
+pub use text::StringPredicate;
+
 use crate::{
     chunk::Chunk,
+    number::whole,
     value::{Value, ValueType},
 };
 use std::cmp::Ordering;
+
+/// Reads a column of the current row.
+pub type Input<'a> = &'a dyn Fn(usize) -> Result<Value, QueryError>;
 
 /// An operator on numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -288,14 +302,6 @@ impl Expr {
 
 fn overflow(place: &SourceLocation) -> QueryError {
     QueryError::Overflow { place: place.clone() }
-}
-
-/// Rounds an f64 half to even; `None` if the result does not fit in an i64.
-#[must_use]
-pub fn whole(number: f64) -> Option<i64> {
-    let rounded = number.round_ties_even();
-    // 2^63 itself does not fit, and is the first f64 that does not.
-    (-9_223_372_036_854_775_808.0..9_223_372_036_854_775_808.0).contains(&rounded).then_some(rounded as i64)
 }
 
 fn arithmetic(operator: Arithmetic, left: &Value, right: &Value, place: &SourceLocation) -> Result<Value, QueryError> {

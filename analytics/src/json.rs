@@ -2,11 +2,10 @@
 //!
 //! **Invariant.** No text makes it panic. Of a field that occurs twice, the last occurrence counts.
 
-use super::typed;
 use crate::{
     logical::LogicalType,
     number::Number,
-    value::{Value, ValueType},
+    value::{Value, ValueType, text_in},
 };
 use serde::de::{Deserializer as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
@@ -151,7 +150,7 @@ pub struct Comparand<'a> {
 
 impl<'a> Comparand<'a> {
     pub fn new(value: &'a Value, logical: LogicalType) -> Comparand<'a> {
-        let sort_key = if logical == LogicalType::Json { sort_key(typed::text_in(value)) } else { String::new() };
+        let sort_key = if logical == LogicalType::Json { sort_key(text_in(value)) } else { String::new() };
         Comparand { value, logical, sort_key }
     }
 }
@@ -208,7 +207,7 @@ pub fn narrow(rows: &mut [Vec<Value>], column: usize) -> Option<LogicalType> {
     let mut kinds = Vec::new();
     let mut has_large = false;
     for value in rows.iter().map(|row| &row[column]).filter(|value| !value.is_missing()) {
-        let json = typed::text_in(value);
+        let json = text_in(value);
         let kind = match Number::parse(json) {
             Some(number) if number.is_code => return Some(LogicalType::Json),
             Some(number) => {
@@ -231,7 +230,7 @@ pub fn narrow(rows: &mut [Vec<Value>], column: usize) -> Option<LogicalType> {
         _ => return Some(LogicalType::Json),
     };
     for value in rows.iter_mut().map(|row| &mut row[column]).filter(|value| !value.is_missing()) {
-        *value = logical.parse(&text(typed::text_in(value))).unwrap_or(Value::Missing);
+        *value = logical.parse(&text(text_in(value))).unwrap_or(Value::Missing);
     }
     Some(logical)
 }

@@ -4,17 +4,14 @@
 //! a small and of a large shard, each in one call as on a node. Those occupy the whole device, so a race between
 //! threads would show.
 
-use super::{
-    Cuda, Measured,
-    plan::{Kernels, Target},
-};
+use super::CallQueue;
 use crate::{
     chunk::{Chunk, Column, Selection},
     correlate::Series,
-    executor::CallQueue,
     intern::mix,
     kernel::{
         Cost, Cpu, Kernel, RowScan, ScanError, TopN,
+        cuda::{Cuda, Measured},
         offload::{CheckError, Offload as _},
         sample,
     },
@@ -70,9 +67,9 @@ pub(crate) fn check(cuda: &Cuda, out: &mut dyn Write) -> Result<(), CheckError> 
     let mut report = Report { out, checks: 0, failures: 0 };
     report.line("memory", "copy", transfer(cuda, Measured::Copy(rows * 8), rows * 16))?;
     report.line("memory", "upload", transfer(cuda, Measured::Upload(rows * 8), rows * 8))?;
-    let embedded = Cuda { target: Target { kernels: Kernels::Embedded, ..cuda.target }, ..cuda.clone() };
+    let embedded = cuda.with_embedded_kernel();
     let mut kernels = vec![("embedded", &embedded)];
-    if cuda.target.kernels == Kernels::Generated {
+    if cuda.generates_kernels() {
         kernels.push(("generated", cuda));
     }
     // Some columns have the same layout in both chunks, and some do not.
