@@ -46,4 +46,22 @@ mod tests {
         listed.sort_unstable();
         assert_eq!(listed, commands);
     }
+
+    #[test]
+    fn global_flags_come_last_under_their_own_headings() {
+        let mut commands = vec![crate::args::definition()];
+        while let Some(command) = commands.pop() {
+            // clap lists the flags without a heading first, and then the headings in the order of their first flags.
+            let mut has_seen_global = false;
+            for flag in command.get_arguments() {
+                let place = format!("{} of {}", flag.get_id(), command.get_name());
+                let heading = flag.get_help_heading();
+                let has_global_heading = heading.is_some_and(|heading| heading.starts_with("Global options"));
+                assert_eq!(has_global_heading, flag.is_global_set(), "{place}");
+                assert!(!has_seen_global || has_global_heading || heading.is_none(), "{place}");
+                has_seen_global |= has_global_heading;
+            }
+            commands.extend(command.get_subcommands().cloned());
+        }
+    }
 }

@@ -74,6 +74,7 @@ const EXIT_CODES: &str = "Exit codes: 0 ok, 1 local error or rejected rows, 2 us
 5 conflict, 6 unavailable and not applied, 7 outcome unknown, 8 denied, 9 throttled, 130 interrupted.";
 
 #[derive(Debug, Args)]
+#[command(next_help_heading = "Global options")]
 pub struct Globals {
     /// The keyspace
     #[arg(short, long, global = true, value_name = "NAME", env = "KVCTL_KEYSPACE", default_value = "default")]
@@ -120,7 +121,7 @@ pub struct Globals {
     /// How requests are sent [default: stream]
     #[arg(long, global = true, value_enum, value_name = "WAY")]
     pub transport: Option<TransportArg>,
-    /// Print no receipts or progress on stderr, only errors
+    /// Print no receipts or progress on stderr; warnings and errors are still printed
     #[arg(short, long, global = true)]
     pub quiet: bool,
     /// After an error, also list the attempts: what each node answered
@@ -178,7 +179,7 @@ pub enum Command {
     /// Add, remove and list set elements (ap keyspaces with merge rule set)
     #[command(subcommand)]
     Set(SetCommand),
-    /// List keys and values in key order
+    /// List keys and values; in key order unless the keyspace is sharded by hash
     Scan(Scan),
     /// List the versions of a key that its keyspace's history keeps
     History(crate::commands::history::History),

@@ -11,7 +11,7 @@ pub const CREDENTIAL_FLAGS: &[&str] =
 
 // How to verify the nodes and who to be, from flags, variables or a context.
 #[derive(Clone, Debug, Default, Args, Serialize, Deserialize)]
-#[command(next_help_heading = "TLS and credentials")]
+#[command(next_help_heading = "Global options for TLS and credentials")]
 #[serde(deny_unknown_fields)]
 pub struct Credentials {
     /// Connect with TLS, and trust the CAs in this PEM file
