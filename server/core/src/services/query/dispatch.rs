@@ -374,7 +374,7 @@ impl PreparedQuery {
         let snapshot = task.at.as_ref().map(SnapshotId::to_string).unwrap_or_default();
         let query = Some(live::convert(&request));
         let request = live::ShardTaskRequest { query, snapshot, bindings: Some(self.bindings.clone()) };
-        let replies = client.run_live_shard_task(keyspace, start, request, preferred, self.replica_timeout()).await;
+        let replies = client.run_shard_task(keyspace, start, request, preferred, self.replica_timeout()).await;
         let replies = replies.map_err(|failure| match failure {
             failure if let Some(split) = QueryFailure::of_remote_split(shard, &failure) => split,
             failure if failure.is_snapshot_not_found() || failure.is_history_unavailable() => {
