@@ -106,28 +106,6 @@ impl ResultSet {
         }
     }
 
-    /// The result for a reader that knows no logical types. A date is its midnight, a decimal is an f64 if that keeps
-    /// the digits of its whole column, and the other types are text.
-    #[must_use]
-    pub fn into_physical(mut self) -> ResultSet {
-        for index in 0..self.names.len() {
-            let Some(logical) = self.types[index].take() else { continue };
-            if logical.is_physical() || logical == LogicalType::Date {
-                continue;
-            }
-            let is_float = matches!(logical, LogicalType::Decimal { .. })
-                && self.rows.iter().all(|row| !logical.json(&row[index]).is_string());
-            for row in self.rows.iter_mut().filter(|row| !row[index].is_missing()) {
-                let text = logical.text(&row[index]);
-                row[index] = match text.parse() {
-                    Ok(number) if is_float => Value::F64(number),
-                    _ => Value::Text(text.into()),
-                };
-            }
-        }
-        self
-    }
-
     /// The name of the type of the column at `index`. Without a logical type, its first value decides.
     #[must_use]
     pub fn type_word(&self, index: usize) -> String {

@@ -38,10 +38,6 @@ const CELLS_MAX: usize = 1 << 27;
 /// Rows in which `correlate` looks for a field of times.
 const TIME_SAMPLE_ROWS: u64 = 16;
 
-/// Rows whose fields `*` stands for, and how many fields at most.
-const STAR_ROWS: u64 = 1_000;
-const STAR_COLUMNS_MAX: usize = 500;
-
 pub fn refuse_file_flags(reading: &Reading, others: &[(&'static str, bool)]) -> anyhow::Result<()> {
     let other = others.iter().find(|(_, is_given)| *is_given).map(|(flag, _)| *flag);
     match reading.file_flag().or(other) {
@@ -50,52 +46,10 @@ pub fn refuse_file_flags(reading: &Reading, others: &[(&'static str, bool)]) -> 
     }
 }
 
-/// For a cluster that cannot expand `*` itself: the fields of the first rows; for an object, the fields within it.
-/// `at` becomes the snapshot that was read, so that the query reads the same.
-async fn star_columns(
-    globals: &Globals,
-    access: &KeyspaceAccess,
-    at: &mut Option<ReadAt>,
-) -> anyhow::Result<Vec<String>> {
-    let mut scan = access.scan();
-    if let Some(level) = globals.request_level() {
-        scan = scan.level(level);
-    }
-    if let Some(at) = at.clone() {
-        scan = scan.at(at);
-    }
-    let mut stream = scan.limit(STAR_ROWS).await?;
-    if let Some(id) = stream.scope().snapshot.clone() {
-        *at = Some(id.into());
-    }
-    let mut names = Vec::<(String, bool)>::new();
-    while let Some(entry) = stream.next().await? {
-        let note = |name: &str, json: &str| match names.iter().position(|(known, _)| known == name) {
-            Some(index) => names[index].1 |= json.starts_with('{'),
-            None if names.len() <= STAR_COLUMNS_MAX => names.push((name.to_owned(), json.starts_with('{'))),
-            None => {}
-        };
-        // A value that is no object has no fields.
-        let _ = for_each_field(String::from_utf8_lossy(&entry.value).trim(), note);
-    }
-    match names.len() {
-        0 => Ok(vec!["_key".to_owned(), "_value".to_owned()]),
-        1..=STAR_COLUMNS_MAX => Ok(names.into_iter().filter(|(_, is_object)| !is_object).map(|it| it.0).collect()),
-        _ => Err(usage(format!("`*` stands for more than {STAR_COLUMNS_MAX} fields: name the columns"))),
-    }
-}
-
-/// The request of a job. `star_columns` may be empty.
-fn request_of(
-    globals: &Globals,
-    access: &KeyspaceAccess,
-    job: &Job<'_>,
-    star_columns: Vec<String>,
-    at: Option<ReadAt>,
-) -> anyhow::Result<query::Aggregate> {
+fn request_of(globals: &Globals, access: &KeyspaceAccess, job: &Job<'_>) -> anyhow::Result<query::Aggregate> {
     let Job { request, reading, flags, arguments } = job;
     let request = match request {
-        Request::Sql(text, _) => access.query(*text).star_columns(star_columns),
+        Request::Sql(text, _) => access.query(*text),
         Request::Clauses(it) => {
             let request = access.aggregate(it.aggregates).filter(it.filter).group_by(it.group_by);
             let request = request.having(it.having).order_by(it.order_by);
@@ -125,7 +79,7 @@ fn request_of(
     if let Some(timeout) = globals.timeout {
         request = request.timeout(timeout);
     }
-    if let Some(at) = at {
+    if let Some(at) = flags.moment.at() {
         request = request.at(at);
     }
     for argument in arguments {
@@ -141,12 +95,7 @@ pub(super) async fn run(globals: &Globals, output: &Output, job: Job<'_>) -> any
     refuse_file_flags(job.reading, &[threads, keep, ("--memory-max", flags.memory_max.is_some())])?;
     let access = KeyspaceAccess::open(globals)?;
     let started = Instant::now();
-    let mut at = flags.moment.at();
-    let mut outcome = request_of(globals, &access, &job, Vec::new(), at.clone())?.await;
-    if outcome.as_ref().is_err_and(ClientError::needs_star_columns) {
-        let columns = star_columns(globals, &access, &mut at).await?;
-        outcome = request_of(globals, &access, &job, columns, at)?.await;
-    }
+    let outcome = request_of(globals, &access, &job)?.await;
     let Aggregated { columns, column_types, rows, estimates, shards, skipped, warnings, scope, .. } =
         access.finish(outcome)?;
     let elapsed = started.elapsed();
@@ -177,7 +126,7 @@ pub(super) async fn run(globals: &Globals, output: &Output, job: Job<'_>) -> any
     Ok(())
 }
 
-/// `words` is empty if the cluster does not tell the types.
+/// `words` are the types of the columns, as the cluster names them.
 fn result_set(columns: Vec<String>, words: &[String], rows: Vec<Vec<query::Value>>) -> ResultSet {
     let mut types: Vec<Option<LogicalType>> = words.iter().map(|word| LogicalType::from_word(word)).collect();
     types.resize(columns.len(), None);
