@@ -5,12 +5,6 @@ use crate::{
     text,
 };
 
-/// The first feature version with bounds and a default time to live.
-pub const FEATURE_VERSION: u32 = crate::Feature::Bounds.version();
-
-/// The default time to live of a keyspace that has only a bound, before feature version 6: 365 days, in milliseconds.
-pub const TTL_MS_DEFAULT: u64 = 365 * 24 * 3_600 * 1_000;
-
 /// Why a keyspace of mode AP has neither setting.
 pub const NEEDS_CP: &str = "only a keyspace of mode cp can have it, because its replicas must agree on every write";
 

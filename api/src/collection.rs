@@ -12,9 +12,6 @@ use crate::{frame, proto};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use std::fmt;
 
-/// The first feature version with collections.
-pub const FEATURE_VERSION: u32 = crate::Feature::Collections.version();
-
 /// The gRPC metadata key with which a caller accepts collections in replies. Its value is `1`.
 pub const HEADER: &str = "kv-collections";
 

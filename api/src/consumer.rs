@@ -20,9 +20,6 @@ use crate::{
 use bytes::Bytes;
 use thiserror::Error;
 
-/// The first feature version with consumers.
-pub const FEATURE_VERSION: u32 = crate::Feature::Consumers.version();
-
 /// Defines an enum whose variants have a name for people and a number for storage.
 macro_rules! named_enum {
     ($(#[$doc:meta])* $name:ident { $($(#[$($more:tt)*])* $variant:ident = $number:literal, $text:literal;)* }) => {

@@ -1,6 +1,6 @@
 //! When a put's entry expires, and how that is carried in the field `ttl_ms`.
 
-/// Marks a Unix time in `ttl_ms`. No time to live is this long, so older builds refuse it.
+/// Marks a Unix time in `ttl_ms`. No time to live is this long, so the two cannot be confused.
 const UNIX_TIME: u64 = 1 << 63;
 
 /// When an entry expires.
@@ -8,14 +8,11 @@ const UNIX_TIME: u64 = 1 << 63;
 pub enum Expiry {
     /// So many milliseconds after the write is applied.
     After(u64),
-    /// At this time, in Unix milliseconds. Needs [`Expiry::AT_FEATURE_VERSION`].
+    /// At this time, in Unix milliseconds.
     At(u64),
 }
 
 impl Expiry {
-    /// The first feature version whose shards understand [`Expiry::At`].
-    pub const AT_FEATURE_VERSION: u32 = crate::Feature::AbsoluteExpiry.version();
-
     /// The time of expiry that flags a row as a lock's, which queries leave out. It is a millisecond of the last day of
     /// the year 9999, and not the last one, which a program might write for "never". Unlike a new field, an expiry is
     /// kept by backups and exports, and means nothing to a client that does not know the flag.

@@ -31,14 +31,11 @@ pub const BATCH_BYTES_MAX: usize = 16 << 20;
 /// keyspace's value size limit.
 pub const BATCH_PREVIOUS_BYTES_MAX: usize = 48 << 20;
 
-/// Operations in one transaction that every cluster takes. A transaction with more is *large*.
+/// Operations in an ordinary transaction. A transaction with more is *large*.
 pub const TXN_OPERATIONS_MAX: usize = 1_000;
 
-/// Operations in one transaction, once the cluster is finalized to [`LARGE_TXN_FEATURE_VERSION`].
+/// Operations in one transaction.
 pub const LARGE_TXN_OPERATIONS_MAX: usize = 100_000;
-
-/// The first feature version with large transactions.
-pub const LARGE_TXN_FEATURE_VERSION: u32 = crate::Feature::LargeTransactions.version();
 
 /// Bytes of the values that the keys of a large transaction hold in one shard before it runs. Every replica has them
 /// in memory while it applies the transaction, and a watch may send them in one message.

@@ -22,7 +22,7 @@ pub enum Permission {
     Write = 2,
     /// Everything. Not on a prefix.
     Admin = 3,
-    /// The cluster's health, without keys or values. Only on the cluster, and from feature version 5.
+    /// The cluster's health, without keys or values. Only on the cluster.
     Monitor = 4,
 }
 

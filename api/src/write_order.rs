@@ -14,9 +14,6 @@ pub enum WriteOrder {
 }
 
 impl WriteOrder {
-    /// The first feature version in which a keyspace can choose.
-    pub const FEATURE_VERSION: u32 = crate::Feature::WriteOrder.version();
-
     /// Its name in flags, configuration and the protocol.
     #[must_use]
     pub const fn as_str(self) -> &'static str {

@@ -4,18 +4,18 @@ use crate::{cp_shard::Row, entry::Entry, fence::Fence, pages::StoredPage};
 use bytes::Bytes;
 use kvorum_api::{ShardId, Stamp};
 
-/// A command of a backup, a restore or a conversion. Needs feature version 4.
+/// A command of a backup, a restore or a conversion.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BackupCommand {
     /// Every version assigned or prepared after it is in a later millisecond than those before it.
     Barrier,
     /// Stores the rows whose keys are absent, with their versions.
     Load { rows: Vec<Row> },
-    /// Stores the pages whose rows are loaded and have their generation. Needs feature version 5.
+    /// Stores the pages whose rows are loaded and have their generation.
     LoadPages { pages: Vec<StoredPage> },
-    /// Replaces and deletes rows. The outcome is `Copied`, or `Aborted` if the batch is stale. Needs feature version 6.
+    /// Replaces and deletes rows. The outcome is `Copied`, or `Aborted` if the batch is stale.
     Copy { batch: CopyBatch },
-    /// Raises the shard's fence, and makes every later version higher than `floor`. Needs feature version 6.
+    /// Raises the shard's fence, and makes every later version higher than `floor`.
     Fence { fence: Fence, floor: Stamp },
 }
 

@@ -43,7 +43,6 @@ pub struct BoundSettings {
     pub default_ttl_ms: u64,
     /// When they were chosen. Older ones, from a leader with an outdated map, do not replace newer ones.
     pub changed_ms: u64,
-    /// Any other than the default needs the cluster to be at feature version 6.
     pub eviction: EvictionPolicy,
 }
 

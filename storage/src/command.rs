@@ -17,7 +17,7 @@ use crate::{
     txn::{Step, TxnCommand, TxnOutcome},
 };
 use bytes::Bytes;
-use kvorum_api::{Actor, EvictionPolicy, Feature, PlacementRange, Stamp, Version, VersionVector};
+use kvorum_api::{Actor, EvictionPolicy, PlacementRange, Stamp, Version, VersionVector};
 use std::sync::Arc;
 
 /// The idempotency key of a write.
@@ -106,16 +106,16 @@ pub enum Command {
     },
     /// Sets the shard's replicated settings. Every group's first command is a `Configure`.
     Configure(Settings),
-    /// A step of a transaction. Needs the cluster to be at feature version 4, as a principal does.
+    /// A step of a transaction.
     Txn(Arc<TxnCommand>),
     Backup(Arc<BackupCommand>),
-    /// A barrier or hold of a snapshot. Needs feature version 5.
+    /// A barrier or hold of a snapshot.
     History(HistoryCommand),
     Split(Arc<SplitCommand>),
-    /// Changes a row of the consumer table. Needs feature version 5.
+    /// Changes a row of the consumer table.
     Consumer(ConsumerCommand),
     /// Evicts those of the rows that are unchanged and evictable. Without rows, it takes one step of shrinking the
-    /// shard to its bound by expiry. Needs feature version 6.
+    /// shard to its bound by expiry.
     Evict(Vec<Victim>),
 }
 
@@ -158,27 +158,22 @@ pub struct Settings {
     pub epoch: u64,
     /// Whether the leader may serve linearizable reads under its lease.
     pub has_leases: bool,
-    /// Any other than the default needs the cluster to be at feature version 5.
     pub history: HistorySettings,
-    /// As `history`.
     pub bounds: BoundSettings,
     /// Never lowered: a `Configure` with a lower one leaves it as it is.
     pub fence: Fence,
 }
 
-impl Settings {
-    /// Whether the shard's feature version has `feature`.
-    #[inline]
-    #[must_use]
-    pub fn has(&self, feature: Feature) -> bool {
-        feature.is_in(self.feature_version)
-    }
+/// The feature version from which a leader chooses the rows to evict. Log entries of a lower version are replayed with
+/// eviction by expiry, as they were first applied.
+const EVICTION_BY_USE_VERSION: u32 = 6;
 
+impl Settings {
     /// Whether the shard has a bound for which its leader chooses the rows to evict.
     #[must_use]
     pub fn evicts_by_use(&self) -> bool {
         self.bounds.bytes_max > 0
-            && self.has(Feature::EvictionByUse)
+            && self.feature_version >= EVICTION_BY_USE_VERSION
             && !matches!(self.bounds.eviction, EvictionPolicy::VolatileTtl | EvictionPolicy::NoEviction)
     }
 }

@@ -26,7 +26,6 @@ use std::sync::Arc;
 
 /// The format of an entry without traits, which every release reads.
 const FORMAT: u8 = 1;
-/// Needs feature version 5.
 const FORMAT_WITH_TRAITS: u8 = 2;
 
 const HAS_VALUE: u8 = 1;

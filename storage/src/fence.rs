@@ -19,7 +19,7 @@ pub enum FenceLevel {
     Closed = 2,
 }
 
-/// An epoch and a level, compared in that order. Any other than the default needs feature version 6.
+/// An epoch and a level, compared in that order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Fence(pub u64);
 

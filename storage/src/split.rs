@@ -14,7 +14,11 @@
 use bytes::Bytes;
 use kvorum_api::{LogPosition, OperatorId, PlacementRange, ShardId};
 
-/// A command of a split. Needs feature version 5.
+/// The feature version that a shard must have applied before it is sealed. From this version on, its `Configure`
+/// records the shard's keyspace, without which the rows of a sealed shard could not be claimed by its children.
+pub const SPLIT_VERSION: u32 = 5;
+
+/// A command of a split.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SplitCommand {
     /// Hands the shard's range to two children, unless a transaction holds anything.

@@ -3,11 +3,7 @@
 //! with a reserved text, which released clients retry.
 
 use super::{Effect, ReadError, Refused, WriteError};
-use crate::{
-    collection,
-    feature::{Feature, NotFinalized},
-    ids::ShardId,
-};
+use crate::{collection, ids::ShardId};
 
 const OUT_OF_MEMORY: &str = "out_of_memory";
 const BACKLOG_FULL: &str = "backlog_full";
@@ -100,12 +96,6 @@ impl Refused {
         let problem = "a keyspace with max_bytes or a default time to live has no leases, and so no native locks: keep \
                        them in another keyspace";
         Refused::Malformed { field: "lease", problem: problem.to_owned() }
-    }
-
-    /// A collection was written while the cluster is at this older feature version.
-    #[must_use]
-    pub fn collections_not_finalized(cluster_version: u32) -> Self {
-        NotFinalized { feature: Feature::Collections, cluster_version }.malformed("collection")
     }
 
     /// `None` if the variant means what it says.

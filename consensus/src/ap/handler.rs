@@ -21,7 +21,7 @@ use crate::{
     net::message::{Incoming, MessageKind},
 };
 use bytes::Bytes;
-use kvorum_api::{Feature, ReplicaId, Stamp};
+use kvorum_api::{ReplicaId, Stamp};
 use kvorum_storage::{Entry, EntryDigest, StorageError, ap_shard::ApRecord};
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -175,7 +175,7 @@ impl<'a> PeerRead<'a> {
 async fn handle_read(core: &ReplicaCore, from: ReplicaId, payload: Bytes) -> Result<Bytes, ApError> {
     let ReadRequest { epoch, known_digest: has, key } = ReadRequest::decode(payload)?;
     let read = PeerRead::begin(core)?;
-    let has_overflow = core.shard.has_overflow_for(from) && core.config().settings.has(Feature::OverflowReports);
+    let has_overflow = core.shard.has_overflow_for(from);
     let covers = core.shard.vector();
     let entry = core.get_entry(key).await?;
     let digest = entry.as_ref().map(Entry::digest);

@@ -1,4 +1,4 @@
-//! The calls to a shard's leader on behalf of a consumer, with their encoding. From feature version 5 on.
+//! The calls to a shard's leader on behalf of a consumer, with their encoding.
 //!
 //! ```text
 //!   request  │ 1 │ shard │ consumer │ map revision │ timeout ms │ call │

@@ -31,7 +31,7 @@ use bytes::Bytes;
 use calls::{call, call_each, gather, required_nodes};
 use checkpoint::Checkpoints;
 use futures::future::{join_all, try_join_all};
-use kvorum_api::{AdminError, Effect, Feature, KeyspaceId, Mode, ShardId, Stamp};
+use kvorum_api::{AdminError, Effect, KeyspaceId, Mode, ShardId, Stamp};
 use kvorum_storage::{
     StorageError,
     fence::{Fence, FenceLevel},
@@ -110,7 +110,6 @@ impl Conversions {
     pub async fn check(&self, source: KeyspaceId, to: Mode, time_limit: Duration) -> Result<u64, AdminError> {
         let began = Instant::now();
         let map = self.node.metadata.map();
-        map.require(Feature::Conversions).map_err(|it| it.invalid("cluster"))?;
         let row = keyspace_row(&map, source)?;
         if row.is_converting() {
             return Ok(self.progress(source, time_limit).await.total_bytes);

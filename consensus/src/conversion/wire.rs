@@ -1,4 +1,4 @@
-//! The calls between the nodes of a conversion, and their answers. They need feature version 6.
+//! The calls between the nodes of a conversion, and their answers.
 
 use crate::{feed::FeedError, metadata::ConversionStep, txn::TxnError};
 use bytes::Bytes;

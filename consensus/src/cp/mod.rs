@@ -46,6 +46,7 @@ mod write;
 
 pub use group::{Group, GroupContext};
 pub use membership::{Members, MembershipView};
+pub(crate) use read::lease::PROMISE_VERSION;
 pub use read::shared_round::SharedRounds;
 pub(crate) use snapshot::offline::{install_offline, log_start};
 pub use split::SealSignal;

@@ -19,7 +19,7 @@ use super::{
     types::{Metrics, Types, Vote},
 };
 use crate::{config::ShardConfig, context::NodeContext, replicator::RequestContext};
-use kvorum_api::{Feature, GroupId, LogPosition, NodeId, ReplicaId, ShardId, error::LeaderHint};
+use kvorum_api::{GroupId, LogPosition, NodeId, ReplicaId, ShardId, error::LeaderHint};
 use openraft::{ServerState, async_runtime::watch::WatchReceiver};
 use parking_lot::Mutex;
 use std::{
@@ -452,13 +452,10 @@ impl GroupState {
     pub(crate) fn reply_extras(&self) -> ReplyExtras {
         let has_resigned = self.declines_until.lock().is_some_and(|until| Instant::now() < until);
         let is_declining = has_resigned || self.context.health.is_degraded();
-        // An older leader understands only that a replica is not eligible.
-        let can_state_it =
-            is_declining && self.store.shard.state().settings.is_some_and(|it| it.has(Feature::DeclinedTransfers));
         ReplyExtras {
             now: self.staleness.local_time(),
-            is_electable: self.is_electable.load(Ordering::Relaxed) && (can_state_it || !is_declining),
-            is_declining: can_state_it,
+            is_electable: self.is_electable.load(Ordering::Relaxed),
+            is_declining,
             promise: self.lease.stated_promise(&self.store),
         }
     }

@@ -1,7 +1,7 @@
 //! A keyspace's bound, eviction policy and default time to live.
 
 use super::{ClusterMap, KeyspaceRow, plan::keyspace_spec::invalid};
-use kvorum_api::{AdminError, EvictionPolicy, Feature, Mode, bound};
+use kvorum_api::{AdminError, EvictionPolicy, Mode, bound};
 use kvorum_storage::{
     bounds::{BoundSettings, IMPLIED_TTL_MS},
     record,
@@ -17,7 +17,7 @@ pub struct BoundOptions {
     /// When it or the shares last changed, in Unix milliseconds. It only grows, so that a shard can tell a leader's
     /// outdated map.
     pub changed_ms: u64,
-    /// Any other than the default needs `bytes_max` and feature version 6, and is encoded apart.
+    /// Any other than the default needs `bytes_max`, and is encoded apart.
     pub eviction: EvictionPolicy,
 }
 
@@ -31,21 +31,15 @@ impl BoundOptions {
     }
 
     /// The default time to live in force; 0 = none. A bound needs one, to make its strings evictable.
-    pub(super) fn ttl_ms(&self, map: &ClusterMap) -> u64 {
-        if self.default_ttl_ms > 0 || self.bytes_max == 0 {
-            self.default_ttl_ms
-        } else if map.has(Feature::ImpliedExpiry) {
-            IMPLIED_TTL_MS
-        } else {
-            bound::TTL_MS_DEFAULT
-        }
+    pub(super) fn ttl_ms(&self) -> u64 {
+        if self.default_ttl_ms > 0 || self.bytes_max == 0 { self.default_ttl_ms } else { IMPLIED_TTL_MS }
     }
 
     /// One shard's settings. A keyspace that was never configured leaves them as before version 5.
-    pub(super) fn shard_settings(&self, map: &ClusterMap, share: u64) -> BoundSettings {
+    pub(super) fn shard_settings(&self, share: u64) -> BoundSettings {
         BoundSettings {
             bytes_max: share,
-            default_ttl_ms: self.ttl_ms(map),
+            default_ttl_ms: self.ttl_ms(),
             changed_ms: self.changed_ms,
             eviction: self.eviction,
         }
@@ -66,13 +60,12 @@ impl BoundOptions {
 /// Checks that a keyspace can have these options.
 ///
 /// # Errors
-/// The mode is AP, the upgrade is not finalized, or a value is out of range.
+/// The mode is AP, or a value is out of range.
 pub fn check_bound(map: &ClusterMap, row: &KeyspaceRow, options: BoundOptions) -> Result<(), AdminError> {
     let field = if options.bytes_max == 0 && options.default_ttl_ms > 0 { "default_ttl" } else { "max_bytes" };
     if row.mode == Mode::Ap {
         return Err(invalid(field, bound::NEEDS_CP));
     }
-    map.require(Feature::Bounds).map_err(|it| it.invalid(field))?;
     if let Some(problem) = bound::size_problem(options.bytes_max, map.shard_count(row.id)) {
         return Err(invalid("max_bytes", problem));
     }

@@ -34,9 +34,7 @@ pub use model::{
     ClusterMap, ClusterVersion, Counters, KeyspaceRow, NO_NODE, NodeRow, NodeState, ReplicaRow, ReplicaState, Row,
     RowEdit, RowKey, ShardRow, ShardStage,
 };
-pub use options::{
-    HistoryOptions, KeyspaceOptions, OptionsSpec, check_feature_version, check_history, check_indexable,
-};
+pub use options::{HistoryOptions, KeyspaceOptions, OptionsSpec, check_history, check_indexable};
 pub use plan::access::AccessChange;
 pub use plan::conversion::{ConversionPreview, preview_conversion};
 pub use plan::keyspace_spec::check_name;
@@ -94,7 +92,7 @@ pub enum MetadataCommand {
         /// See [`BoundOptions::default_ttl_ms`].
         default_ttl_ms: Option<u64>,
     },
-    /// Changes the eviction policy of a keyspace that has a bound. Needs feature version 6.
+    /// Changes the eviction policy of a keyspace that has a bound.
     ConfigureEviction {
         /// Its name.
         name: String,
@@ -115,7 +113,7 @@ pub enum MetadataCommand {
         /// The bytes of every shard.
         shares: BTreeMap<ShardId, u64>,
     },
-    /// Divides a keyspace's history limit among its shards. Needs feature version 6.
+    /// Divides a keyspace's history limit among its shards.
     ShareHistory {
         /// The keyspace.
         keyspace: KeyspaceId,
@@ -147,7 +145,7 @@ pub enum MetadataCommand {
     },
     /// Takes one step of a drop that can be undone.
     Drop(DropCommand),
-    /// Takes one step of a conversion, or makes a keyspace read-only. Needs feature version 6.
+    /// Takes one step of a conversion, or makes a keyspace read-only.
     Convert(ConvertCommand),
     /// Allocates an id for a new node. The same directory always gets the same id.
     Join {
@@ -299,7 +297,7 @@ pub struct KeyspaceSpec {
     pub merge: Option<kvorum_api::MergeRule>,
     /// How long an acknowledged write may be in memory only, in milliseconds (AP); 0 means fsync first.
     pub interval_ms: Option<u32>,
-    /// Options that need feature version 4 or later.
+    /// The options that are encoded apart from the fields above.
     pub options: OptionsSpec,
 }
 

@@ -1,13 +1,12 @@
-//! Keyspace options: the AP changelog, the columnar mirror, the row cache and backups, which need feature version 4,
-//! history, indexes, the bound and the layout, which need version 5, and the write order, zones and conversions,
-//! which need version 6.
+//! Keyspace options: the AP changelog, the columnar mirror, the row cache, backups, history, indexes, the bound, the
+//! layout, the write order, zones and conversions.
 
 use super::{
-    BoundOptions, ClusterMap, ConvertState, DropState, KeyspaceSpec, LayoutOptions, LayoutSpec, ZoneOptions,
-    codec::Meta, plan::keyspace_spec::invalid,
+    BoundOptions, ConvertState, DropState, KeyspaceSpec, LayoutOptions, LayoutSpec, ZoneOptions, codec::Meta,
+    plan::keyspace_spec::invalid,
 };
 use kvorum_api::{
-    AdminError, Feature, MergeRule, Mode, RowCachePolicy, ShardId, WriteOrder,
+    AdminError, MergeRule, Mode, RowCachePolicy, ShardId, WriteOrder,
     limits::SCHEMA_BYTES_MAX,
     limits::{HISTORY_BYTES_MIN, HISTORY_KEEP_DAYS_MAX},
     snapshot::HISTORY_BYTES_DEFAULT,
@@ -53,7 +52,7 @@ pub struct KeyspaceOptions {
     pub is_restoring: bool,
     /// The time of its last good backup, in Unix milliseconds; 0 = none.
     pub backup_ms: u64,
-    /// Needs feature version 5, and is encoded apart from the other options.
+    /// It is encoded apart from the other options.
     pub drop: DropState,
     /// As `drop`.
     pub history: HistoryOptions,
@@ -63,11 +62,11 @@ pub struct KeyspaceOptions {
     pub bound: BoundOptions,
     /// Each shard's part of the bound in bytes; empty = equal parts. Encoded as `drop` is.
     pub bound_shares: BTreeMap<ShardId, u64>,
-    /// As `bound_shares`, for the history limit. Needs feature version 6.
+    /// As `bound_shares`, for the history limit.
     pub history_shares: BTreeMap<ShardId, u64>,
     /// As `drop`.
     pub layout: LayoutOptions,
-    /// Needs feature version 6. Encoded as `drop` is.
+    /// Encoded as `drop` is.
     pub convert: ConvertState,
     /// As `convert`.
     pub zones: ZoneOptions,
@@ -115,12 +114,11 @@ impl HistoryOptions {
 /// Checks history settings for a keyspace of that mode.
 ///
 /// # Errors
-/// The mode is AP, the upgrade is not finalized, or a value is out of range.
-pub fn check_history(map: &ClusterMap, mode: Mode, history: HistoryOptions) -> Result<(), AdminError> {
+/// The mode is AP, or a value is out of range.
+pub fn check_history(mode: Mode, history: HistoryOptions) -> Result<(), AdminError> {
     if mode == Mode::Ap {
         return Err(invalid("history", "an AP keyspace keeps none: history needs a keyspace with --mode cp"));
     }
-    map.require(Feature::Snapshots).map_err(|it| it.invalid("history"))?;
     if history.keep_ms > HISTORY_KEEP_DAYS_MAX * DAY_MS {
         let problem = format!("the limit is {HISTORY_KEEP_DAYS_MAX} days: keep older data in backups");
         return Err(invalid("history", problem));
@@ -135,12 +133,12 @@ pub fn check_history(map: &ClusterMap, mode: Mode, history: HistoryOptions) -> R
 /// Checks that a keyspace of that mode can have indexes.
 ///
 /// # Errors
-/// The mode is AP, or the upgrade is not finalized.
-pub fn check_indexable(map: &ClusterMap, mode: Mode) -> Result<(), AdminError> {
+/// The mode is AP.
+pub fn check_indexable(mode: Mode) -> Result<(), AdminError> {
     if mode == Mode::Ap {
         return Err(invalid("index", "an AP keyspace cannot have one: indexes need a keyspace with --mode cp"));
     }
-    map.require(Feature::Indexes).map_err(|it| it.invalid("index"))
+    Ok(())
 }
 
 /// Requested changes to [`KeyspaceOptions`]; `None` keeps the current value.
@@ -303,43 +301,9 @@ impl Field<Meta> for RowCachePolicy {
     }
 }
 
-/// Refuses options while the cluster may still have nodes that cannot read them.
-///
-/// # Errors
-/// `spec` sets an option and the upgrade is not finalized.
-pub fn check_feature_version(map: &ClusterMap, spec: &KeyspaceSpec, mode: Mode) -> Result<(), AdminError> {
-    let options = &spec.options;
-    super::plan::layout::check_version(map, &options.layout)?;
-    if options.write_order.is_some() {
-        map.require(Feature::WriteOrder).map_err(|it| it.invalid("write_order"))?;
-    }
-    if options.has_zones() {
-        let field = if options.zone_replicas.is_some() {
-            "replicas"
-        } else if options.reads_locally.is_some() {
-            "read_level"
-        } else {
-            "region"
-        };
-        map.require(Feature::ZoneReplicas).map_err(|it| it.invalid(field))?;
-    }
-    let set = [
-        ("columnar", options.columnar.is_some()),
-        ("schema", options.schema.is_some()),
-        ("row_cache", options.row_cache.is_some()),
-        ("request", options.is_restoring),
-        ("changes", mode == Mode::Ap && (spec.images.is_some() || options.drop_changelog)),
-    ];
-    match set.into_iter().find(|(_, is_set)| *is_set) {
-        Some((field, _)) => map.require(Feature::KeyspaceOptions).map_err(|it| it.invalid(field)),
-        None => Ok(()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metadata::ClusterVersion;
     use kvorum_storage::{
         codec::field::{decode, encode},
         golden::golden,
@@ -355,14 +319,5 @@ mod tests {
             assert_eq!(encode(1, &spec), golden(words));
             assert_eq!(decode("spec", encode(1, &spec), 1), Ok(spec));
         }
-    }
-
-    #[test]
-    fn write_order_needs_feature_version_6() {
-        let options = OptionsSpec { write_order: Some(WriteOrder::Clock), ..OptionsSpec::default() };
-        let spec = KeyspaceSpec { options, ..KeyspaceSpec::default() };
-        let map = |version| ClusterMap { feature_version: ClusterVersion(version), ..ClusterMap::default() };
-        assert!(check_feature_version(&map(5), &spec, Mode::Ap).is_err());
-        assert!(check_feature_version(&map(6), &spec, Mode::Ap).is_ok());
     }
 }

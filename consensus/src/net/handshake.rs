@@ -48,7 +48,7 @@ pub struct Handshake {
     pub groups: BTreeMap<GroupId, HeldReplica>,
     /// The earlier boots of its data directory, oldest first.
     pub past_boots: Vec<PastBoot>,
-    /// `None` before feature version 6.
+    /// `None` from a node of release 0.1.1 that has no cluster map yet.
     pub report: Option<HealthReport>,
 }
 

@@ -44,9 +44,9 @@ pub enum MessageKind {
     HashCheck = 16,
     /// Node to node: a coordinator's call to the leader of a shard.
     Transaction = 17,
-    /// Node to node: asks whether replicas are still in their leaders' terms. From feature version 4 on.
+    /// Node to node: asks whether replicas are still in their leaders' terms.
     TermCheck = 18,
-    /// Node to node: a request that the server around the node answers. From feature version 5 on.
+    /// Node to node: a request that the server around the node answers.
     Server = 19,
     /// AP: stores writes and adds dots to the version vector.
     Replicate = 20,
@@ -68,15 +68,15 @@ pub enum MessageKind {
     UncleanRestart = 28,
     /// AP: compares the digests of several keys.
     DigestRead = 29,
-    /// Node to node: asks for request samples or a split point. From feature version 5 on.
+    /// Node to node: asks for request samples or a split point.
     Load = 30,
-    /// Node to node: a consumer's call to the leader of a shard. From feature version 5 on.
+    /// Node to node: a consumer's call to the leader of a shard.
     Consumer = 31,
-    /// AP: requests the highest stamp that the replica stores. From feature version 6 on.
+    /// AP: requests the highest stamp that the replica stores.
     HighestStamp = 32,
-    /// From a damaged replica: requests rows in place of its own. From feature version 6 on.
+    /// From a damaged replica: requests rows in place of its own.
     FetchRows = 33,
-    /// Node to node: a step of a keyspace's conversion. From feature version 6 on.
+    /// Node to node: a step of a keyspace's conversion.
     Conversion = 34,
 }
 

@@ -7,7 +7,7 @@ use crate::{
     replicas::rebuild::{Rebuilder, ranges_in_use},
     worker::{StepResult, join_failures},
 };
-use kvorum_api::{Feature, backoff::Backoff};
+use kvorum_api::backoff::Backoff;
 use kvorum_storage::engine::Integrity;
 use parking_lot::Mutex;
 use std::{
@@ -99,7 +99,6 @@ impl DamageRepair {
     }
 
     fn check_may_copy(&self, node: &Node) -> StepResult {
-        node.map().require(Feature::Salvage)?;
         let mut pause = self.copy_pause.lock();
         let is_full = node.is_disk_full();
         if pause.was_full && !is_full {

@@ -16,7 +16,7 @@ use crate::{
     worker::{StepResult, join_failures},
 };
 use bytes::Bytes;
-use kvorum_api::{Feature, NodeId};
+use kvorum_api::NodeId;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -68,7 +68,7 @@ fn handshake(node: &Node) -> Handshake {
         is_poisoned: node.context.health.is_poisoned(),
         groups: groups.collect(),
         past_boots: node.hard_state.boot_history().past.clone(),
-        report: if node.map().has(Feature::HealthReports) { Some(node.health_report()) } else { None },
+        report: Some(node.health_report()),
     }
 }
 

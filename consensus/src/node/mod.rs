@@ -225,7 +225,7 @@ impl Node {
             conversions: Conversions::new(&replicas, &metadata, &transactions, config.boot_nonce),
             transactions,
             consumers: Consumers::new(&replicas, &metadata),
-            server_calls: ServerCalls::new(&context, &metadata),
+            server_calls: ServerCalls::new(&context),
             load: LoadService::new(&context, &replicas, &metadata),
             context,
             hard_state,

@@ -4,7 +4,6 @@
 
 use crate::{
     context::NodeContext,
-    metadata::MetadataService,
     net::{
         peers::{CallError, MessageKind, Outgoing},
         transport::Lane,
@@ -12,7 +11,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt as _, ready};
-use kvorum_api::{Feature, NodeId, ReplicaId, limits::transfer_time};
+use kvorum_api::{NodeId, ReplicaId, limits::transfer_time};
 use kvorum_storage::journal::NODE_GROUP;
 use parking_lot::RwLock;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -29,14 +28,13 @@ pub enum Topic {
     RedisPubSub = 3,
     /// The body lists keyspaces. The answer is what the node's replicas hold of their bound.
     BoundUsage = 4,
-    /// As `BoundUsage`, with history, ages and requests for room. The node answers it, from feature version 6.
+    /// As `BoundUsage`, with history, ages and requests for room. The node answers it.
     ShareUsage = 5,
-    /// The body pushes, finds or pulls Redis scripts, from feature version 6.
+    /// The body pushes, finds or pulls Redis scripts.
     RedisScripts = 6,
-    /// The body is a bounded keyspace. The answer is the node's hits and misses in it. Needs feature version 6.
+    /// The body is a bounded keyspace. The answer is the node's hits and misses in it.
     BoundLookups = 8,
-    /// The body is Redis commands for their shard's leader. A node without a Redis port answers with no bytes. From
-    /// feature version 6.
+    /// The body is Redis commands for their shard's leader. A node without a Redis port answers with no bytes.
     RedisBatch = 7,
 }
 
@@ -48,13 +46,12 @@ type Handler = Box<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync>;
 /// Sends and answers the requests of one node.
 pub struct ServerCalls {
     context: Arc<NodeContext>,
-    metadata: Arc<MetadataService>,
     handlers: RwLock<BTreeMap<u8, Handler>>,
 }
 
 impl ServerCalls {
-    pub(super) fn new(context: &Arc<NodeContext>, metadata: &Arc<MetadataService>) -> Self {
-        ServerCalls { context: context.clone(), metadata: metadata.clone(), handlers: RwLock::default() }
+    pub(super) fn new(context: &Arc<NodeContext>) -> Self {
+        ServerCalls { context: context.clone(), handlers: RwLock::default() }
     }
 
     /// Answers the requests of a topic from now on. `handler` must not block.
@@ -74,9 +71,8 @@ impl ServerCalls {
     /// Sends a request to another node, and returns its answer.
     ///
     /// # Errors
-    /// The node did not answer or does not serve the topic, or the cluster is below feature version 5.
+    /// The node did not answer or does not serve the topic.
     pub async fn call(&self, to: NodeId, topic: Topic, body: &[u8], timeout: Duration) -> Result<Bytes, CallError> {
-        self.metadata.map().require(Feature::ServerCalls).map_err(|it| CallError::Unreachable(it.to_string()))?;
         if let Some(why) = self.context.peers.send_block_reason(MessageKind::Server) {
             return Err(CallError::Unreachable(why));
         }

@@ -16,7 +16,7 @@
 //!   together     250 ms   anti-entropy and tombstone GC of AP shards
 //!   map          always   keeps the local map current
 //!   reconcile    always   creates and destroys local replicas to match the map
-//!   metadata     250 ms   bootstraps the map, publishes this node's row
+//!   metadata     250 ms   bootstraps the map, publishes this node's row, raises an outdated feature version
 //!   operators    250 ms   runs the next operator step of the shards led here
 //!   balancer     1 s      on the metadata leader: collects shard sizes, runs the balancer
 //!   drops        500 ms   counts down to the purge of dropped keyspaces
@@ -33,6 +33,10 @@
 //! ```
 //!
 //! Groups are handled concurrently, so that one without a majority does not delay the others.
+//!
+//! Below the minimum feature version a node of an older release may still run. The tasks that would store something
+//! that it misreads wait for the raise: those that log settings, end leases, move shares and collect tombstones. All
+//! others run, because a dead node blocks the raise until its replicas are replaced.
 
 use super::{
     Node,
@@ -108,7 +112,8 @@ pub(super) fn start_all(node: &Arc<Node>) {
     start(node, "reconcile", 0, |node| async move { node.reconciler.reconcile_next().await });
     start(node, "metadata", 250, |node| async move {
         node.metadata.bootstrap_if_needed().await?;
-        Ok(node.metadata.announce().await?)
+        node.metadata.announce().await?;
+        Ok(node.metadata.raise_to_minimum_version().await?)
     });
     start(node, "operators", 250, |node| async move {
         run_operators(&node.replicas, &node.metadata);
@@ -213,13 +218,16 @@ async fn run_ap_repair(node: Arc<Node>) -> StepResult {
     if node.context.health.is_poisoned() {
         return Ok(());
     }
+    let may_collect = !node.map().is_below_minimum_version();
     let replicas = node.replicas.held_ap_replicas();
     for replica in &replicas {
         if replica.is_departed() {
             replica.hand_over(&node.metadata);
         } else {
             replica.run_repair_round(&node.metadata);
-            replica.advance_gc_watermark();
+            if may_collect {
+                replica.advance_gc_watermark();
+            }
         }
     }
     let failures: Vec<String> = replicas.iter().flat_map(|replica| replica.repair_errors()).collect();

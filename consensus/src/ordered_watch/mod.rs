@@ -16,7 +16,7 @@ use crate::{
     replicator::{Replicator, RequestContext},
 };
 use kvorum_api::{
-    Feature, ReadError, ReadLevel, ShardId, Sharding, Stamp, VersionVector,
+    ReadError, ReadLevel, ShardId, Sharding, Stamp, VersionVector,
     ordered_watch::{CommitOrder, OrderedPosition, OrderedUpdate, ShardCommit},
 };
 use kvorum_storage::{
@@ -117,15 +117,14 @@ impl OrderedWatch {
     /// first. Once this returns, no later write lies before the position.
     ///
     /// # Errors
-    /// The cluster is not finalized, the position is too old for this replica, the shard takes no barrier, or
-    /// only its children have more for this watch.
+    /// The position is too old for this replica, the shard takes no barrier, or only its children have more for this
+    /// watch.
     pub async fn open(
         source: OrderedSource,
         spec: WatchSpec,
         start: Option<OrderedPosition>,
     ) -> Result<Self, OrderedError> {
         let map = source.node.map();
-        map.require(Feature::Snapshots).map_err(|it| ReadError::from(it.malformed("cluster")))?;
         let keyspace = map.shards.get(&source.shard).map(|row| row.keyspace);
         let shards = map.serving_shards().filter(|row| Some(row.keyspace) == keyspace).count() as u32;
         let mut anchor = source.replica.subscribe().await?;

@@ -28,7 +28,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::join_all;
-use kvorum_api::{AdminError, Effect, Feature, Mode, NodeId, ReplicaId};
+use kvorum_api::{AdminError, Effect, Mode, NodeId, ReplicaId};
 use kvorum_storage::journal::NODE_GROUP;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -55,8 +55,8 @@ pub struct RecoveryPlan {
     pub blockers: Vec<String>,
     /// The assessment of each group, the metadata group first.
     pub assessments: Vec<ShardAssessment>,
-    /// `None` before feature version 5.
-    pub torn: Option<TornTransactions>,
+    /// The transactions that the recovery may leave half applied.
+    pub torn: TornTransactions,
 }
 
 /// A forced new metadata group that the map does not record yet.
@@ -114,12 +114,9 @@ impl<'a> Coordinator<'a> {
         map: &ClusterMap,
         reports: &BTreeMap<NodeId, NodeReport>,
         assessments: &[ShardAssessment],
-    ) -> Option<TornTransactions> {
-        if !map.has(Feature::TornTransactions) {
-            return None;
-        }
+    ) -> TornTransactions {
         let Some(whole_until_ms) = torn::damaged_shards(assessments).into_values().min() else {
-            return Some(TornTransactions::default());
+            return TornTransactions::default();
         };
         let skew_ms = self.context.timing.clock_offset_max.as_millis() as u64;
         // A node that an interrupted recovery has fenced counts as silent for ever, which says nothing.
@@ -139,7 +136,7 @@ impl<'a> Coordinator<'a> {
             Some((node, decode_traces(reply).ok()?))
         };
         let replies = join_all(reports.keys().copied().map(ask)).await.into_iter().flatten().collect();
-        Some(torn::find(map, assessments, &replies, skew_ms))
+        torn::find(map, assessments, &replies, skew_ms)
     }
 
     /// Fences the lost nodes, chooses the new groups and records them in the map.
@@ -167,30 +164,13 @@ impl<'a> Coordinator<'a> {
                 gone.join(", ")
             )));
         }
-        let older_node = plan
-            .survivors
-            .iter()
-            .copied()
-            .find(|node| map.nodes.get(node).is_some_and(|row| !Feature::ApRecovery.is_in(row.feature_version.0)));
-        let is_empty_ap_shard = |it: &ShardAssessment| {
-            it.recoverability == ShardRecoverability::NoSurvivor && map.mode_of(it.shard) == Mode::Ap
-        };
-        if let Some(node) = older_node
-            && begins_empty
-            && plan.assessments.iter().any(is_empty_ap_shard)
-        {
-            return Err(refused(format!(
-                "node {node} runs an older build, in which no ap shard can begin empty: recover without --begin-empty \
-                 first, and then upgrade the node or drop the keyspace"
-            )));
-        }
         let stamp = self.context.hlc.now().max(kvorum_api::Stamp::from_ms(self.latest_ms()));
         let id = RecoveryId { stamp, node: self.context.me() };
         let reports = self.fence_on_survivors(id, lost, &plan.survivors).await?;
         self.sync_newest_map(&reports).await?;
         let map = self.metadata.map();
         let assessments = assess_shards(&map, &reports);
-        let mut row = RecoveryRow { id, lost: lost.clone(), torn: plan.torn, ..RecoveryRow::default() };
+        let mut row = RecoveryRow { id, lost: lost.clone(), torn: Some(plan.torn), ..RecoveryRow::default() };
         row.revision = reports.values().map(|report| report.revision).max().unwrap_or(0);
         let metadata = self.recover_metadata(id, &map, &reports, &assessments[0]).await?;
         row.shards.extend(metadata.as_ref().and_then(|new_group| new_group.recovered));

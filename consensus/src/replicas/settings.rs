@@ -2,6 +2,7 @@
 
 use super::CpReplica;
 use crate::{cp::fence::announce_commit, metadata::ShardStage};
+use kvorum_api::feature::FEATURE_VERSION_MIN;
 use kvorum_storage::command::Settings;
 use std::sync::{
     Arc,
@@ -68,5 +69,29 @@ fn changed_settings(applied: &Settings, desired: &Settings) -> Option<Settings> 
     if desired.bounds.changed_ms < applied.bounds.changed_ms {
         desired.bounds = applied.bounds;
     }
-    if desired.feature_version < applied.feature_version || desired == *applied { None } else { Some(desired) }
+    // Below the minimum version the leader logs no settings at all: this build derives them as for that version, and
+    // a replica of an older release would apply them differently.
+    let version_min = applied.feature_version.max(FEATURE_VERSION_MIN);
+    if desired.feature_version < version_min || desired == *applied { None } else { Some(desired) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::metadata::{ClusterVersion, service::metadata_shard};
+    use kvorum_storage::bounds::{BoundSettings, IMPLIED_TTL_MS};
+
+    fn bounded(version: u32, default_ttl_ms: u64) -> Settings {
+        let bounds = BoundSettings { bytes_max: 1 << 20, default_ttl_ms, changed_ms: 7, ..BoundSettings::default() };
+        Settings { bounds, ..metadata_shard(Vec::new(), Vec::new(), ClusterVersion(version)).settings }
+    }
+
+    /// At version 5 a bound gave 365 days. The shard's settings change although the keyspace's own have not.
+    #[test]
+    fn bound_of_an_older_release_gets_its_implied_expiry_only_with_the_raise() {
+        let applied = bounded(5, 365 * 24 * 3_600 * 1_000);
+        assert_eq!(changed_settings(&applied, &bounded(5, IMPLIED_TTL_MS)), None);
+        let raised = bounded(FEATURE_VERSION_MIN, IMPLIED_TTL_MS);
+        assert_eq!(changed_settings(&applied, &raised), Some(raised));
+    }
 }

@@ -14,6 +14,7 @@
 use super::{ReplicaRegistry, cp_replica::CpReplica, hibernate::policy::Waker};
 use crate::{
     cp::{
+        PROMISE_VERSION,
         failover::{self, Evidence},
         leadership,
         split::CHILD_START,
@@ -23,7 +24,7 @@ use crate::{
     worker::StepResult,
 };
 use futures::future::{BoxFuture, join_all};
-use kvorum_api::{AdminError, Feature, NodeId, ShardId};
+use kvorum_api::{AdminError, NodeId, ShardId};
 use kvorum_storage::StorageError;
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -91,7 +92,8 @@ impl ReplicaRegistry {
             }
             let assignment = replica.assignment();
             // An older leader counts a follower towards its lease before that has learned that leases were switched on.
-            let are_leases_known = assignment.is_pinned || assignment.config.settings.has(Feature::LeasePromises);
+            let are_leases_known =
+                assignment.is_pinned || assignment.config.settings.feature_version >= PROMISE_VERSION;
             if evidence == Evidence::Suspected && !are_leases_known {
                 continue;
             }

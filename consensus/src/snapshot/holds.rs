@@ -18,7 +18,7 @@ use crate::{
     },
 };
 use futures::{StreamExt as _, stream};
-use kvorum_api::{Feature, KeyspaceId, NodeId, ShardId, SnapshotId};
+use kvorum_api::{KeyspaceId, NodeId, ShardId, SnapshotId};
 use kvorum_storage::history::{FloorCause, HistoryCommand, NamedHold};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -156,9 +156,6 @@ fn owner_of(hold: &NamedHold) -> String {
 /// Asks the shards of those keyspaces that can have a history. Leaves the caller time to reply.
 async fn histories_of(router: &Router, keyspaces: &BTreeSet<KeyspaceId>, deadline: Instant) -> Histories {
     let map = router.map();
-    if !map.has(Feature::Snapshots) {
-        return Histories::new();
-    }
     let keyspaces: Vec<_> = keyspaces.iter().copied().filter(|it| cp_keyspace(&map, *it).is_ok()).collect();
     status_of_each(router, live_shards(&map, &keyspaces), Instant::now() + time_left(deadline) / 2).collect().await
 }
@@ -223,9 +220,6 @@ pub(super) async fn wait_for_settings(router: &Router, keyspace: KeyspaceId, dea
     let mut waiting = live_shards(&router.map(), &[keyspace]);
     while !waiting.is_empty() && Instant::now() < deadline {
         let map = router.map();
-        if !map.has(Feature::Snapshots) {
-            return;
-        }
         let Ok(row) = cp_keyspace(&map, keyspace) else { return };
         let mut answers = status_of_each(router, std::mem::take(&mut waiting), deadline);
         while let Some((shard, history)) = answers.next().await {

@@ -33,7 +33,7 @@ use crate::{
 };
 use bytes::Bytes;
 use keep_alive::Renewals;
-use kvorum_api::{Feature, KeyspaceId, PlacementRange, ReadAt, ShardId, SnapshotId, Stamp};
+use kvorum_api::{KeyspaceId, PlacementRange, ReadAt, ShardId, SnapshotId, Stamp};
 use kvorum_storage::{
     cp_shard::{KeyVersions, ScanRange, VersionsPage},
     txn::Footprint,
@@ -200,7 +200,6 @@ impl Snapshots {
     /// # Errors
     /// The stamp is in the future, or the shard does not answer.
     pub async fn advance(&self, shard: ShardId, at_least: Stamp, time_limit: Duration) -> Result<Stamp, SnapshotError> {
-        self.router().map().require(Feature::Snapshots).map_err(|it| it.malformed("cluster"))?;
         read::advance(self.router(), shard, at_least, Instant::now() + time_limit).await
     }
 

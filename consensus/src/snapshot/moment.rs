@@ -6,9 +6,7 @@ use crate::{
     metadata::{ClusterMap, KeyspaceRow},
     txn::{router::Router, snapshot_replica::time_left},
 };
-use kvorum_api::{
-    Feature, KeyspaceId, Mode, ReadAt, ReadError, Refused, SnapshotId, Stamp, snapshot::SNAPSHOT_KEYSPACES_MAX,
-};
+use kvorum_api::{KeyspaceId, Mode, ReadAt, ReadError, Refused, SnapshotId, Stamp, snapshot::SNAPSHOT_KEYSPACES_MAX};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -38,7 +36,6 @@ pub(super) fn check_keyspaces(map: &ClusterMap, keyspaces: &[KeyspaceId]) -> Res
     for keyspace in &keyspaces {
         cp_keyspace(map, *keyspace)?;
     }
-    map.require(Feature::Snapshots).map_err(|it| it.malformed("cluster"))?;
     if keyspaces.is_empty() {
         let problem = "a snapshot needs at least one CP keyspace".to_owned();
         return Err(Refused::Malformed { field: "keyspaces", problem }.into());
@@ -70,7 +67,7 @@ pub(super) fn check_id(router: &Router, id: &SnapshotId, keyspaces: &[KeyspaceId
             return Err(SnapshotError::NotFound { why });
         }
     }
-    Ok(map.require(Feature::Snapshots).map_err(|it| it.malformed("cluster"))?)
+    Ok(())
 }
 
 /// Checks an id whose holds are to change. A map that lacks one of its keyspaces would leave those shards out.

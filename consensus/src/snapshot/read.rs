@@ -26,7 +26,7 @@ use crate::{
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use kvorum_api::{
-    Feature, KeyspaceId, LogPosition, PlacementRange, ReadError, ReadLevel, Refused, ShardId, SnapshotId, Stamp,
+    KeyspaceId, LogPosition, PlacementRange, ReadError, ReadLevel, Refused, ShardId, SnapshotId, Stamp,
     limits::TXN_BYTES_MAX,
 };
 use kvorum_storage::{
@@ -240,7 +240,6 @@ pub(super) async fn key_history(
     context: RequestContext,
 ) -> Result<KeyVersions, SnapshotError> {
     let replica = local_replica(router, shard)?;
-    router.map().require(Feature::Snapshots).map_err(|it| it.malformed("cluster"))?;
     let keys = Some(Arc::new(Footprint::of_get(key.clone())));
     replica.read_barrier(ReadLevel::Linearizable, RequestContext { keys, ..context }).await?;
     let versions = router.context.env.blocking.run(move || replica.shard.key_versions(&key, page)).await;

@@ -25,7 +25,7 @@ use super::{
 use crate::{net::peers::TRACE, span};
 use futures::future::join_all;
 use kvorum_admission::{Admission, Priority, Slot};
-use kvorum_api::{Effect, Feature, KeyspaceId, LogPosition, ShardId, Stamp, Version, limits::TXN_BYTES_MAX};
+use kvorum_api::{Effect, KeyspaceId, LogPosition, ShardId, Stamp, Version, limits::TXN_BYTES_MAX};
 use kvorum_storage::{
     Condition, Operation, RequestId,
     codec::decode_outcomes,
@@ -331,9 +331,7 @@ impl Coordinator {
                     let stored = Box::pin(self.stored_outcome(attempt)).await;
                     return stored.map_err(|error| Interruption::Shard(primary, error))?.ok_or(refusal);
                 }
-                Err(refusal @ Interruption::Shard(_, ShardError::DiskFull(_) | ShardError::BacklogFull))
-                    if self.router.map().has(Feature::Conversions) =>
-                {
+                Err(refusal @ Interruption::Shard(_, ShardError::DiskFull(_) | ShardError::BacklogFull)) => {
                     // The primary's disk may be full too. If it does not answer, the refusal names the cause.
                     let time_left = attempt.deadline.saturating_duration_since(Instant::now());
                     let lookup = Box::pin(self.stored_outcome(attempt));
@@ -359,7 +357,7 @@ impl Coordinator {
 
     /// The outcome of an earlier attempt with the same request id. A read-only participant refuses only once that
     /// attempt holds no lock there, so it is decided by now, or cannot commit. After another refusal `None` proves
-    /// nothing. Needs feature version 6.
+    /// nothing.
     async fn stored_outcome(&self, attempt: &mut Attempt<'_>) -> Result<Option<FinalOutcome>, ShardError> {
         let Attempt { id, parts, primary, request: Some(request), deadline, .. } = *attempt else { return Ok(None) };
         let recall = Call::Recall(request, Fence::default());

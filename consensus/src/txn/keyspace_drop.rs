@@ -14,7 +14,7 @@ use crate::metadata::{
     ClusterMap, DropCommand, DropId, KeyspaceRow, MetadataCommand, ShardStage, service::drop_timers::FROZEN_MAX,
 };
 use futures::{StreamExt as _, stream};
-use kvorum_api::{AdminError, Effect, Feature, KeyspaceId, Mode, ShardId};
+use kvorum_api::{AdminError, Effect, KeyspaceId, Mode, ShardId};
 use kvorum_storage::txn::{Pending, PendingState, TxnCommand, TxnId};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{
@@ -53,7 +53,7 @@ pub struct DropOutcome {
 }
 
 /// Why a shard is not drained.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 enum Obstacle {
     Silent(ShardId),
     Decision(ShardId, TxnId),
@@ -134,17 +134,6 @@ impl DropAttempt<'_> {
 
     async fn run(&self) -> Result<DropOutcome, AdminError> {
         let metadata = &self.router.metadata;
-        if !self.router.map().has(Feature::Undrop) {
-            // The upgrade may have been finalized a moment ago, and a drop without a freeze is final.
-            metadata.catch_up(self.time_left() / 2).await.map_err(|error| AdminError::Unavailable {
-                why: format!("the cluster map could not be confirmed: {error}"),
-                effect: Effect::None,
-            })?;
-        }
-        let map = self.router.map();
-        if !map.has(Feature::Undrop) {
-            return self.drop_without_freeze(&map).await;
-        }
         let row = self.begin().await?;
         let finished = self.finish(&row).await;
         if finished.is_err() {
@@ -205,7 +194,7 @@ impl DropAttempt<'_> {
         let mut shards: Vec<ShardId> = rows.map(|row| row.shard).collect();
         let mut known: BTreeSet<ShardId> = shards.iter().copied().collect();
         loop {
-            let Findings { obstacles, mut children } = self.ask(id.keyspace, shards, &freeze, DRAIN_WAIT).await;
+            let Findings { obstacles, mut children } = self.ask(id.keyspace, shards, &freeze).await;
             children.retain(|child| known.insert(*child));
             if children.is_empty() {
                 // Another round needs the time to be answered, or it would take a healthy shard for silent.
@@ -219,42 +208,10 @@ impl DropAttempt<'_> {
         }
     }
 
-    /// The drop of a cluster whose older nodes could not apply a freeze. It waits for the decisions that the keyspace
-    /// holds now, passes over silent shards, and is final.
-    async fn drop_without_freeze(&self, map: &ClusterMap) -> Result<DropOutcome, AdminError> {
-        let name = &self.request.name;
-        let has_transactions = map.has(Feature::Transactions);
-        let mut awaited = Vec::new();
-        if let Some(row) = map.keyspace(name).filter(|row| row.mode == Mode::Cp && has_transactions) {
-            let shards = map.shards_of(row.id).iter().map(|row| row.shard).collect();
-            awaited = self.ask(row.id, shards, &Call::List, POLL_INTERVAL).await.obstacles;
-            awaited.retain(|obstacle| matches!(obstacle, Obstacle::Decision(..)));
-            while !awaited.is_empty() && Instant::now() + 3 * POLL_INTERVAL < self.drain_deadline {
-                sleep(POLL_INTERVAL).await;
-                let shards = awaited.iter().map(|obstacle| obstacle.shard()).collect();
-                let left = self.ask(row.id, shards, &Call::List, POLL_INTERVAL).await.obstacles;
-                awaited.retain(|obstacle| left.contains(obstacle));
-            }
-        }
-        if let Some(first) = awaited.first()
-            && !self.request.is_forced
-        {
-            return Err(first.refusal(name));
-        }
-        let command = MetadataCommand::DropKeyspace { name: name.clone() };
-        let reply = self.router.metadata.command(command, self.time_left()).await?;
-        Ok(DropOutcome {
-            keyspace: reply.keyspace.unwrap_or(KeyspaceId(0)),
-            revision: reply.revision,
-            kept_for: Duration::ZERO,
-            skipped: awaited.into_iter().take(SKIPPED_MAX).map(Obstacle::describe).collect(),
-        })
-    }
-
     /// Sends `call` to each shard. The obstacles are in the order of `shards`.
-    async fn ask(&self, keyspace: KeyspaceId, shards: Vec<ShardId>, call: &Call, timeout: Duration) -> Findings {
+    async fn ask(&self, keyspace: KeyspaceId, shards: Vec<ShardId>, call: &Call) -> Findings {
         let ask = |shard| async move {
-            let deadline = self.drain_deadline.min(Instant::now() + timeout);
+            let deadline = self.drain_deadline.min(Instant::now() + DRAIN_WAIT);
             (shard, self.router.call(shard, call, deadline).await.result)
         };
         let answers: Vec<_> = stream::iter(shards).map(ask).buffered(LIST_CONCURRENCY).collect().await;

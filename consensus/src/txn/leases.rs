@@ -163,7 +163,6 @@ impl Leases {
     /// lease has it.
     pub async fn claim(&self, id: LeaseId, name: &[u8]) -> Result<Option<Version>, TxnError> {
         let map = self.coordinator.router.map();
-        map.require(Feature::LockClaims).map_err(|it| it.malformed("cluster"))?;
         self.shards(&map)?.check_lease_residency(name)?;
         let mut condition = Condition::Absent;
         if let Some(row) = self.read(Claim::row(name)).await? {

@@ -51,8 +51,7 @@ use coordinator::Coordinator;
 use futures::{StreamExt as _, stream};
 use kvorum_admission::{Admission, Priority};
 use kvorum_api::{
-    AdminError, Effect, Feature, KeyspaceId, NodeId, PlacementRange, Refused, SessionToken, ShardId, Stamp, Version,
-    WriteError,
+    AdminError, Effect, KeyspaceId, NodeId, PlacementRange, Refused, SessionToken, ShardId, Stamp, Version, WriteError,
 };
 use kvorum_storage::{
     Condition, Entry, Operation, RequestId, StorageError, WriteCommand,
@@ -82,22 +81,21 @@ pub enum Action {
     /// A put can attach its key to a lease of its keyspace.
     Write(Operation, Option<LeaseId>),
     Get(Bytes),
-    /// A get without the value and the descriptor. Needs [`Feature::ValuelessReads`].
+    /// A get without the value and the descriptor.
     Head(Bytes),
     Check(Bytes, Condition),
     /// The first rows of a range in key order; a limit of 0 returns all. Only in a read-only transaction.
     Scan(PlacementRange, u32),
     CheckRange(RangeCheck),
-    /// Fails unless the key is absent, and returns the version of its marker. It and the next two need
-    /// [`Feature::WatchMarkers`].
+    /// Fails unless the key is absent, and returns the version of its marker.
     Watch(Bytes),
     /// Fails if the key may have been written since `Watch` returned this version, even if it is absent again.
     CheckWatch(Bytes, Version),
     /// Fails the key's watchers as a write would. The transaction must also delete the key, which locks it.
     BreakWatches(Bytes),
-    /// Stands for a `PutCollection`. Needs [`Feature::Splices`].
+    /// Stands for a `PutCollection`.
     SpliceCollection(CollectionSplice),
-    /// Writes a collection's row and edits its pages. It and the next need the feature version of collections.
+    /// Writes a collection's row and edits its pages.
     PutCollection(CollectionPut),
     /// Only in a read-only transaction. It waits for no lock, since a page never changes.
     ReadPages(PageRead),
@@ -385,29 +383,20 @@ impl Transactions {
 
     /// Extends a reservation, if it still exists.
     pub async fn renew(&self, reservation: &Reservation) {
-        if self.router().map().has(Feature::Transactions) {
-            self.coordinator.renew_reservation(reservation).await;
-        }
+        self.coordinator.renew_reservation(reservation).await;
     }
 
     /// Ends a reservation in the background.
     pub fn release(&self, Reservation { id, shards }: Reservation) {
-        // Until the upgrade is finalized any token is forged, and an older replica could not decode the command.
-        if self.router().map().has(Feature::Transactions) {
-            self.coordinator.spawn_broadcast(shards, TxnCommand::Release { id });
-        }
+        self.coordinator.spawn_broadcast(shards, TxnCommand::Release { id });
     }
 
     /// The unfinished transactions of each shard. Wakes no shard.
-    ///
-    /// # Errors
-    /// The cluster does not have transactions yet.
     pub async fn pending(
         &self,
         shards: Vec<ShardId>,
         time_limit: Duration,
-    ) -> Result<Vec<(ShardId, Result<Vec<PendingPart>, TxnError>)>, TxnError> {
-        self.router().map().require(Feature::Transactions).map_err(|it| it.malformed("cluster"))?;
+    ) -> Vec<(ShardId, Result<Vec<PendingPart>, TxnError>)> {
         let deadline = Instant::now() + time_limit;
         let list = |shard| async move {
             let parts = match self.router().call(shard, &Call::List, deadline).await.result {
@@ -418,7 +407,7 @@ impl Transactions {
             let part = |(pending, age_ms)| PendingPart { pending, age: Duration::from_millis(age_ms) };
             (shard, parts.map(|parts| parts.into_iter().map(part).collect()))
         };
-        Ok(stream::iter(shards).map(list).buffered(LIST_CONCURRENCY).collect().await)
+        stream::iter(shards).map(list).buffered(LIST_CONCURRENCY).collect().await
     }
 
     /// Drops a keyspace, once no other depends on it for the outcome of a transaction.
@@ -496,7 +485,6 @@ impl Transactions {
     }
 
     async fn propose(&self, shard: ShardId, command: BackupCommand, time_limit: Duration) -> Result<Answer, TxnError> {
-        self.router().map().require(Feature::Transactions).map_err(|it| it.malformed("cluster"))?;
         // The wait is for no lock: it gives a large command more time.
         let wait = Wait { limit_ms: time_limit.as_millis() as u64 / 2, ..Wait::default() };
         let call = Call::Backup(Arc::new(command), wait);
@@ -522,8 +510,12 @@ impl Transactions {
         renewals::run_round(&self.coordinator);
         let mut led = self.router().participant.led_shards();
         resolver::run_round(&self.coordinator, &led);
-        // A dropped keyspace takes no transaction, so its leases end only after an undrop.
         let map = self.router().map();
+        // No holder can keep its lease alive while the cluster refuses requests, so that time does not count.
+        if map.is_below_minimum_version() {
+            return Ok(());
+        }
+        // A dropped keyspace takes no transaction, so its leases end only after an undrop.
         led.retain(|store| map.drop_of(store.spec().shard).is_none());
         Ok(self.reaper.run_round(&self.coordinator, &self.router().participant.busy_shards(), &led)?)
     }

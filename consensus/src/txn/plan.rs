@@ -6,7 +6,7 @@ use super::{
 use crate::metadata::{ClusterMap, KeyspaceRow, ShardRow, ShardStage};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use kvorum_api::{
-    Feature, KeyspaceId, Mode, PlacementRange, Refused, SessionToken, ShardId, Sharding, Stamp, Version, WriteError,
+    KeyspaceId, Mode, PlacementRange, Refused, SessionToken, ShardId, Sharding, Stamp, Version, WriteError,
     limits::{LARGE_TXN_STORED_BYTES_MAX, LEASES_MAX, TXN_BYTES_MAX, TXN_RANGE_ROWS_MAX, TXN_SHARDS_MAX},
     token::ShardPosition,
 };
@@ -51,7 +51,6 @@ impl<'a> Shards<'a> {
         if row.mode == Mode::Ap {
             return refuse(format!("{} is an AP keyspace: transactions and leases need one with --mode cp", row.name));
         }
-        map.require(Feature::Transactions).map_err(|it| it.malformed("cluster"))?;
         Ok(shards)
     }
 
@@ -141,10 +140,7 @@ impl<'a> Shards<'a> {
         };
         Ok(match action {
             Action::Get(key) => single(key, &Step::Get),
-            Action::Head(key) => {
-                self.map.require(Feature::ValuelessReads).map_err(|it| it.malformed("cluster"))?;
-                single(key, &Step::Head)
-            }
+            Action::Head(key) => single(key, &Step::Head),
             Action::Check(key, condition) => single(key, &|key| Step::Check(key, condition.clone())),
             Action::Watch(key) => {
                 let (shard, key) = self.place(key);
@@ -194,7 +190,6 @@ impl<'a> Shards<'a> {
                 vec![(shard, Step::PutCollection(Arc::new(CollectionPut { key, ..put.clone() })))]
             }
             Action::SpliceCollection(splice) => {
-                self.map.require(Feature::Splices).map_err(|it| it.malformed("cluster"))?;
                 let (shard, Key(_, key)) = self.place(&splice.key);
                 let mut placed = splice.clone();
                 placed.key = key;
@@ -205,7 +200,6 @@ impl<'a> Shards<'a> {
                 vec![(shard, Step::ReadPages(PageRead { key, ..read.clone() }))]
             }
             Action::Note(note) => {
-                self.map.require(Feature::ForwardedCommands).map_err(|it| it.malformed("cluster"))?;
                 single(&note.key, &|key| Step::Note(Arc::new(Note { key: key.1, ..Note::clone(note) })))
             }
             Action::Scan(range, limit) => {
@@ -320,21 +314,18 @@ pub(crate) struct Plan<'a> {
 impl<'a> Plan<'a> {
     pub(crate) fn of_request(map: &'a ClusterMap, request: &Request) -> Result<Self, Refused> {
         check_shape(request)?;
-        check_watches_supported(map, request)?;
-        check_collections_supported(map, request)?;
         let mut parts = Parts::default();
         let mut keyspaces = BTreeMap::new();
         let mut range_bytes = 0;
         let reservation = request.reservation.as_ref().map(|reservation| reservation.id);
         let last_writes = last_writes(&request.actions);
-        let omits_deleted_values = request.omits_deleted_values && map.has(Feature::LargeTransactions);
         for (at, (keyspace, action)) in (0u32..).zip(&request.actions) {
             let shards = match keyspaces.entry(*keyspace) {
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(new) => new.insert(Shards::of(map, *keyspace)?),
             };
             let is_final = |key: &Bytes| last_writes.get(&(*keyspace, key.clone())) == Some(&at);
-            for (shard, step) in shards.steps(action, is_final, omits_deleted_values)? {
+            for (shard, step) in shards.steps(action, is_final, request.omits_deleted_values)? {
                 if let Step::Scan(Span { bounds, .. }, _) | Step::CheckSpan(Span { bounds, .. }, _) = &step {
                     range_bytes += SPAN_BYTES + bounds.start.len() + bounds.end.as_ref().map_or(0, Bytes::len);
                 }
@@ -373,29 +364,6 @@ fn last_writes(actions: &[(KeyspaceId, Action)]) -> BTreeMap<(KeyspaceId, Bytes)
         }
     }
     last
-}
-
-/// An older replica would keep a marker after a write of its key.
-fn check_watches_supported(map: &ClusterMap, request: &Request) -> Result<(), Refused> {
-    let uses_marker =
-        |action: &Action| matches!(action, Action::Watch(_) | Action::CheckWatch(..) | Action::BreakWatches(_));
-    if request.actions.iter().any(|(_, it)| uses_marker(it)) {
-        map.require(Feature::WatchMarkers).map_err(|it| it.malformed("cluster"))?;
-    }
-    Ok(())
-}
-
-/// An older replica could not decode their steps.
-fn check_collections_supported(map: &ClusterMap, request: &Request) -> Result<(), Refused> {
-    let is_new = |action: &Action| matches!(action, Action::PutCollection(_) | Action::ReadPages(_));
-    if !map.has(Feature::Collections) && request.actions.iter().any(|(_, action)| is_new(action)) {
-        return Err(Refused::collections_not_finalized(map.feature_version.0));
-    }
-    let is_stream = |action: &Action| matches!(action, Action::PutCollection(put) if put.descriptor.is_stream());
-    if request.actions.iter().any(|(_, action)| is_stream(action)) {
-        map.require(Feature::Streams).map_err(|it| it.malformed("collection"))?;
-    }
-    Ok(())
 }
 
 fn check_shape(request: &Request) -> Result<(), Refused> {

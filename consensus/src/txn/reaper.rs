@@ -11,7 +11,7 @@ use super::{
     coordinator::{BACKGROUND_TIMEOUT, Coordinator},
     leases::Leases,
 };
-use kvorum_api::{Feature, ShardId, Version};
+use kvorum_api::{ShardId, Version};
 use kvorum_storage::{
     Condition, CpShard, StorageError, planted,
     txn::lease::{Checkpoint, Lease, LeaseId},
@@ -85,9 +85,7 @@ impl Reaper {
             for (id, live_version) in timers.take_overdue() {
                 coordinator.spawn(end(leases(), id, live_version));
             }
-            if coordinator.router.map().has(Feature::LockClaims)
-                && let Some(checkpoint) = timers.take_checkpoint(coordinator.router.context.hlc.now().ms())
-            {
+            if let Some(checkpoint) = timers.take_checkpoint(coordinator.router.context.hlc.now().ms()) {
                 let leases = leases();
                 coordinator.spawn(async move { drop(leases.save(&checkpoint).await) });
             }

@@ -24,7 +24,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::join_all;
-use kvorum_api::{Effect, Feature, KeyspaceId, LogPosition, Mode, ShardId, Version, WriteError};
+use kvorum_api::{Effect, KeyspaceId, LogPosition, Mode, ShardId, Version, WriteError};
 use kvorum_storage::{
     Entry, Outcome as Stored, RequestId,
     codec::{decode_outcomes, encode_outcomes},
@@ -138,9 +138,6 @@ impl Recall<'_> {
 
     /// Completes a stored outcome with the results that stayed in their regions.
     pub(super) async fn pinned_results(&self, parts: &Parts, finished: &mut FinalOutcome) -> Result<(), TxnError> {
-        if !self.map.has(Feature::ZoneReplicas) {
-            return Ok(());
-        }
         for (home, fence) in self.homes_of_results(parts, finished) {
             let call = Call::Recall(residency::request_id_of(finished.id), fence);
             for (shard, answer) in self.router().call_successors(home, &call, self.deadline).await {

@@ -9,7 +9,7 @@
 use super::parts::Parts;
 use crate::metadata::{ClusterMap, Region};
 use bytes::Bytes;
-use kvorum_api::{Feature, ShardId, Version};
+use kvorum_api::{ShardId, Version};
 use kvorum_storage::{
     RequestId,
     command::Previous,
@@ -42,11 +42,7 @@ pub(super) fn keys_of(part: &Part) -> impl Iterator<Item = (u32, &Bytes)> {
 pub(super) struct PinnedOperations(BTreeSet<u32>);
 
 impl PinnedOperations {
-    /// None before feature version 6, when only the primary can store a result.
     pub(super) fn of(map: &ClusterMap, parts: &Parts, primary: ShardId) -> Self {
-        if !map.has(Feature::ZoneReplicas) {
-            return PinnedOperations::default();
-        }
         let mut numbers = BTreeSet::new();
         for shard in parts.shards().into_iter().filter(|shard| *shard != primary) {
             let Some(region) = map.region_of(shard) else { continue };

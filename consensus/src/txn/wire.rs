@@ -65,7 +65,6 @@ pub(crate) enum Call {
     List,
     Snapshot(Arc<SnapshotCall>),
     /// Looks a request id up: on any replica that has reached a closed fence, or else on the leader.
-    /// Needs feature version 6.
     Recall(RequestId, Fence),
     /// Shows that these transactions are not abandoned. Needs feature version 7.
     RenewAll(Vec<TxnId>),

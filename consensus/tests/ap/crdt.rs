@@ -32,10 +32,9 @@ fn remove(key: &str, element: &str) -> WriteCommand {
 }
 
 impl ApCluster {
-    async fn with_short_gc_grace(rule: MergeRule, feature_version: u32) -> Self {
+    async fn with_short_gc_grace(rule: MergeRule) -> Self {
         let mut cluster = ApCluster::empty();
         cluster.timing = Timing { gc_grace: GC_GRACE, ..Timing::default() };
-        cluster.map.lock().feature_version = ClusterVersion(feature_version);
         cluster.map.lock().keyspaces.values_mut().for_each(|keyspace| keyspace.merge = rule);
         cluster.start_all().await;
         sleep(Duration::from_secs(1)).await;
@@ -263,7 +262,7 @@ async fn removal_reads_as_many_replicas_as_acknowledge_it() {
 
 #[tokio::test(start_paused = true)]
 async fn deleted_counter_is_collected_once_an_absent_replica_is_back() {
-    let mut cluster = ApCluster::with_short_gc_grace(MergeRule::Counter, 5).await;
+    let mut cluster = ApCluster::with_short_gc_grace(MergeRule::Counter).await;
     cluster.write(2, increment("n", 100), WriteAck::All).await.unwrap();
     cluster.write(3, increment("n", 10), WriteAck::All).await.unwrap();
     cluster.crash(3).await;
@@ -279,7 +278,7 @@ async fn deleted_counter_is_collected_once_an_absent_replica_is_back() {
 
 #[tokio::test(start_paused = true)]
 async fn missed_crdt_watermark_arrives_with_the_next_first_pass() {
-    let cluster = ApCluster::with_short_gc_grace(MergeRule::Counter, 5).await;
+    let cluster = ApCluster::with_short_gc_grace(MergeRule::Counter).await;
     let marks = |id: u64| cluster.replica(id).shard().marks();
     cluster.write(1, increment("n", 1), WriteAck::All).await.unwrap();
     cluster.write(1, delete("n"), WriteAck::All).await.unwrap();
@@ -299,14 +298,15 @@ async fn missed_crdt_watermark_arrives_with_the_next_first_pass() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn values_deleted_before_finalization_are_collected_after_it() {
-    let cluster = ApCluster::with_short_gc_grace(MergeRule::Set, 4).await;
+async fn values_deleted_below_the_minimum_version_are_collected_after_the_raise() {
+    let cluster = ApCluster::with_short_gc_grace(MergeRule::Set).await;
+    cluster.change(|map| map.feature_version = ClusterVersion(4)).await;
     cluster.write(1, put("s", "a", None), WriteAck::All).await.unwrap();
     cluster.write(2, remove("s", "a"), WriteAck::All).await.unwrap();
     sleep(10 * GC_GRACE).await;
     assert_eq!(cluster.rows_of("s"), 3);
-    assert!(!cluster.replica(1).shard().marks().has_crdt_watermark(), "released builds could not read it");
-    cluster.change(|map| map.feature_version = ClusterVersion(5)).await;
+    assert!(!cluster.replica(1).shard().marks().has_crdt_watermark(), "an older release could not read it");
+    cluster.change(|map| map.feature_version = ClusterVersion(6)).await;
     wait_until("the set is collected", || cluster.rows_of("s") == 0).await;
 }
 
@@ -315,7 +315,7 @@ async fn values_deleted_before_finalization_are_collected_after_it() {
 async fn counter_is_exact_while_it_is_collected_and_written_again() {
     let mut collections = 0;
     for seed in 0..6 {
-        let mut cluster = ApCluster::with_short_gc_grace(MergeRule::Counter, 5).await;
+        let mut cluster = ApCluster::with_short_gc_grace(MergeRule::Counter).await;
         let mut rng = SmallRng::seed_from_u64(seed);
         let mut count = None;
         for _ in 0..60 {

@@ -57,7 +57,7 @@ async fn closed_replica_stays_closed_after_power_loss_until_a_later_epoch() {
 
 #[tokio::test(start_paused = true)]
 async fn requests_that_are_under_way_meet_the_fence() {
-    let cluster = start(6).await;
+    let cluster = start().await;
     cluster.network.delay(1, 2, DELAY);
     cluster.network.delay(1, 3, DELAY);
     let close = async {
@@ -73,7 +73,7 @@ async fn requests_that_are_under_way_meet_the_fence() {
 
 #[tokio::test(start_paused = true)]
 async fn replicas_follow_the_fence_of_the_map_also_at_their_start() {
-    let mut cluster = start(6).await;
+    let mut cluster = start().await;
     cluster.put(1, "k", "v", WriteAck::All).await.unwrap();
     cluster.crash(3).await;
     let read_only = Fence::new(1, FenceLevel::ReadOnly);
@@ -89,7 +89,7 @@ async fn replicas_follow_the_fence_of_the_map_also_at_their_start() {
 
 #[tokio::test(start_paused = true)]
 async fn versions_exceed_the_floor_after_power_loss() {
-    let mut cluster = start(6).await;
+    let mut cluster = start().await;
     let floor = Stamp::from_ms(BEGIN_MS + 3_600_000);
     cluster.replica(1).raise_fence(CLOSED.next(FenceLevel::Open), floor).await.unwrap();
     cluster.crash(1).await;

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 /// Node 1 is down. It wrote the key `w` at quorum with node 3, whose vector had no room for the dot.
 async fn start_with_trimmed_write() -> ApCluster {
-    let mut cluster = super::write_order::start(6).await;
+    let mut cluster = super::write_order::start().await;
     cluster.network.cut(&[3]);
     wait_until("the loss is seen", || cluster.nodes[&1].liveness().is_lost(NodeId(3))).await;
     // Hints are replayed in key order, which leaves a gap after every dot.

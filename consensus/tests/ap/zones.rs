@@ -5,7 +5,7 @@ use crate::support::{Machine, SHARD, context, node_row, text_of, wait_until};
 use kvorum_api::{NodeId, ReadError, ReadLevel, ReplicaId, WriteAck};
 use kvorum_consensus::{
     Replicator as _, RequestContext,
-    metadata::{ClusterVersion, NodeRow, ReplicaRow},
+    metadata::{NodeRow, ReplicaRow},
     net::peers::MessageKind,
 };
 use kvorum_storage::cp_shard::ScanRange;
@@ -20,7 +20,6 @@ async fn start() -> ApCluster {
     cluster.machines.extend(US.map(|id| (id, Machine::default())));
     {
         let mut map = cluster.map.lock();
-        map.feature_version = ClusterVersion(6);
         for id in 1..=6 {
             let zone = if EU.contains(&id) { "eu" } else { "us" };
             map.nodes.insert(NodeId(id), NodeRow { zone: zone.to_owned(), ..node_row(id) });

@@ -3,36 +3,32 @@
 use super::fixture::{GroupCluster, followers_of};
 use kvorum_api::ReadLevel;
 use kvorum_consensus::net::peers::MessageKind;
-use kvorum_storage::cp_shard::FEATURE_VERSION;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// Version 3 has no term checks, and proves a read by appends.
 #[tokio::test(start_paused = true)]
 async fn late_acknowledgements_of_a_write_do_not_confirm_a_deposed_leader() {
-    for version in [3, FEATURE_VERSION] {
-        let cluster = GroupCluster::bootstrapped_with(|cluster| cluster.settings.feature_version = version).await;
-        let old = cluster.leader().await;
-        cluster.put(old, "k", "old").await.unwrap();
-        assert_eq!(cluster.value("k").await.as_deref(), Some("old"));
-        sleep(Duration::from_secs(1)).await;
-        *cluster.net.data_timeout_extension.lock() = Duration::from_secs(10);
-        cluster.net.delay_replies(MessageKind::Append, Duration::from_millis(3_500));
-        let read = async {
-            sleep(Duration::from_millis(10)).await;
-            cluster.net.heal();
-            for follower in followers_of(old) {
-                cluster.net.delay(old, follower, Duration::from_secs(60));
-                cluster.net.delay(follower, old, Duration::from_secs(60));
-            }
-            cluster.eventually("a successor leads", || cluster.leader_now() != Some(old)).await;
-            cluster.put(cluster.leader().await, "k", "new").await.unwrap();
-            cluster.get(old, "k", ReadLevel::Linearizable).await
-        };
-        let (written, read) = tokio::join!(cluster.put(old, "large", "value"), read);
-        assert!(written.is_ok(), "the late acknowledgements arrived: {written:?}");
-        assert!(read.is_err(), "version {version}: {read:?}");
-    }
+    let cluster = GroupCluster::bootstrapped().await;
+    let old = cluster.leader().await;
+    cluster.put(old, "k", "old").await.unwrap();
+    assert_eq!(cluster.value("k").await.as_deref(), Some("old"));
+    sleep(Duration::from_secs(1)).await;
+    *cluster.net.data_timeout_extension.lock() = Duration::from_secs(10);
+    cluster.net.delay_replies(MessageKind::Append, Duration::from_millis(3_500));
+    let read = async {
+        sleep(Duration::from_millis(10)).await;
+        cluster.net.heal();
+        for follower in followers_of(old) {
+            cluster.net.delay(old, follower, Duration::from_secs(60));
+            cluster.net.delay(follower, old, Duration::from_secs(60));
+        }
+        cluster.eventually("a successor leads", || cluster.leader_now() != Some(old)).await;
+        cluster.put(cluster.leader().await, "k", "new").await.unwrap();
+        cluster.get(old, "k", ReadLevel::Linearizable).await
+    };
+    let (written, read) = tokio::join!(cluster.put(old, "large", "value"), read);
+    assert!(written.is_ok(), "the late acknowledgements arrived: {written:?}");
+    assert!(read.is_err(), "{read:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -164,7 +164,7 @@ async fn reservation_holds_back_writers_without_a_log_entry() {
     let transactions = cluster.nodes[&1].transactions();
     let logged = replica.status().last_log_index;
     let reservation = transactions.reserve(vec![(keyspace.id, Action::Get("held".into()))], TIMEOUT).await.unwrap();
-    let listed = transactions.pending(vec![keyspace.shard], TIMEOUT).await.unwrap().remove(0).1.unwrap();
+    let listed = transactions.pending(vec![keyspace.shard], TIMEOUT).await.remove(0).1.unwrap();
     assert_eq!(listed[0].pending.state, PendingState::Reserved);
 
     let refused = replica.write(plain_put("held"), context(300)).await.unwrap_err();

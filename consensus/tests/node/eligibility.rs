@@ -5,7 +5,6 @@ use crate::support::{BEGIN_MS, SHARD, Setup, TestCluster, wait_until};
 use bytes::Bytes;
 use kvorum_api::{GroupId, NodeId, ReadLevel, ReplicaId};
 use kvorum_consensus::{
-    metadata::ClusterVersion,
     net::{
         envelope::{Envelope, EnvelopeForm, Refusal},
         peers::MessageKind,
@@ -283,7 +282,6 @@ fn request(cluster: &TestCluster, kind: MessageKind, (from_replica, to_replica):
 /// Node 3 is full, and lacks entries that the others have purged.
 async fn cluster_whose_full_follower_needs_a_snapshot() -> TestCluster {
     let cluster = TestCluster::bootstrapped_with(Setup::Shards(1), |cluster| {
-        cluster.map.lock().feature_version = ClusterVersion(5);
         cluster.timing.hibernate_after = Duration::ZERO;
         cluster.limits.journal_bytes_max = 0;
         cluster.limits.follower_log_bytes_max = 0;

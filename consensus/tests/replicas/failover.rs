@@ -202,7 +202,7 @@ async fn leader_with_late_heartbeats_is_probed_and_not_suspected() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn silence_ends_no_promise_before_the_upgrade_is_finalized() {
+async fn silence_ends_no_promise_below_the_minimum_version() {
     let cluster = TestCluster::bootstrapped_with(Setup::Shards(1), |cluster| {
         cluster.map.lock().feature_version = ClusterVersion(5);
     })

@@ -4,15 +4,14 @@ use super::context;
 use crate::support::{SHARD, Setup, TestCluster, wait_until};
 use futures::future::join_all;
 use kvorum_api::{NodeId, ReadLevel, ShardId};
-use kvorum_consensus::{Replicator as _, metadata::ClusterVersion, net::peers::MessageKind};
+use kvorum_consensus::{Replicator as _, net::peers::MessageKind};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// A cluster at this feature version whose shards all have the key `k` and are led by node 1.
-async fn led_by_first_node(count: u64, feature_version: u32) -> (TestCluster, Vec<ShardId>) {
+/// A cluster whose shards all have the key `k` and are led by node 1.
+async fn led_by_first_node(count: u64) -> (TestCluster, Vec<ShardId>) {
     let cluster = TestCluster::bootstrapped_with(Setup::Shards(count), |cluster| {
         let mut map = cluster.map.lock();
-        map.feature_version = ClusterVersion(feature_version);
         map.shards.values_mut().for_each(|row| row.preferred_leader = NodeId(1));
         cluster.timing.hibernate_after = Duration::ZERO;
     })
@@ -34,7 +33,7 @@ async fn read_all(cluster: &TestCluster, shards: &[ShardId]) {
 
 #[tokio::test(start_paused = true)]
 async fn reads_of_eight_shards_share_one_message() {
-    let (cluster, shards) = led_by_first_node(8, 4).await;
+    let (cluster, shards) = led_by_first_node(8).await;
     read_all(&cluster, &shards).await;
     let rounds = || cluster.replica(1, SHARD).group().unwrap().read_rounds();
     let messages = cluster.network.departed(MessageKind::TermCheck);
@@ -47,16 +46,9 @@ async fn reads_of_eight_shards_share_one_message() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_term_check_is_sent_before_the_upgrade_is_finalized() {
-    let (cluster, shards) = led_by_first_node(1, 3).await;
-    read_all(&cluster, &shards).await;
-    assert_eq!(cluster.network.departed(MessageKind::TermCheck), 0);
-}
-
-#[tokio::test(start_paused = true)]
 async fn slow_follower_delays_one_read_briefly() {
     for slow in [2, 3] {
-        let (cluster, shards) = led_by_first_node(2, 4).await;
+        let (cluster, shards) = led_by_first_node(2).await;
         read_all(&cluster, &shards).await;
         cluster.network.delay(1, slow, Duration::from_secs(5));
         for limit_ms in [70, 10, 10] {
@@ -70,7 +62,7 @@ async fn slow_follower_delays_one_read_briefly() {
 /// Only term checks reach the followers, so nothing else tells the leader that it was deposed.
 #[tokio::test(start_paused = true)]
 async fn follower_that_voted_again_does_not_confirm_the_old_term() {
-    let (cluster, _) = led_by_first_node(1, 4).await;
+    let (cluster, _) = led_by_first_node(1).await;
     cluster.network.cut(&[1]);
     wait_until("another leader", || cluster.leader(SHARD) != Some(1)).await;
     while cluster.put(cluster.leader(SHARD).unwrap(), SHARD, "k", "new").await.is_err() {
@@ -85,7 +77,7 @@ async fn follower_that_voted_again_does_not_confirm_the_old_term() {
 
 #[tokio::test(start_paused = true)]
 async fn multi_get_takes_one_round() {
-    let (cluster, _) = led_by_first_node(1, 4).await;
+    let (cluster, _) = led_by_first_node(1).await;
     let replica = cluster.replica(1, SHARD);
     let keys = vec!["k".into(), "absent".into(), "k".into()];
     let before = replica.group().unwrap().read_rounds();

@@ -8,9 +8,7 @@ use kvorum_api::{
     Effect, NodeId, ReadError, ReadLevel, ShardId, WriteError,
     token::{SessionToken, ShardPosition},
 };
-use kvorum_consensus::{
-    Replicator as _, RequestContext, metadata::ClusterVersion, net::peers::MessageKind, replicator::Role,
-};
+use kvorum_consensus::{Replicator as _, RequestContext, net::peers::MessageKind, replicator::Role};
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -178,8 +176,7 @@ async fn wake_repeats_vote_requests_that_did_not_arrive() {
 
 #[tokio::test(start_paused = true)]
 async fn last_leader_with_a_stalled_disk_has_its_followers_elect() {
-    let cluster =
-        TestCluster::bootstrapped_with(Setup::Shards(1), |it| it.map.lock().feature_version = ClusterVersion(6)).await;
+    let cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     let stalled = cluster.wait_hibernated(SHARD).await;
     cluster.machines[&stalled].journal.stall(true);
     assert_eq!(cluster.put(stalled, SHARD, "k", "v").await.unwrap_err().effect(), Effect::None);

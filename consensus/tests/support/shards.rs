@@ -3,9 +3,10 @@
 use super::BEGIN_MS;
 use kvorum_api::{
     KeyspaceId, Limits, MergeRule, Mode, NodeId, PlacementRange, ReadLevel, ReplicaId, ShardId, Sharding, WriteAck,
+    feature::FEATURE_VERSION_MIN,
 };
 use kvorum_consensus::{
-    metadata::{ClusterMap, Counters, KeyspaceRow, NodeRow, ReplicaRow, ShardRow, ShardStage},
+    metadata::{ClusterMap, ClusterVersion, Counters, KeyspaceRow, NodeRow, ReplicaRow, ShardRow, ShardStage},
     node::{ApConfig, ShardConfig},
 };
 use kvorum_storage::command::{ChangeImages, Settings};
@@ -15,7 +16,7 @@ pub const SHARD: ShardId = ShardId(1);
 
 pub fn settings() -> Settings {
     Settings {
-        feature_version: 1,
+        feature_version: FEATURE_VERSION_MIN,
         images: ChangeImages::Keys,
         request_window_ms: 600_000,
         request_outcomes_max: 1_024,
@@ -100,6 +101,7 @@ pub fn map_of(shards: u64) -> ClusterMap {
     });
     ClusterMap {
         revision: 1,
+        feature_version: ClusterVersion(FEATURE_VERSION_MIN),
         nodes: (1..=3).map(|id| (NodeId(id), node(id))).collect(),
         keyspaces: (1..=shards).map(|shard| keyspace_of(ShardId(shard))).map(|id| (id, keyspace(id))).collect(),
         shards: rows.collect(),

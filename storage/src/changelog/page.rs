@@ -17,13 +17,16 @@ use crate::{
     error::StorageError,
 };
 use bytes::Bytes;
-use kvorum_api::Feature;
 
 /// The page format this build writes. It differs from every change format, so the first byte identifies a page.
 const FORMAT: u8 = 2;
 
 /// A page ends with the change that takes it to this size.
 const BYTES_MAX: usize = 16 << 10;
+
+/// The feature version from which a page holds several changes. Log entries of a lower version are replayed with one
+/// change in each page, so that all replicas store the same rows.
+const MULTI_CHANGE_VERSION: u32 = 3;
 
 /// Size of the header: format and count.
 const HEADER_BYTES: usize = 5;
@@ -47,7 +50,7 @@ impl Page {
         }
         self.count += 1;
         self.writer.record(|writer| change.encode_into(writer));
-        !Feature::ChangelogPages.is_in(feature_version) || self.writer.as_slice().len() >= BYTES_MAX
+        feature_version < MULTI_CHANGE_VERSION || self.writer.as_slice().len() >= BYTES_MAX
     }
 
     /// Returns the encoded row, or `None` if the page is empty, and resets the page.
@@ -133,7 +136,7 @@ mod tests {
     fn page(changes: &[Change]) -> Bytes {
         let mut page = Page::default();
         for change in changes {
-            page.add(change, Feature::ChangelogPages.version());
+            page.add(change, MULTI_CHANGE_VERSION);
         }
         page.finish().unwrap()
     }
@@ -168,9 +171,9 @@ mod tests {
     fn page_ends_at_size_limit_or_after_each_change_on_old_versions() {
         let change = crate::changelog::tests::sample();
         let mut old = Page::default();
-        assert!(old.add(&change, Feature::ChangelogPages.version() - 1));
+        assert!(old.add(&change, MULTI_CHANGE_VERSION - 1));
         let mut page = Page::default();
-        let count = 1 + (0..).take_while(|_| !page.add(&change, Feature::ChangelogPages.version())).count();
+        let count = 1 + (0..).take_while(|_| !page.add(&change, MULTI_CHANGE_VERSION)).count();
         let per_change = 4 + change.encode().len();
         assert_eq!(count, (BYTES_MAX - HEADER_BYTES).div_ceil(per_change));
         assert_eq!(page.finish().unwrap().len(), HEADER_BYTES + count * per_change);

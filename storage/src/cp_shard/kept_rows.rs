@@ -22,7 +22,7 @@ use crate::{
     planted,
     split::Rebuild,
 };
-use kvorum_api::{Feature, LogPosition, PlacementRange, ShardId};
+use kvorum_api::{LogPosition, PlacementRange, ShardId};
 
 /// A part of the range that a replica gives up.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -137,7 +137,7 @@ impl CpShard {
         let _writer = self.writer.lock();
         let Some(kept) = self.kept_state()? else { return Ok(()) };
         let Some(mut settings) = kept.settings.clone() else { return Ok(()) };
-        settings.feature_version = settings.feature_version.max(Feature::Splits.version());
+        settings.feature_version = settings.feature_version.max(crate::split::SPLIT_VERSION);
         let rebuild = Rebuild {
             unindexed: Some(settings.range.start.clone()),
             uncounted_page: Some(keys::pages_range(self.spec.keyspace, &settings.range).start.into()),

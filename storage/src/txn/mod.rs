@@ -95,7 +95,7 @@ impl Span {
 pub enum Step {
     Write(Table, Operation),
     Get(Key),
-    /// Returns the entry with an empty value and no descriptor. Needs feature version 6.
+    /// Returns the entry with an empty value and no descriptor.
     Head(Key),
     Check(Key, Condition),
     /// Gives the row a new version; fails if it is absent.
@@ -108,18 +108,18 @@ pub enum Step {
     CheckSpan(Span, u128),
     /// Notes in the row that the step before has written which lease it is attached to.
     Attach(Key, u64),
-    /// Creates the row, empty, unless it exists, and returns its version. Needs feature version 5.
+    /// Creates the row, empty, unless it exists, and returns its version.
     Ensure(Key),
-    /// Deletes the row, and returns the version that it had. Needs feature version 5.
+    /// Deletes the row, and returns the version that it had.
     Remove(Key),
-    /// Writes a collection's row and edits its pages. Needs feature version 5.
+    /// Writes a collection's row and edits its pages.
     PutCollection(Arc<CollectionPut>),
-    /// Stands for a `PutCollection`. Needs feature version 6.
+    /// Stands for a `PutCollection`.
     SpliceCollection(Arc<CollectionSplice>),
-    /// Returns stored pages, and takes no lock. A repeated outcome lacks them. Needs feature version 5.
+    /// Returns stored pages, and takes no lock. A repeated outcome lacks them.
     ReadPages(PageRead),
     /// In a commit within one shard. In a prepare it stores the part's verdict instead of its body, if that has a value
-    /// or a number. Needs feature version 6.
+    /// or a number.
     Note(Arc<Note>),
 }
 
@@ -281,7 +281,6 @@ pub enum TxnCommand {
         id: TxnId,
     },
     /// Raises the shard's drop epoch. While that is odd the shard is frozen: it takes no new intent or commit record.
-    /// Needs feature version 5.
     SetDropEpoch {
         epoch: u64,
     },

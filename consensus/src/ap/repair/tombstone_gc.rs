@@ -35,7 +35,7 @@ use crate::{
     net::{message::MessageKind, transport::Lane},
 };
 use bytes::Bytes;
-use kvorum_api::{Feature, MergeRule, NodeId, Stamp, StartCount, VersionVector};
+use kvorum_api::{MergeRule, NodeId, Stamp, StartCount, VersionVector};
 use kvorum_storage::{
     ap_shard::{ApRecord, DurableMarks, NEVER},
     crdt::FIRST_CRDT_WATERMARK,
@@ -77,8 +77,6 @@ enum Pass {
 #[derive(Clone, Debug)]
 struct GcRound {
     pass: Pass,
-    /// Whether the shard has CRDT values, and the cluster's feature version allows collecting them.
-    collects_crdts: bool,
     epoch: u64,
     stamp: Stamp,
     /// Union of the replicas' version vectors when they set the fence.
@@ -164,20 +162,16 @@ impl TombstoneGc {
         self.core.config().ap.rule != MergeRule::Lww
     }
 
-    fn collects_crdts(&self) -> bool {
-        self.has_crdts() && self.core.config().settings.has(Feature::CrdtTombstoneGc)
-    }
-
     /// Whether a round would let a replica collect something, if this one can at the watermark `due`.
     fn needs_round(&self, due: Stamp) -> bool {
         if self.is_unannounced.load(Ordering::Acquire) {
             return true;
         }
-        if self.collects_crdts() && !self.core.shard.marks().has_crdt_watermark() {
+        if self.has_crdts() && !self.core.shard.marks().has_crdt_watermark() {
             // `due` leaves out what an older build deleted, until the first CRDT watermark causes a sweep.
             return self.core.shard.highest() > Stamp(0);
         }
-        (self.collects_crdts() || !self.has_crdts()) && due <= self.next_watermark()
+        due <= self.next_watermark()
     }
 
     /// The highest watermark allowed now: far enough back that every node's clock has passed it.
@@ -204,7 +198,7 @@ impl TombstoneGc {
             None => self.begin_round(Pass::First, epoch, self.next_watermark()).await?,
         };
         self.finish_round(&round).await?;
-        if round.pass == Pass::First && round.collects_crdts {
+        if round.pass == Pass::First && self.has_crdts() {
             let second = self.begin_round(Pass::Second, epoch, round.stamp).await?;
             self.finish_round(&second).await?;
         }
@@ -237,14 +231,7 @@ impl TombstoneGc {
 
     /// Sets the GC fence on every replica and collects their version vectors.
     async fn begin_round(&self, pass: Pass, epoch: u64, stamp: Stamp) -> Result<GcRound, ApError> {
-        let mut round = GcRound {
-            pass,
-            collects_crdts: self.collects_crdts(),
-            epoch,
-            stamp,
-            required: VersionVector::new(),
-            retired: VersionVector::new(),
-        };
+        let mut round = GcRound { pass, epoch, stamp, required: VersionVector::new(), retired: VersionVector::new() };
         let mut add_response = |node: NodeId, GcFenceResponse { covers, boot }: GcFenceResponse| {
             // A crash can leave a write in transit that no vector has. The fence stops it only if it is below.
             if pass == Pass::Second && boot == StartCount(0) {
@@ -276,7 +263,7 @@ impl TombstoneGc {
             Pass::Second => round.stamp,
             // Every replica must write collectable states before a second pass begins. One that missed the last CRDT
             // watermark gets it here, since that pass may fail: it covers all that this replica had at that time.
-            Pass::First if round.collects_crdts => self.core.shard.marks().crdt_watermark.max(FIRST_CRDT_WATERMARK),
+            Pass::First if self.has_crdts() => self.core.shard.marks().crdt_watermark.max(FIRST_CRDT_WATERMARK),
             Pass::First => Stamp(0),
         };
         let marks = DurableMarks {

@@ -45,8 +45,8 @@ use crate::{
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use kvorum_api::{
-    Actor, Dot, Effect, Expiry, Feature, MergeRule, Refused, ReplicaId, SessionToken, StartCount, Version, WriteAck,
-    WriteError, WriteOrder,
+    Actor, Dot, Effect, Expiry, MergeRule, Refused, ReplicaId, SessionToken, StartCount, Version, WriteAck, WriteError,
+    WriteOrder,
 };
 use kvorum_storage::{
     Condition, Entry, Operation, StorageError, WriteCommand,
@@ -323,9 +323,7 @@ impl WriteCoordinator {
                 tokio::task::yield_now().await;
             }
             batch_delay.record_batch(self.queue.unsent_length());
-            let names_keys = !self.core.config().settings.has(Feature::HighestStamp);
-            let key_bytes_max = if names_keys { Some(self.core.node.size_limits.proposal_bytes_max) } else { None };
-            let Some(round) = self.queue.start_version_round(key_bytes_max) else { return };
+            let Some(round) = self.queue.start_version_round() else { return };
             let (running, ended) = oneshot::channel();
             self.core.node.tasks.spawn(self.clone().run_version_round(round, running));
             let _ = timeout(VERSION_ROUND_DELAY_MAX, ended).await;

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use kvorum_api::{Refused, WriteAck, WriteError};
 use kvorum_storage::{Operation, WriteCommand};
 use parking_lot::Mutex;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use tokio::{sync::oneshot, time::Instant};
 
 use crate::replicator::WriteResult;
@@ -136,40 +136,26 @@ impl WriteQueue {
         self.waiting.lock().unsent.len()
     }
 
-    /// Forms a version round for the unsent requests at the level of the oldest. With `key_bytes_max` the round names
-    /// their keys, and ends with the request that reaches this size. After `None` the sender must exit.
-    pub(super) fn start_version_round(&self, key_bytes_max: Option<usize>) -> Option<VersionRound> {
+    /// Forms a version round for the unsent requests at the level of the oldest. After `None` the sender must exit.
+    pub(super) fn start_version_round(&self) -> Option<VersionRound> {
         let mut waiting = self.waiting.lock();
         let QueueState { unsent, sent, has_sender, .. } = &mut *waiting;
         *has_sender = !unsent.is_empty();
         let oldest = unsent.first()?;
         let ack = oldest.request.ack;
-        // A round for the whole shard also serves earlier requests, whose own round may be lost.
-        let first = if key_bytes_max.is_some() { oldest.ticket } else { 0 };
-        let mut last = oldest.ticket;
-        let mut keys = key_bytes_max.map(|_| BTreeSet::new());
-        let mut key_bytes = 0;
+        let mut last_ticket = oldest.ticket;
         for write in unsent.extract_if(.., |write| write.request.ack == ack) {
-            if let Some(keys) = &mut keys {
-                for operation in write.request.commands.iter().flat_map(|command| &command.operations) {
-                    key_bytes += WRITE_OVERHEAD_BYTES + operation.key().len();
-                    keys.insert(operation.key().clone());
-                }
-            }
-            last = write.ticket;
+            last_ticket = write.ticket;
             sent.push(write);
-            if key_bytes_max.is_some_and(|max| key_bytes >= max) {
-                break;
-            }
         }
-        Some(VersionRound { ack, tickets: first..=last, keys })
+        Some(VersionRound { ack, last_ticket })
     }
 
     /// Passes the round's requests on, or fails them. Returns whether the caller must spawn a consumer.
     pub(super) fn end_version_round(&self, round: &VersionRound, result: &Result<(), WriteError>) -> bool {
         let mut waiting = self.waiting.lock();
         let QueueState { sent, queued, bytes, has_consumer, .. } = &mut *waiting;
-        for write in sent.extract_if(.., |it| it.request.ack == round.ack && round.tickets.contains(&it.ticket)) {
+        for write in sent.extract_if(.., |it| it.request.ack == round.ack && it.ticket <= round.last_ticket) {
             match result {
                 Ok(()) => queued.push_back(write),
                 Err(error) => {

@@ -45,7 +45,7 @@ use crate::{
         types::{Metrics, Payload},
     },
 };
-use kvorum_api::{Feature, GroupId};
+use kvorum_api::GroupId;
 use kvorum_storage::{
     Journal, StorageError,
     command::{Command, Settings},
@@ -58,6 +58,9 @@ use tokio::time::Instant;
 
 /// The longest promise that a follower states, and the shortest startup guard. Every build must use the same value.
 const PROMISE_MAX: Duration = Duration::from_millis(1_500);
+
+/// The feature version from which followers state their promises, and a leader's lease counts only stated ones.
+pub(crate) const PROMISE_VERSION: u32 = 6;
 
 /// Bytes of log scanned per read.
 const SCAN_BYTES: usize = 1 << 20;
@@ -170,7 +173,7 @@ impl Lease {
     /// a restart.
     pub(crate) fn stated_promise(&self, store: &ReplicaStore) -> Option<Duration> {
         let settings = store.shard.state().settings?;
-        if !settings.has_leases || !settings.has(Feature::LeasePromises) {
+        if !settings.has_leases || settings.feature_version < PROMISE_VERSION {
             return None;
         }
         // The setting may have come with a snapshot.

@@ -27,7 +27,7 @@ use crate::{
     },
 };
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use kvorum_api::{Feature, ReadError, Refused, ReplicaId};
+use kvorum_api::{ReadError, Refused, ReplicaId};
 use kvorum_storage::planted;
 use openraft::{Raft, async_runtime::watch::WatchReceiver as _};
 use std::{
@@ -194,8 +194,10 @@ impl RoundRunner {
                 }
                 RaftRole::Stopped { why } => return Err(stopped(why)),
             };
-            if self.is_confirmed_by_appends(term, began) {
-                core.read_rounds.fetch_add(1, Ordering::Relaxed);
+            if planted!("late-ack-confirms-read")
+                && core.applied().term == term
+                && core.is_quorum(|voter| core.ack_times.in_term(term, voter) >= Some(began))
+            {
                 return Ok(core.commit_sent.load(Ordering::SeqCst));
             }
             tokio::select! {
@@ -213,19 +215,6 @@ impl RoundRunner {
                 changed = changes.changed() => changed.map_err(|_| stopped("raft stopped".to_owned()))?,
             }
         }
-    }
-
-    /// The proof of a shard whose peers may not know term checks: a majority acknowledged appends sent since `began`.
-    fn is_confirmed_by_appends(&self, term: u64, began: Instant) -> bool {
-        let core = &self.core;
-        let settings = core.store.shard.state().settings;
-        let has_term_checks = settings.is_some_and(|settings| settings.has(Feature::SharedReadRounds));
-        if has_term_checks && !planted!("late-ack-confirms-read") {
-            return false;
-        }
-        core.applied().term == term
-            && core.is_quorum(|voter| core.ack_times.in_term(term, voter) >= Some(began))
-            && core.saved_term() == Some(term)
     }
 
     async fn leader(&self) -> Result<u64, ReadError> {

@@ -27,7 +27,7 @@ use crate::{
     },
 };
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
-use kvorum_api::{Feature, NodeId, ReplicaId};
+use kvorum_api::{NodeId, ReplicaId};
 use kvorum_storage::{journal::NODE_GROUP, planted};
 use openraft::ServerState;
 use std::{
@@ -177,7 +177,7 @@ struct Leadership {
 }
 
 impl Leadership {
-    /// `None` unless the replica leads and a term check can confirm that.
+    /// `None` unless the replica leads, and has applied an entry of its own term.
     fn of(core: &GroupState, since: Instant) -> Option<Self> {
         let leading = core.with_metrics(|metrics| {
             let membership = metrics.membership_config.membership();
@@ -193,7 +193,7 @@ impl Leadership {
         let state = core.store.shard.state();
         let is_current = state.applied.position?.term == term || planted!("read-before-first-commit");
         // The metrics may lag behind this replica's own vote.
-        let is_usable = state.settings?.has(Feature::SharedReadRounds) && core.saved_term() == Some(term);
+        let is_usable = core.saved_term() == Some(term);
         (is_current && is_usable).then(|| Leadership {
             term,
             read_index: ReadIndexResult { index: core.commit_sent.load(Ordering::SeqCst), since },

@@ -17,7 +17,7 @@ use crate::{
         write::proposer::needs_disk_space,
     },
 };
-use kvorum_api::{Feature, Stamp};
+use kvorum_api::Stamp;
 use kvorum_storage::{
     Operation,
     command::Command,
@@ -58,8 +58,7 @@ pub(super) fn should_announce_deletes(core: &GroupState, request: &AppendEntries
     let last_delete = core.pending_deletes.last_index.load(Ordering::Relaxed);
     let has_deletes_ahead = last_delete > request.prev_log_id.map_or(0, |previous| previous.index);
     let needs_full_follower = !core.context.health.is_clear() && core.no_space_reason().is_some();
-    (has_deletes_ahead || needs_full_follower)
-        && core.store.shard.state().settings.is_some_and(|settings| settings.has(Feature::AnnouncedDeletes))
+    has_deletes_ahead || needs_full_follower
 }
 
 /// Refuses entries that a full disk must not take. `has_deletes_ahead` is the leader's announcement.

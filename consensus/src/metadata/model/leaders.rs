@@ -19,7 +19,7 @@ pub enum LeaderMode {
     Auto,
 }
 
-/// A change of what decides a leader's place. It needs feature version 5.
+/// A change of what decides a leader's place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaderCommand {
     /// Lets the balancer move the shard's leader again.

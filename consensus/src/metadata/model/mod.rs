@@ -20,7 +20,7 @@ use bytes::Bytes;
 use consumer::ConsumerRow;
 use kvorum_api::{
     Feature, KeyspaceId, Limits, MergeRule, Mode, NodeId, OperatorId, PlacementRange, ReadLevel, ReplicaId, ShardId,
-    Sharding, WriteAck, consumer::ConsumerId, feature::NotFinalized, limits,
+    Sharding, WriteAck, consumer::ConsumerId, feature::FEATURE_VERSION_MIN, limits,
 };
 use kvorum_storage::{
     command::{ChangeImages, Settings},
@@ -309,7 +309,7 @@ pub struct ShardRow {
     pub departed: Vec<(ReplicaId, NodeId)>,
     /// The node that should lead, as the balancer or an administrator chose; [`NO_NODE`] in AP.
     pub preferred_leader: NodeId,
-    /// Whether an administrator chose the preferred leader, so that balancing leaves it. Needs feature version 5.
+    /// Whether an administrator chose the preferred leader, so that balancing leaves it.
     pub is_leader_pinned: bool,
     /// Where it is in its life cycle.
     pub stage: ShardStage,
@@ -327,13 +327,11 @@ impl ClusterMap {
         feature.is_in(self.feature_version.0)
     }
 
-    /// Refuses `feature` while a node may not support it.
-    ///
-    /// # Errors
-    /// The upgrade is not finalized.
-    #[inline]
-    pub fn require(&self, feature: Feature) -> Result<(), NotFinalized> {
-        feature.require(self.feature_version.0)
+    /// Whether the cluster has yet to raise itself to [`FEATURE_VERSION_MIN`]. Until it has, a node of an older release
+    /// may still run, so the cluster serves no data and logs only what it needs to replace nodes.
+    #[must_use]
+    pub fn is_below_minimum_version(&self) -> bool {
+        self.is_bootstrapped() && self.feature_version.0 < FEATURE_VERSION_MIN
     }
 
     /// Whether the metadata was bootstrapped. Until then the map only reflects the configuration.
@@ -509,7 +507,7 @@ pub fn settings_of(map: &ClusterMap, keyspace: &KeyspaceRow, shard: &ShardRow) -
         epoch: shard.epoch,
         has_leases: keyspace.has_leases,
         history: keyspace.options.history.shard_settings(share(Limit::History)),
-        bounds: keyspace.options.bound.shard_settings(map, bound_share),
+        bounds: keyspace.options.bound.shard_settings(bound_share),
         fence: keyspace.options.convert.fence,
     }
 }

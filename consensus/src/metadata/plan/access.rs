@@ -5,7 +5,7 @@
 use super::PlanBuilder;
 use crate::metadata::{Row, RowEdit, RowKey};
 use bytes::Bytes;
-use kvorum_api::{AdminError, Feature};
+use kvorum_api::AdminError;
 
 /// Edits of access control rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -18,7 +18,6 @@ pub struct AccessChange {
 
 impl PlanBuilder<'_> {
     pub(super) fn change_access(&mut self, change: &AccessChange) -> Result<(), AdminError> {
-        self.map.require(Feature::AccessControl).map_err(|it| it.invalid("request"))?;
         if change.serial != self.map.counters.serial {
             return Err(AdminError::Exists { what: "a newer cluster map".to_owned() });
         }

@@ -94,22 +94,6 @@ fn unsupported_ap_setting_is_rejected_with_alternative() {
     assert!(plan(&map, &create(bounded(200)), 1, &BTreeSet::new()).is_ok());
 }
 
-/// An older build would treat an AP keyspace as a CP one.
-#[test]
-fn ap_keyspace_needs_support_on_every_node() {
-    let mut map = cluster(&[1, 2, 3], &[]);
-    map.feature_version = ClusterVersion(1);
-    map.nodes.get_mut(&NodeId(2)).unwrap().feature_version = ClusterVersion(1);
-    let error = refusal(&map, &create(ap()), &BTreeSet::new());
-    assert!(error.contains("kvctl cluster upgrade finalize"), "{error}");
-    let finalize = MetadataCommand::RaiseFeatureVersion { feature_version: None };
-    apply_command(&mut map, &finalize, &BTreeSet::new());
-    assert!(plan(&map, &create(ap()), 1, &BTreeSet::new()).is_err(), "node 2 does not know them yet");
-    map.nodes.get_mut(&NodeId(2)).unwrap().feature_version = ClusterVersion(2);
-    apply_command(&mut map, &finalize, &BTreeSet::new());
-    apply_command(&mut map, &create(ap()), &BTreeSet::new());
-}
-
 fn operate(shard: ShardId, spec: OperatorSpec) -> MetadataCommand {
     MetadataCommand::Operate { shard, spec, origin: Origin::User, cause: String::new() }
 }

@@ -2,19 +2,17 @@
 
 use super::{PlanBuilder, conversion::check_not_converting, keyspace_spec};
 use crate::metadata::Row;
-use kvorum_api::{AdminError, Feature, KeyspaceId};
+use kvorum_api::{AdminError, KeyspaceId};
 
 impl PlanBuilder<'_> {
     /// Skips keyspaces that were dropped.
-    pub(super) fn record_backup(&mut self, times: &[(KeyspaceId, u64)]) -> Result<(), AdminError> {
-        self.map.require(Feature::Backups).map_err(|it| it.invalid("request"))?;
+    pub(super) fn record_backup(&mut self, times: &[(KeyspaceId, u64)]) {
         for (id, time_ms) in times {
             if let Some(mut row) = self.map.keyspaces.get(id).filter(|it| it.options.backup_ms < *time_ms).cloned() {
                 row.options.backup_ms = *time_ms;
                 self.put(Row::Keyspace(row));
             }
         }
-        Ok(())
     }
 
     pub(super) fn finish_restore(&mut self, id: KeyspaceId, name: &str) -> Result<(), AdminError> {

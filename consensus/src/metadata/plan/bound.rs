@@ -5,7 +5,7 @@ use crate::{
     demand::Limit,
     metadata::{Row, check_bound, shares::SharedLimit},
 };
-use kvorum_api::{AdminError, EvictionPolicy, Feature, bound::EVICTION_NEEDS_BOUND};
+use kvorum_api::{AdminError, EvictionPolicy, bound::EVICTION_NEEDS_BOUND};
 
 impl PlanBuilder<'_> {
     pub(super) fn configure_bound(
@@ -41,7 +41,6 @@ impl PlanBuilder<'_> {
         policy: EvictionPolicy,
         now_ms: u64,
     ) -> Result<(), AdminError> {
-        self.map.require(Feature::EvictionByUse).map_err(|it| it.invalid("eviction"))?;
         let mut row = self.existing(name)?.clone();
         self.keyspace = Some(row.id);
         let bound = &mut row.options.bound;

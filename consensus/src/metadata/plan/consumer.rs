@@ -6,7 +6,7 @@ use crate::metadata::{
     codec::unshared,
 };
 use kvorum_api::{
-    AdminError, Feature, MergeRule, Mode,
+    AdminError, MergeRule, Mode,
     consumer::{ConsumerId, ConsumerSpec, Start},
     limits::{CLUSTER_CONSUMERS_MAX, KEYSPACE_CONSUMERS_MAX},
 };
@@ -15,7 +15,6 @@ use std::collections::BTreeSet;
 
 impl PlanBuilder<'_> {
     pub(super) fn change_consumer(&mut self, change: &ConsumerChange, now_ms: u64) -> Result<(), AdminError> {
-        self.map.require(Feature::Consumers).map_err(|it| it.invalid("consumer"))?;
         match change {
             ConsumerChange::Create(request) => self.create_consumer(request, now_ms)?,
             ConsumerChange::SetPaused { id, is_paused } => {

@@ -5,9 +5,8 @@ use super::{
     split_tests::{FIRST, KEYSPACE, alter, assert_refused, cluster_with, run, split, with_mode},
 };
 use crate::metadata::{
-    ClusterMap, ClusterVersion, ConsumerChange, ConsumerRequest, ConsumerRow, DropCommand, KeyspaceSpec,
-    MetadataCommand, RecoveredShard, Recovery, RecoveryRow, Row, RunCause, SinkRef, SplitMode, plan::plan,
-    wire::MetadataRequest,
+    ClusterMap, ConsumerChange, ConsumerRequest, ConsumerRow, DropCommand, KeyspaceSpec, MetadataCommand,
+    RecoveredShard, Recovery, RecoveryRow, Row, RunCause, SinkRef, SplitMode, plan::plan, wire::MetadataRequest,
 };
 use kvorum_api::{
     LogPosition, Mode, NodeId, ReplicaId, ShardId,
@@ -84,8 +83,6 @@ fn refusals_name_the_cause_and_the_fix() {
     let mut map = new_map();
     add_keyspace(&mut map, "keys", KeyspaceSpec::default());
     add_keyspace(&mut map, "carts", KeyspaceSpec { mode: Some(Mode::Ap), ..KeyspaceSpec::default() });
-    let old = ClusterMap { feature_version: ClusterVersion(4), ..map.clone() };
-    assert_refused(&old, &create(request("c", "k")), "kvctl cluster upgrade finalize");
     assert_refused(&map, &create(request("c", "keys")), "kvctl keyspace alter keys --changes new");
     assert_refused(&map, &create(request("c", "carts")), "--mode cp");
     assert_refused(&map, &create(request("c", "absent")), "absent");

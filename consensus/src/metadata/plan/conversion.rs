@@ -11,7 +11,7 @@ use crate::{
         Predecessor, Row, ShardRow, UndoableDrop, scheduler::placement::ShardPlacement, shares::SharedLimit,
     },
 };
-use kvorum_api::{AdminError, Feature, KeyspaceId, Mode, NodeId, ShardId, Stamp};
+use kvorum_api::{AdminError, KeyspaceId, Mode, NodeId, ShardId, Stamp};
 use kvorum_storage::{fence::FenceLevel, planted};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,7 +42,6 @@ pub fn preview_conversion(
     spec: &KeyspaceSpec,
     pause_ms_max: u64,
 ) -> Result<ConversionPreview, AdminError> {
-    map.require(Feature::Conversions).map_err(|it| it.invalid("request"))?;
     let mut builder = PlanBuilder::new(map);
     let source = live_source(map, source)?;
     let conversion = builder.find_or_add_target(source, spec, 0, &BTreeSet::new())?;
@@ -95,7 +94,6 @@ impl PlanBuilder<'_> {
         now_ms: u64,
         lost: &BTreeSet<NodeId>,
     ) -> Result<(), AdminError> {
-        self.map.require(Feature::Conversions).map_err(|it| it.invalid("request"))?;
         match command {
             ConvertCommand::Begin { source, spec, rate, pause_ms_max } => {
                 let source = live_source(self.map, *source)?;

@@ -23,7 +23,7 @@ impl PlanBuilder<'_> {
     ) -> Result<NewKeyspace, AdminError> {
         let mode = request.mode.unwrap_or(source.mode);
         let spec = inherited_spec(self.map, source, request, mode);
-        let options = inherited_options(self.map, source, mode);
+        let options = inherited_options(source, mode);
         self.new_keyspace(&format!("converting-{}", source.id), &spec, &options, now_ms)
     }
 }
@@ -71,7 +71,7 @@ fn inherited_spec(map: &ClusterMap, source: &KeyspaceRow, request: &KeyspaceSpec
 }
 
 /// The options that the target has during the copy. The swap adds the bound, the protection and read-only.
-fn inherited_options(map: &ClusterMap, source: &KeyspaceRow, mode: Mode) -> KeyspaceOptions {
+fn inherited_options(source: &KeyspaceRow, mode: Mode) -> KeyspaceOptions {
     let old = &source.options;
     let mut options = KeyspaceOptions {
         columnar: old.columnar,
@@ -98,7 +98,7 @@ fn inherited_options(map: &ClusterMap, source: &KeyspaceRow, mode: Mode) -> Keys
     options.history.bytes_max = old.history.bytes_max;
     options.history.changed_ms = u64::from(old.history.bytes_max > 0);
     // The first writes after the swap may reach a shard before its new settings do, and must expire too.
-    options.bound.default_ttl_ms = old.bound.ttl_ms(map);
+    options.bound.default_ttl_ms = old.bound.ttl_ms();
     options.bound.changed_ms = u64::from(old.bound.is_set());
     options
 }

@@ -10,9 +10,9 @@ use super::{
     zones::tests::by_zone,
 };
 use crate::metadata::{
-    ClusterMap, ClusterVersion, ConsumerChange, ConsumerRequest, ConversionEnd, ConversionPreview, ConversionStep,
-    ConvertCommand, DropCommand, KeyspaceRow, KeyspaceSpec, LayoutSpec, LostSplit, MetadataCommand, NodeState,
-    OperatorSpec, Predecessor, Recovery, Region, Row, ShardRow, SinkRef, SplitCommand, SplitMode,
+    ClusterMap, ConsumerChange, ConsumerRequest, ConversionEnd, ConversionPreview, ConversionStep, ConvertCommand,
+    DropCommand, KeyspaceRow, KeyspaceSpec, LayoutSpec, LostSplit, MetadataCommand, NodeState, OperatorSpec,
+    Predecessor, Recovery, Region, ShardRow, SinkRef, SplitCommand, SplitMode,
     model::settings_of,
     preview_conversion,
     scheduler::{
@@ -263,7 +263,6 @@ fn keyspace_that_cannot_be_converted_is_refused() {
         assert_refused(&map, &begin(KEYSPACE, to(Mode::Cp)), "keep --mode ap");
     }
     let command = begin(KEYSPACE, hashed(2));
-    assert_refused(&ClusterMap { feature_version: ClusterVersion(5), ..plain() }, &command, "finalize");
     let error = plan(&plain(), &command, 1, &BTreeSet::from([NodeId(3)])).unwrap_err();
     assert!(error.to_string().contains("node 3 does not answer"), "{error}");
     let mut map = cluster(&[0], &[]);
@@ -330,34 +329,6 @@ fn long_pause_is_refused_for_a_new_and_a_running_conversion() {
         assert_eq!(named(&map).options.convert.conversion.as_ref().unwrap().pause_ms_max, recorded);
         assert_eq!(fence(&map, KEYSPACE), Fence::new(1, FenceLevel::Open));
     }
-}
-
-/// Only the leader plans, so older nodes agree with it as long as they can decode its rows and settings.
-#[test]
-fn released_commands_write_released_rows_until_the_upgrade_is_finalized() {
-    let mut map = ClusterMap { feature_version: ClusterVersion(5), ..cluster(&[0, 0, 0, 0], &[]) };
-    run(&mut map, &create(KeyspaceSpec { images: Some(ChangeImages::New), ..hashed(2) }));
-    run(&mut map, &begin_drop());
-    let id = named(&map).drop_id();
-    for command in [
-        MetadataCommand::Drop(DropCommand::Finish { id, keep_ms: 9, is_forced: false }),
-        MetadataCommand::Drop(DropCommand::Undrop { id, name: "k".to_owned() }),
-        MetadataCommand::CreateKeyspace { name: "other".to_owned(), spec: to(Mode::Ap) },
-        alter(with_mode(SplitMode::Manual)),
-        index(),
-        bound(),
-        history(),
-        consumer(),
-        MetadataCommand::SetNodeState { node: NodeId(3), state: NodeState::Forgetting },
-        recover(vec![(ReplicaId(999), NodeId(1))]),
-    ] {
-        apply_command(&mut map, &command, &BTreeSet::from([NodeId(3)]));
-        for row in map.keyspaces.values() {
-            assert!(Row::Keyspace(row.clone()).encode()[0] <= 9, "{command:?}");
-            assert_eq!(fence(&map, row.id), Fence::default(), "{command:?}");
-        }
-    }
-    assert_refused(&map, &read_only(true), "finalize");
 }
 
 #[test]

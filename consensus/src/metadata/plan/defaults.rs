@@ -5,23 +5,23 @@
 
 use super::{PlanBuilder, plan};
 use crate::metadata::{ClusterMap, KeyspaceRow, KeyspaceSpec, MetadataCommand, NodeRow, NodeState, Row};
-use kvorum_api::{AdminError, Feature, KeyspaceId, Mode, NodeId, ReadLevel, WriteAck, limits::REPLICAS_DEFAULT};
+use kvorum_api::{AdminError, KeyspaceId, Mode, NodeId, ReadLevel, WriteAck, limits::REPLICAS_DEFAULT};
 use std::collections::BTreeSet;
 
 /// The default read level of an AP keyspace, and whether it counts only the replicas of one zone.
-fn read_level_for(map: &ClusterMap, write_ack: WriteAck) -> (ReadLevel, bool) {
+fn read_level_for(write_ack: WriteAck) -> (ReadLevel, bool) {
     match write_ack {
         WriteAck::Quorum | WriteAck::All => (ReadLevel::Quorum, false),
-        WriteAck::LocalQuorum if map.has(Feature::ZoneReplicas) => (ReadLevel::Quorum, true),
-        WriteAck::LocalQuorum | WriteAck::One => (ReadLevel::Session, false),
+        WriteAck::LocalQuorum => (ReadLevel::Quorum, true),
+        WriteAck::One => (ReadLevel::Session, false),
     }
 }
 
 /// `spec` for an AP keyspace, with the default read level of its write level unless it names a read level.
-pub(super) fn with_read_level(map: &ClusterMap, spec: &KeyspaceSpec) -> KeyspaceSpec {
+pub(super) fn with_read_level(spec: &KeyspaceSpec) -> KeyspaceSpec {
     let mut spec = spec.clone();
     if spec.read_level.is_none() && spec.options.reads_locally != Some(true) {
-        let (level, reads_locally) = read_level_for(map, spec.write_ack.unwrap_or(WriteAck::Quorum));
+        let (level, reads_locally) = read_level_for(spec.write_ack.unwrap_or(WriteAck::Quorum));
         spec.read_level = Some(level);
         if reads_locally {
             spec.options.reads_locally = Some(true);
@@ -32,14 +32,14 @@ pub(super) fn with_read_level(map: &ClusterMap, spec: &KeyspaceSpec) -> Keyspace
 
 /// `spec` as a change of `row`. A read level that is the default of the old write level follows a stronger one. It
 /// never follows a weaker one, because it may have been chosen.
-pub(super) fn with_following_read_level(map: &ClusterMap, row: &KeyspaceRow, spec: &KeyspaceSpec) -> KeyspaceSpec {
-    let has_default_level = (row.read_level, row.options.zones.reads_locally) == read_level_for(map, row.write_ack);
+pub(super) fn with_following_read_level(row: &KeyspaceRow, spec: &KeyspaceSpec) -> KeyspaceSpec {
+    let has_default_level = (row.read_level, row.options.zones.reads_locally) == read_level_for(row.write_ack);
     let is_stronger = matches!(
         (row.write_ack, spec.write_ack),
         (WriteAck::One, Some(WriteAck::LocalQuorum))
             | (WriteAck::One | WriteAck::LocalQuorum, Some(WriteAck::Quorum | WriteAck::All))
     );
-    if row.mode == Mode::Ap && is_stronger && has_default_level { with_read_level(map, spec) } else { spec.clone() }
+    if row.mode == Mode::Ap && is_stronger && has_default_level { with_read_level(spec) } else { spec.clone() }
 }
 
 /// The commands that give the default count to the keyspaces that were created with less for lack of nodes. One that

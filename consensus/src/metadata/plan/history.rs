@@ -22,7 +22,7 @@ impl PlanBuilder<'_> {
             bytes_max: bytes_max.unwrap_or(before.bytes_max),
             ..before
         };
-        check_history(self.map, row.mode, history)?;
+        check_history(row.mode, history)?;
         self.keyspace = Some(row.id);
         if history != before {
             let shares = SharedLimit::of(self.map, row, Limit::History).resized(history.shared_bytes(), now_ms);

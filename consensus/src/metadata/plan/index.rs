@@ -12,7 +12,7 @@ use kvorum_storage::index::IndexSpec;
 impl PlanBuilder<'_> {
     pub(super) fn create_index(&mut self, keyspace: &str, field: &str, kind: &str) -> Result<(), AdminError> {
         let mut row = self.existing(keyspace)?.clone();
-        check_indexable(self.map, row.mode)?;
+        check_indexable(row.mode)?;
         if [field, kind].iter().any(|text| text.is_empty() || text.len() > INDEX_FIELD_BYTES_MAX) {
             return Err(invalid(
                 "index",
@@ -53,7 +53,7 @@ impl PlanBuilder<'_> {
 #[cfg(test)]
 mod tests {
     use crate::metadata::{
-        BootstrapConfig, ClusterMap, ClusterVersion, KeyspaceSpec, MetadataCommand, NodeRow, Row,
+        BootstrapConfig, ClusterMap, KeyspaceSpec, MetadataCommand, NodeRow, Row,
         plan::{plan, plan_bootstrap},
     };
     use kvorum_api::{Mode, NodeId, limits::INDEXES_MAX};
@@ -86,8 +86,6 @@ mod tests {
     #[test]
     fn refusals_name_their_reason() {
         let mut map = new_map();
-        let mut old = ClusterMap { feature_version: ClusterVersion(4), ..map.clone() };
-        assert!(run(&mut old, create("users", "a")).unwrap_err().contains("upgrade finalize"));
         assert!(run(&mut map, create("carts", "a")).unwrap_err().contains("--mode cp"));
         assert!(run(&mut map, create("users", "")).unwrap_err().contains("1 to 256 bytes"));
         for number in 0..INDEXES_MAX {

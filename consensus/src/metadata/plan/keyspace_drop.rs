@@ -8,11 +8,10 @@ use super::{
     keyspace_spec::{check_name, invalid},
 };
 use crate::metadata::{DropCommand, DropId, DropState, KeyspaceRow, Predecessor, Row, RowEdit, RowKey, UndoableDrop};
-use kvorum_api::{AdminError, Feature, KeyspaceId};
+use kvorum_api::{AdminError, KeyspaceId};
 
 impl<'a> PlanBuilder<'a> {
     pub(super) fn change_drop_state(&mut self, command: &DropCommand, now_ms: u64) -> Result<(), AdminError> {
-        self.map.require(Feature::Undrop).map_err(|it| it.invalid("request"))?;
         match command {
             DropCommand::Protect { name, is_protected } => {
                 let row = self.existing(name)?;
@@ -193,7 +192,7 @@ fn check_unprotected(row: &KeyspaceRow) -> Result<(), AdminError> {
 mod tests {
     use super::*;
     use crate::metadata::{
-        BootstrapConfig, ClusterMap, ClusterVersion, KeyspaceSpec, MetadataCommand, NodeRow,
+        BootstrapConfig, ClusterMap, KeyspaceSpec, MetadataCommand, NodeRow,
         plan::{keyspace_spec::CLUSTER_SHARDS_MAX, plan, plan_bootstrap},
     };
     use kvorum_api::{NodeId, Sharding, placement::SHARDS_MAX};
@@ -255,13 +254,6 @@ mod tests {
             assert!(map.shards.len() <= CLUSTER_SHARDS_MAX);
         }
         assert!(map.keyspaces.keys().all(|id| !map.shards_of(*id).is_empty()));
-    }
-
-    #[test]
-    fn drop_states_wait_for_the_upgrade() {
-        let mut map = ClusterMap { feature_version: ClusterVersion(4), ..cluster() };
-        let refused = step(&mut map, DropCommand::Begin { name: "k".to_owned() }).unwrap_err();
-        assert!(refused.to_string().contains("kvctl cluster upgrade finalize"), "{refused}");
     }
 
     #[test]

@@ -12,7 +12,7 @@ use crate::metadata::{
 };
 use bytes::Bytes;
 use kvorum_api::{
-    AdminError, Feature, Mode, NodeId, PlacementRange, Sharding,
+    AdminError, Mode, NodeId, PlacementRange, Sharding,
     limits::{DELIMITER_BYTES_MAX, KEY_BYTES_MAX},
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,28 +23,8 @@ const SPLIT_BYTES_MIN: u64 = 64 << 10;
 /// Regions of one keyspace, at most.
 const REGIONS_MAX: usize = 64;
 
-/// Refuses any layout option until the upgrade is finalized.
-pub(in crate::metadata) fn check_version(map: &ClusterMap, spec: &LayoutSpec) -> Result<(), AdminError> {
-    let fields = [
-        ("split", spec.split.is_some()),
-        ("split_bytes", spec.split_bytes.is_some()),
-        ("keep_together", spec.keep_together.is_some()),
-        ("region", spec.regions.is_some()),
-        ("leader_zone", spec.leader_zone.is_some()),
-        ("leaders", spec.leaders.is_some()),
-    ];
-    if let Some((field, _)) = fields.into_iter().find(|(_, is_set)| *is_set) {
-        map.require(Feature::Layout).map_err(|it| it.invalid(field))?;
-    }
-    if spec.regions.iter().flatten().any(|region| region.prefix.is_empty()) {
-        map.require(Feature::ZoneReplicas).map_err(|it| it.invalid("region"))?;
-    }
-    Ok(())
-}
-
 /// The options after `spec` is applied to `before`, checked as far as that is possible without the keyspace.
-pub(super) fn merged(map: &ClusterMap, before: &LayoutOptions, spec: &LayoutSpec) -> Result<LayoutOptions, AdminError> {
-    check_version(map, spec)?;
+pub(super) fn merged(before: &LayoutOptions, spec: &LayoutSpec) -> Result<LayoutOptions, AdminError> {
     let mut layout = LayoutOptions {
         split: spec.split.unwrap_or(before.split),
         split_bytes: spec.split_bytes.unwrap_or(before.split_bytes),
@@ -143,7 +123,7 @@ pub(super) fn alter(
     spec: &LayoutSpec,
 ) -> Result<(), AdminError> {
     let old = &before.options.layout;
-    row.options.layout = merged(map, old, spec)?;
+    row.options.layout = merged(old, spec)?;
     check_kind(row)?;
     let layout = &row.options.layout;
     let mut missing = layout.region_boundaries();

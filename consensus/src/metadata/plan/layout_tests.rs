@@ -5,8 +5,8 @@ use super::split_tests::{
     with_mode,
 };
 use crate::metadata::{
-    ClusterMap, ClusterVersion, KeyspaceSpec, LayoutSpec, MetadataCommand, NodeState, OperatorResult, OperatorSpec,
-    Region, SPLIT_BYTES_DEFAULT, ShardRow, SplitCommand, SplitMode, SplitNotice,
+    ClusterMap, KeyspaceSpec, LayoutSpec, MetadataCommand, NodeState, OperatorResult, OperatorSpec, Region,
+    SPLIT_BYTES_DEFAULT, ShardRow, SplitCommand, SplitMode, SplitNotice,
     scheduler::{
         ClusterStats, balance,
         dry_run::dry_run,
@@ -75,8 +75,6 @@ fn empty_prefix_pins_a_whole_keyspace() {
     assert_eq!((map.shards.len(), zones_of(&map, "any")), (1, vec!["z1"; 3]));
 
     let mut map = cluster_with(&ZONES, hashed(4, LayoutSpec::default()));
-    let old = ClusterMap { feature_version: ClusterVersion(5), ..map.clone() };
-    assert_refused(&old, &alter(pinned.clone()), "finalize");
     run(&mut map, &alter(pinned));
     run_to_completion(&mut map, &ClusterStats::default(), ENABLED);
     assert_eq!(map.nodes_of(KEYSPACE), BTreeSet::from([5, 6, 7].map(NodeId)));
@@ -113,10 +111,6 @@ fn bad_options_are_refused_with_the_reason() {
         (KeyspaceSpec { replicas: Some(5), ..with_layout(regions(&["eu/=z0"])) }, "eu/=z0 have 4"),
     ] {
         assert_refused(&map, &create(spec), words);
-    }
-    let old = ClusterMap { feature_version: ClusterVersion(4), ..map };
-    for layout in [sized(SplitMode::Auto, 0), kept_together("/"), regions(&["eu/=z0"]), led_from("z0")] {
-        assert_refused(&old, &create(with_layout(layout)), "upgrade finalize");
     }
 }
 

@@ -2,11 +2,10 @@
 
 use super::{PlanBuilder, split::already_split};
 use crate::metadata::{LeaderCommand, LeaderMode, METADATA_SHARD, Row, ShardRow};
-use kvorum_api::{AdminError, Feature, KeyspaceId, ShardId};
+use kvorum_api::{AdminError, KeyspaceId, ShardId};
 
 impl PlanBuilder<'_> {
     pub(super) fn change_leaders(&mut self, command: LeaderCommand) -> Result<(), AdminError> {
-        self.map.require(Feature::Layout).map_err(|it| it.invalid("leaders"))?;
         match command {
             LeaderCommand::Unpin(shard) => self.unpin_leader(shard)?,
             LeaderCommand::SetSpread { keyspace, is_spread } => self.set_spread(keyspace, is_spread),

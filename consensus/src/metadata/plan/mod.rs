@@ -142,7 +142,7 @@ pub fn plan(
         }
         MetadataCommand::Recover(recovery) => builder.recover(recovery, now_ms, lost)?,
         MetadataCommand::ChangeAccess(change) => builder.change_access(change)?,
-        MetadataCommand::RecordBackup(times) => builder.record_backup(times)?,
+        MetadataCommand::RecordBackup(times) => builder.record_backup(times),
         MetadataCommand::FinishRestore(keyspace, name) => builder.finish_restore(*keyspace, name)?,
         MetadataCommand::ShardsReady { shards } => builder.shards_ready(shards),
     }
@@ -301,11 +301,9 @@ impl<'a> PlanBuilder<'a> {
         let mode = spec.mode.unwrap_or(Mode::Cp);
         keyspace_spec::check_name(name)?;
         keyspace_spec::check_values(spec, mode)?;
-        self.check_mode(mode)?;
-        super::check_feature_version(self.map, spec, mode)?;
-        let spec = &if mode == Mode::Ap { defaults::with_read_level(self.map, spec) } else { spec.clone() };
+        let spec = &if mode == Mode::Ap { defaults::with_read_level(spec) } else { spec.clone() };
         let mut options = base.with(spec, mode, spec.merge.unwrap_or_default())?;
-        options.layout = layout::merged(self.map, &base.layout, &spec.options.layout)?;
+        options.layout = layout::merged(&base.layout, &spec.options.layout)?;
         options.zones = zones::merged(&base.zones, spec, mode)?;
         if options.layout.split != SplitMode::Off {
             // A node cannot know the keyspace without knowing this.
@@ -392,15 +390,6 @@ impl<'a> PlanBuilder<'a> {
         self.map.nodes.values().filter(|row| row.state == NodeState::Active).count()
     }
 
-    fn check_mode(&self, mode: Mode) -> Result<(), AdminError> {
-        match self.map.require(Feature::ApKeyspaces) {
-            Err(refusal) if mode == Mode::Ap => {
-                Err(keyspace_spec::invalid("mode", format!("{refusal}, or ask for cp")))
-            }
-            _ => Ok(()),
-        }
-    }
-
     /// Allocates ids for a shard and its replicas. The preferred leader comes first, so it initializes the group and
     /// campaigns first.
     fn new_shard(&mut self, placed: &ShardPlacement) -> ShardRow {
@@ -434,8 +423,7 @@ impl<'a> PlanBuilder<'a> {
         let row = self.existing(name)?;
         keyspace_spec::check_unalterable(spec, row, self.map.shards_of(row.id).len())?;
         keyspace_spec::check_values(spec, row.mode)?;
-        super::check_feature_version(self.map, spec, row.mode)?;
-        let spec = &defaults::with_following_read_level(self.map, row, spec);
+        let spec = &defaults::with_following_read_level(row, spec);
         let zones = zones::altered(row, spec)?;
         let has_default_replicas = row.options.has_default_replicas && spec.replicas.is_none();
         let replicas = match spec.replicas {
@@ -1087,28 +1075,6 @@ mod tests {
         assert_eq!(settings(&map).feature_version, 2);
         apply_command(&mut map, &FINALIZE);
         assert_eq!(settings(&map).feature_version, 3);
-    }
-
-    #[test]
-    fn keyspace_options_are_refused_until_the_upgrade_is_finalized() {
-        let with = |options| KeyspaceSpec { options, ..KeyspaceSpec::default() };
-        let specs = [
-            with(crate::metadata::OptionsSpec { columnar: Some(true), ..Default::default() }),
-            with(crate::metadata::OptionsSpec {
-                row_cache: Some(kvorum_api::RowCachePolicy::Off),
-                ..Default::default()
-            }),
-            KeyspaceSpec { mode: Some(Mode::Ap), images: Some(ChangeImages::New), ..KeyspaceSpec::default() },
-        ];
-        for spec in specs {
-            let mut map = mixed(4, 4);
-            map.feature_version = ClusterVersion(3);
-            let refused = try_plan(&map, &create("k", spec.clone())).unwrap_err().to_string();
-            assert!(refused.contains("kvctl cluster upgrade finalize"), "{refused}");
-            apply_command(&mut map, &FINALIZE);
-            apply_command(&mut map, &create("k", spec));
-            assert_ne!(map.keyspace("k").unwrap().options, Default::default());
-        }
     }
 
     /// Otherwise two of three old nodes could not restart, and the new one could not finish joining without them.

@@ -146,8 +146,7 @@ impl PlanBuilder<'_> {
             if is_gone { added.filter(|_| is_done).map(|(_, node)| node).or_else(others) } else { None }
         });
         self.put(Row::Operator(OperatorRow { state, ended_ms: now_ms, ..row.clone() }));
-        let is_users_choice = row.origin == Origin::User && matches!(row.task, Task::Lead(_));
-        let is_pinned = is_users_choice && self.map.has(Feature::Layout);
+        let is_pinned = row.origin == Origin::User && matches!(row.task, Task::Lead(_));
         let departed = gone.filter(|(_, node)| {
             let is_recorded = self.map.has(Feature::DepartedReplicas) && !planted!("departed-replica-erased");
             is_done && is_recorded && leaves_writes_behind(self.map, row.shard, *node, row.origin)

@@ -17,7 +17,7 @@ use crate::metadata::{
     scheduler::placement::place,
 };
 use bytes::Bytes;
-use kvorum_api::{AdminError, Effect, Feature, KeyspaceId, Mode, NodeId, OperatorId, ReplicaId, ShardId, consumer};
+use kvorum_api::{AdminError, Effect, KeyspaceId, Mode, NodeId, OperatorId, ReplicaId, ShardId, consumer};
 use kvorum_storage::{fence::Fence, planted};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -128,10 +128,8 @@ fn skip_ids(counters: &mut Counters, metadata: &[(ReplicaId, NodeId)]) {
 
 /// Skips the epochs of drops that only the lost nodes recorded, or a shard that one of them froze would stay frozen.
 fn skip_drop_epochs(map: &mut ClusterMap) {
-    if map.has(Feature::Undrop) {
-        for row in map.keyspaces.values_mut().filter(|row| row.mode == Mode::Cp) {
-            row.options.drop.epoch += 2 * u64::from(ID_GAP);
-        }
+    for row in map.keyspaces.values_mut().filter(|row| row.mode == Mode::Cp) {
+        row.options.drop.epoch += 2 * u64::from(ID_GAP);
     }
 }
 
@@ -146,18 +144,14 @@ fn skip_ap_epochs(map: &mut ClusterMap) {
 
 /// Skips serials, because they are the ids of consumers: a shard may have one that only the lost nodes recorded.
 fn skip_consumer_ids(map: &mut ClusterMap) {
-    if map.has(Feature::Consumers) {
-        map.counters.serial += SERIALS_GAP;
-    }
+    map.counters.serial += SERIALS_GAP;
 }
 
 /// Skips the epochs of fences that only the lost nodes recorded, or a replica that has one would stay fenced.
 fn skip_fence_epochs(map: &mut ClusterMap) {
-    if map.has(Feature::Conversions) {
-        for row in map.keyspaces.values_mut() {
-            let fence = row.options.convert.fence;
-            row.options.convert.fence = Fence::new(fence.epoch() + FENCES_GAP, fence.level());
-        }
+    for row in map.keyspaces.values_mut() {
+        let fence = row.options.convert.fence;
+        row.options.convert.fence = Fence::new(fence.epoch() + FENCES_GAP, fence.level());
     }
 }
 

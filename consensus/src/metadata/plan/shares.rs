@@ -8,7 +8,7 @@ use crate::{
         shares::{SharedLimit, Shares, total},
     },
 };
-use kvorum_api::{AdminError, Feature, KeyspaceId};
+use kvorum_api::{AdminError, KeyspaceId};
 
 impl PlanBuilder<'_> {
     /// Does nothing if the limit has changed since `changed_ms`, because the shares were computed for that one. Nor
@@ -39,7 +39,6 @@ impl PlanBuilder<'_> {
                 row.options.bound.changed_ms = changed_ms;
             }
             Limit::History => {
-                self.map.require(Feature::MovingShares).map_err(|it| it.invalid("history"))?;
                 row.options.history_shares.clone_from(shares);
                 row.options.history.changed_ms = changed_ms;
             }

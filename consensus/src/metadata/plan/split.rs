@@ -13,12 +13,12 @@ use super::{
 use crate::metadata::{
     ClusterMap, KeyspaceRow, LostSplit, METADATA_SHARD, OperatorResult, OperatorRow, OperatorState, ReplicaRow, Row,
     RowEdit, RowKey, ShardRow, ShardStage, SplitCommand, SplitNotice, SplitRequest, Task,
-    model::layout::{HASH_POSITIONS, hash_position, hash_positions},
+    model::layout::{hash_position, hash_positions},
     scheduler::placement::ShardPlacement,
 };
 use bytes::Bytes;
 use kvorum_api::{
-    AdminError, Feature, KeyspaceId, Mode, NodeId, PlacementRange, ShardId, Sharding, bound, limits::KEY_BYTES_MAX,
+    AdminError, KeyspaceId, Mode, NodeId, PlacementRange, ShardId, Sharding, bound, limits::KEY_BYTES_MAX,
     placement::SHARDS_MAX,
 };
 use std::collections::BTreeSet;
@@ -30,7 +30,6 @@ impl PlanBuilder<'_> {
         now_ms: u64,
         lost: &BTreeSet<NodeId>,
     ) -> Result<(), AdminError> {
-        self.map.require(Feature::Splits).map_err(|it| it.invalid("split"))?;
         match command {
             SplitCommand::Allow(keyspace) => self.allow_splits(*keyspace),
             SplitCommand::Confirm { keyspace, serial } => {
@@ -198,7 +197,6 @@ pub fn check_split(
     at: Option<&Bytes>,
     lost: &BTreeSet<NodeId>,
 ) -> Result<Bytes, AdminError> {
-    map.require(Feature::Splits).map_err(|it| it.invalid("split"))?;
     if shard == METADATA_SHARD {
         return Err(invalid("shard", "shard 0 holds the metadata and does not split: name a shard of a keyspace"));
     }
@@ -212,7 +210,7 @@ pub fn check_split(
     check_keyspace(map, keyspace)?;
     let at = match keyspace.sharding {
         Sharding::Range => range_boundary(keyspace, row, at)?,
-        Sharding::Hash => hash_boundary(map, keyspace, row, at)?,
+        Sharding::Hash => hash_boundary(row, at)?,
     };
     check_idle(map, shard)?;
     check_room(map, keyspace, 1)?;
@@ -291,12 +289,7 @@ fn range_boundary(keyspace: &KeyspaceRow, row: &ShardRow, at: Option<&Bytes>) ->
     Ok(Bytes::copy_from_slice(at))
 }
 
-fn hash_boundary(
-    map: &ClusterMap,
-    keyspace: &KeyspaceRow,
-    row: &ShardRow,
-    at: Option<&Bytes>,
-) -> Result<Bytes, AdminError> {
+fn hash_boundary(row: &ShardRow, at: Option<&Bytes>) -> Result<Bytes, AdminError> {
     let shard = row.shard;
     let positions = hash_positions(&row.range);
     if positions.len() < 2 {
@@ -315,13 +308,6 @@ fn hash_boundary(
             positions.end - 1
         );
         return Err(invalid("at", problem));
-    }
-    let bytes_max = keyspace.options.bound.bytes_max;
-    let narrower = (position - positions.start).min(positions.end - position);
-    let share = u128::from(bytes_max) * u128::from(narrower) / u128::from(HASH_POSITIONS);
-    if bytes_max > 0 && !map.has(Feature::MovingShares) && bound::size_problem((share as u64).max(1), 1).is_some() {
-        let problem = format!("a half of shard {shard} would get only {share} bytes of the bound: raise the bound");
-        return Err(invalid("max_bytes", problem));
     }
     Ok(Bytes::copy_from_slice(&(position as u16).to_be_bytes()))
 }

@@ -2,9 +2,9 @@
 
 use super::{keyspace_spec::CLUSTER_SHARDS_MAX, plan};
 use crate::metadata::{
-    ClusterMap, ClusterVersion, DropCommand, KeyspaceSpec, LayoutSpec, MetadataCommand, NodeState, OperatorResult,
-    OperatorSpec, OperatorState, OptionsSpec, Origin, RecoveredShard, Recovery, RecoveryRow, ShardRow, ShardStage,
-    SplitCommand, SplitMode, SplitNotice, SplitRequest, Task, check_split,
+    ClusterMap, DropCommand, KeyspaceSpec, LayoutSpec, MetadataCommand, NodeState, OperatorResult, OperatorSpec,
+    OperatorState, OptionsSpec, Origin, RecoveredShard, Recovery, RecoveryRow, ShardRow, ShardStage, SplitCommand,
+    SplitMode, SplitNotice, SplitRequest, Task, check_split,
     model::settings_of,
     scheduler::tests::{apply_command, cluster},
 };
@@ -202,8 +202,6 @@ fn bad_splits_are_refused_with_the_reason() {
     assert!(check_split(&map, low, None, &BTreeSet::new()).unwrap_err().to_string().contains("give the first key"));
     let two_down = BTreeSet::from([NodeId(1), NodeId(2)]);
     assert!(plan(&map, &begin(low, b"c"), 1, &two_down).unwrap_err().to_string().contains("1, 2 do not answer"));
-    let old = ClusterMap { feature_version: ClusterVersion(4), ..map.clone() };
-    assert_refused(&old, &begin(low, b"c"), "upgrade finalize");
     map.keyspaces.get_mut(&KEYSPACE).unwrap().options.is_restoring = true;
     assert_refused(&map, &begin(low, b"c"), "being restored");
 
@@ -319,16 +317,16 @@ fn shares(map: &ClusterMap, rows: &[&ShardRow]) -> Vec<(u64, u64)> {
     settings.map(|settings| (settings.bounds.bytes_max >> 20, settings.history.bytes_max >> 20)).collect()
 }
 
+/// Release 0.1.0 recorded no shares for hash shards.
 #[test]
-fn hash_shards_share_limits_by_their_width_until_version_6() {
+fn hash_shards_without_recorded_shares_share_limits_by_their_width() {
     let mut map = hashed(2);
-    map.feature_version.0 = 5;
     limit(&mut map);
-    assert_refused(&map, &begin(FIRST, &[0, 1]), "raise the bound");
     split(&mut map, FIRST, &[0x20, 0]);
+    let options = &mut map.keyspaces.get_mut(&KEYSPACE).unwrap().options;
+    options.bound_shares.clear();
+    options.history_shares.clear();
     assert_eq!(shares(&map, &map.shards_of(KEYSPACE)), [(8, 4), (24, 12), (32, 16)]);
-    map.feature_version.0 = 6;
-    assert_eq!(shares(&map, &map.shards_of(KEYSPACE)), [(8, 4), (24, 12), (32, 16)], "finalizing moves nothing");
     split(&mut map, ShardId(2), &[0x80, 1]);
     assert_eq!(shares(&map, &map.shards_of(KEYSPACE)), [(8, 4), (24, 12), (32, 8), (32, 8)]);
 }

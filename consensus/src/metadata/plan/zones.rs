@@ -93,7 +93,7 @@ pub(super) fn place_shards(nodes: &[Candidate], zones: &ZoneOptions, shards: usi
 pub(super) mod tests {
     use super::*;
     use crate::metadata::{
-        ClusterVersion, MetadataCommand, NodeState, OperatorSpec, OptionsSpec, Region,
+        MetadataCommand, NodeState, OperatorSpec, OptionsSpec, Region,
         plan::split_tests::{FIRST, KEYSPACE, alter, assert_refused, cluster_with, create, operate, run},
         scheduler::{
             ClusterStats, balance,
@@ -176,7 +176,6 @@ pub(super) mod tests {
         ] {
             assert_refused(&map, &create(spec), words);
         }
-        assert_refused(&ClusterMap { feature_version: ClusterVersion(5), ..map }, &create(valid.clone()), "finalize");
 
         let mut map = three_and_one();
         run(&mut map, &alter(valid));

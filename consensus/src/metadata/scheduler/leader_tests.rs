@@ -5,8 +5,8 @@ use super::{
     tests::{ENABLED, LONG, add_node, cluster, lost, run_to_completion},
 };
 use crate::metadata::{
-    ClusterMap, ClusterVersion, KeyspaceSpec, LayoutSpec, LeaderCommand, LeaderMode, MetadataCommand, NodeState,
-    OperatorResult, OperatorSpec, SplitMode,
+    ClusterMap, KeyspaceSpec, LayoutSpec, LeaderCommand, LeaderMode, MetadataCommand, NodeState, OperatorResult,
+    OperatorSpec, SplitMode,
     plan::split_tests::{FIRST, assert_refused, create, end, operate, report_ready, run, split, with_layout},
 };
 use kvorum_api::{Mode, NodeId, Sharding};
@@ -212,14 +212,9 @@ fn leader_zone_comes_before_other_keyspaces() {
 }
 
 #[test]
-fn leader_mode_needs_cp_and_version_5() {
-    let mut map = cluster(&[0, 0, 0], &[(3, 3)]);
+fn leader_mode_needs_cp() {
+    let map = cluster(&[0, 0, 0], &[(3, 3)]);
     assert_refused(&map, &create(KeyspaceSpec { mode: Some(Mode::Ap), ..with_layout(together()) }), "no leaders");
-    map.feature_version = ClusterVersion(4);
-    assert_refused(&map, &create(with_layout(together())), "finalize");
-    assert_refused(&map, &MetadataCommand::Leaders(LeaderCommand::Unpin(FIRST)), "finalize");
-    transfer(&mut map);
-    assert!(!map.shards[&FIRST].is_leader_pinned, "older builds could not read the row");
 }
 
 #[test]

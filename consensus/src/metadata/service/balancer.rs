@@ -191,7 +191,7 @@ impl MetadataService {
     async fn fetch_shard_sizes(&self, node: NodeId) -> Option<BTreeMap<ShardId, u64>> {
         match self.request(node, &MetadataRequest::ShardSizes, POLL_TIMEOUT).await {
             Ok(MetadataResponse::ShardSizes(sizes)) => Some(sizes),
-            // The node is down, or an older build that lacks this request.
+            // The node is down. Its shards keep their last size.
             Ok(_) | Err(_) => None,
         }
     }

@@ -12,6 +12,7 @@ mod batch;
 mod downtime;
 pub(crate) mod drop_timers;
 mod leader_discovery;
+mod minimum_version;
 mod splits;
 mod sync;
 mod usage;

@@ -10,7 +10,7 @@ use super::{
     model::layout::{HASH_POSITIONS, hash_positions},
 };
 use crate::demand::Limit;
-use kvorum_api::{Feature, ShardId, Sharding};
+use kvorum_api::{ShardId, Sharding};
 use std::collections::BTreeMap;
 
 pub(crate) type Shares = BTreeMap<ShardId, u64>;
@@ -39,12 +39,6 @@ impl<'a> SharedLimit<'a> {
             Limit::History => (options.history.shared_bytes(), options.history.changed_ms, &options.history_shares),
         };
         SharedLimit { map, row, limit, bytes, changed_ms, recorded }
-    }
-
-    /// Whether its shares follow use. Before feature version 6 only those of a bound over ranges do.
-    pub(crate) fn is_movable(&self) -> bool {
-        let is_bound_of_ranges = self.limit == Limit::Bound && self.row.sharding == Sharding::Range;
-        self.bytes > 0 && (is_bound_of_ranges || self.map.has(Feature::MovingShares))
     }
 
     pub(crate) fn is_overcommitted(&self) -> bool {
@@ -88,7 +82,7 @@ impl<'a> SharedLimit<'a> {
         if count < 2 || bytes < count || (self.bytes == 0 && self.row.created_ms == now_ms) {
             return Shares::new();
         }
-        if self.map.has(Feature::MovingShares) && (self.bytes == 0 || bytes < self.bytes) {
+        if self.bytes == 0 || bytes < self.bytes {
             let mut shares = self.all_shares();
             for share in shares.values_mut() {
                 *share = if self.bytes == 0 { bytes } else { bytes.min(*share) };
@@ -98,7 +92,7 @@ impl<'a> SharedLimit<'a> {
         // In proportion, so that raising the limit takes nothing from any shard.
         let mut shares = self.recorded.clone();
         for share in shares.values_mut() {
-            let scaled = u128::from(*share) * u128::from(bytes) / u128::from(self.bytes.max(1));
+            let scaled = u128::from(*share) * u128::from(bytes) / u128::from(self.bytes);
             *share = u64::try_from(scaled).unwrap_or(u64::MAX).max(1);
         }
         shares
@@ -106,7 +100,7 @@ impl<'a> SharedLimit<'a> {
 
     /// The shares to record for the seal of `parent`. The other shards keep theirs.
     fn after_split(&self, parent: &ShardRow) -> Shares {
-        if !self.is_movable() {
+        if self.bytes == 0 {
             return Shares::new();
         }
         let mut shares = self.all_shares();
@@ -141,10 +135,8 @@ pub(super) fn pass_on(map: &ClusterMap, row: &KeyspaceRow, parent: &ShardRow) ->
     let mut changed = row.clone();
     let bound = SharedLimit::of(map, row, Limit::Bound);
     changed.options.bound_shares = bound.after_split(parent);
-    // The children limit their growth until their bound is newer than the parent's, so only final shares are newer.
-    if bound.bytes > 0 && !bound.is_movable() {
-        changed.options.bound.changed_ms += 1;
-    }
+    // The bound's `changed_ms` stays. The children limit their growth until their bound is newer than the parent's, so
+    // only the final shares may be newer.
     let history = SharedLimit::of(map, row, Limit::History);
     changed.options.history_shares = history.after_split(parent);
     if history.bytes > 0 {

@@ -22,10 +22,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::join_all;
-use kvorum_api::{
-    AdminError, Effect, Feature, GroupId, KeyspaceId, NodeId, ShardId, Sharding, feature::NotFinalized,
-    placement::HASH_BYTES,
-};
+use kvorum_api::{AdminError, Effect, GroupId, KeyspaceId, NodeId, ShardId, Sharding, placement::HASH_BYTES};
 use kvorum_storage::StorageError;
 use metrics::{counter, gauge};
 use parking_lot::Mutex;
@@ -47,8 +44,6 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Why a node did not report.
 #[derive(Debug, Error)]
 pub enum LoadError {
-    #[error(transparent)]
-    NotFinalized(#[from] NotFinalized),
     #[error("it is unreachable")]
     Lost,
     #[error("it has no replica of shard {0} that holds the shard's rows")]
@@ -205,7 +200,6 @@ impl LoadService {
         if node == self.context.me() {
             return self.answer(request).await;
         }
-        self.metadata.map().require(Feature::LoadReports)?;
         if self.context.liveness.is_lost(node) {
             return Err(LoadError::Lost);
         }

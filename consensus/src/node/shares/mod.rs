@@ -3,7 +3,7 @@
 //! A node divides a limit when one of its shards requests room, and the metadata leader when the limit is
 //! overcommitted. The command is a compare-and-set, so several nodes may try at once, and a failover loses no state.
 //!
-//! **Invariant.** From feature version 6, no message is sent without a request or an overcommitted limit.
+//! **Invariant.** No message is sent without a request or an overcommitted limit.
 
 pub(super) mod report;
 
@@ -18,7 +18,7 @@ use crate::{
         },
     },
 };
-use kvorum_api::{Feature, KeyspaceId, ShardId};
+use kvorum_api::{KeyspaceId, ShardId};
 use kvorum_storage::cp_shard::fill::ShardFill;
 use report::Reports;
 use std::{
@@ -54,6 +54,9 @@ enum Decision {
 /// Takes one step for each limit that needs it.
 pub(super) async fn run_round(node: &Node) {
     let map = node.map();
+    if map.is_below_minimum_version() {
+        return;
+    }
     let work = find_work(node, &map);
     if work.is_empty() {
         return;
@@ -96,22 +99,19 @@ fn lacks_room(fill: &ShardFill, was_denied: bool) -> bool {
     fill.used.saturating_add(fill.wanted) > fill.share - slack
 }
 
-/// Denies the requests for shares that cannot move.
+/// Also denies the requests of shards whose keyspace is dropped or has no such limit.
 fn find_work(node: &Node, map: &ClusterMap) -> Work {
     let mut work = Work::new();
     for ((shard, limit), demand) in node.context.demands.current() {
         let row = map.shards.get(&shard).and_then(|shard| map.keyspaces.get(&shard.keyspace));
-        match row.filter(|row| !row.is_dropped() && SharedLimit::of(map, row, limit).is_movable()) {
+        match row.filter(|row| !row.is_dropped() && SharedLimit::of(map, row, limit).bytes > 0) {
             Some(row) => work.entry((row.id, limit)).or_default().push((shard, demand)),
             None => node.context.demands.set_denied(shard, limit, true),
         }
     }
     for row in map.keyspaces.values().filter(|row| !row.is_dropped()) {
         for limit in Limit::ALL {
-            let shared = SharedLimit::of(map, row, limit);
-            // A shard that an older build leads requests nothing.
-            let is_polled = !map.has(Feature::MovingShares) && shared.is_movable() && map.shard_count(row.id) > 1;
-            if (shared.is_overcommitted() || is_polled) && node.metadata.is_leader() {
+            if SharedLimit::of(map, row, limit).is_overcommitted() && node.metadata.is_leader() {
                 work.entry((row.id, limit)).or_default();
             }
         }

@@ -7,13 +7,10 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::join_all;
-use kvorum_api::{Feature, KeyspaceId, NodeId, ShardId};
+use kvorum_api::{KeyspaceId, NodeId, ShardId};
 use kvorum_storage::{
     codec::field,
-    cp_shard::{
-        ShardState,
-        fill::{AgeRange, ShardFill},
-    },
+    cp_shard::{ShardState, fill::ShardFill},
     record,
 };
 use std::{
@@ -143,24 +140,16 @@ fn local_reports(node: &Node, keyspaces: &BTreeSet<KeyspaceId>) -> Reports {
 
 /// A report for each shard that has a replica which answers.
 pub(super) async fn collect(node: &Node, map: &ClusterMap, keyspaces: &BTreeSet<KeyspaceId>) -> Reports {
-    let topic = if map.has(Feature::MovingShares) { Topic::ShareUsage } else { Topic::BoundUsage };
     let request = field::encode(FORMAT, keyspaces);
     let mut calls = Vec::new();
     for other in other_holders(node, map, keyspaces) {
-        calls.push(node.server_calls.call(other, topic, &request, REPORT_TIMEOUT));
+        calls.push(node.server_calls.call(other, Topic::ShareUsage, &request, REPORT_TIMEOUT));
     }
     let answers = join_all(calls).await;
     let mut reports = local_reports(node, keyspaces);
     for answer in answers.into_iter().flatten() {
-        for (shard, report) in decode(topic, answer) {
+        for (shard, report) in decode(answer) {
             reports.entry(shard).or_insert(report).merge(report);
-        }
-    }
-    if topic == Topic::BoundUsage {
-        // Its answers have no ages. Taking larger shards for older ones evens out the shares of a full keyspace.
-        let newest_ms = u64::MAX / 2;
-        for report in reports.values_mut() {
-            report.bound.ages = Some(AgeRange { oldest_ms: newest_ms.saturating_sub(report.bound.used), newest_ms });
         }
     }
     reports
@@ -173,33 +162,14 @@ fn other_holders(node: &Node, map: &ClusterMap, keyspaces: &BTreeSet<KeyspaceId>
     holders
 }
 
-fn decode(topic: Topic, answer: Bytes) -> Reports {
-    if topic == Topic::ShareUsage {
-        return field::decode::<Reports, _>("share usage", answer, FORMAT).unwrap_or_default();
-    }
-    let usages: BTreeMap<ShardId, ShardUsage> = field::decode("bound usage", answer, FORMAT).unwrap_or_default();
-    let mut reports = Reports::new();
-    for (shard, ShardUsage { applied_index, changed_ms, share, used, is_counting, .. }) in usages {
-        // These answers have no requests. Older builds expect room once they are three quarters full.
-        let wanted = u64::from(used >= share - share / 4);
-        let bound = ShardFill { changed_ms, share, used, wanted, is_counting, ages: None };
-        reports.insert(shard, Report { applied_index, bound, ..Report::default() });
-    }
-    reports
+fn decode(answer: Bytes) -> Reports {
+    field::decode::<Reports, _>("share usage", answer, FORMAT).unwrap_or_default()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_storage::golden::golden;
-
-    #[test]
-    fn nearly_full_shard_of_an_older_build_wants_room() {
-        for (used, wanted) in [(70, 0), (80, 1)] {
-            let usages = BTreeMap::from([(ShardId(1), ShardUsage { share: 100, used, ..ShardUsage::default() })]);
-            assert_eq!(decode(Topic::BoundUsage, field::encode(FORMAT, &usages))[&ShardId(1)].bound.wanted, wanted);
-        }
-    }
+    use kvorum_storage::{cp_shard::fill::AgeRange, golden::golden};
 
     #[test]
     fn report_golden_bytes() {
@@ -212,6 +182,6 @@ mod tests {
         let bytes =
             golden("1 u32:1 u64:1 u64:2 u64:3 u64:4 u64:5 u64:6 1 1 u64:7 u64:8 u64:0 u64:0 u64:0 u64:0 0 0 u64:9");
         assert_eq!(field::encode(FORMAT, &reports), bytes);
-        assert_eq!(decode(Topic::ShareUsage, bytes), reports);
+        assert_eq!(decode(bytes), reports);
     }
 }

@@ -7,7 +7,6 @@ use super::policy::WakeMode;
 use crate::{cp::Group, net::peers::Incoming, replicas::cp_replica::CpReplica};
 use bytes::Bytes;
 use futures::future::join_all;
-use kvorum_api::Feature;
 use std::{sync::Arc, time::Duration};
 use tokio::time::sleep;
 
@@ -27,9 +26,6 @@ pub(super) fn delegated_mode(message: &Incoming) -> Option<WakeMode> {
 pub(crate) async fn delegate_if_stalled(replica: Arc<CpReplica>, group: Arc<Group>) {
     let context = &replica.context;
     let assignment = replica.assignment();
-    if !assignment.config.settings.has(Feature::WakePayloads) {
-        return;
-    }
     loop {
         sleep(context.timing.heartbeat).await;
         if !group.is_syncing_vote() || group.is_stopped() {

@@ -19,10 +19,10 @@ use crate::{
     metadata::{ClusterMap, MetadataService, OperatorResult, OperatorRow, OperatorState, report_operator_result},
     replicas::{CpReplica, split::flush_until_short},
 };
-use kvorum_api::{Feature, OperatorId, ReplicaId, backoff};
+use kvorum_api::{OperatorId, ReplicaId, backoff};
 use kvorum_storage::{
     CpShard,
-    split::SplitPlan,
+    split::{SPLIT_VERSION, SplitPlan},
     txn::{PendingState, TxnId, TxnOutcome},
 };
 use std::{collections::BTreeSet, time::Duration};
@@ -166,8 +166,8 @@ impl SplitDriver<'_> {
         if !view.is_committed || view.voters != [in_map] {
             return Some("its voters are not yet those in the map".to_owned());
         }
-        if replica.shard.state().settings.is_none_or(|settings| !settings.has(Feature::Splits)) {
-            return Some(format!("it has not applied feature version {} yet", Feature::Splits.version()));
+        if replica.shard.state().settings.is_none_or(|settings| settings.feature_version < SPLIT_VERSION) {
+            return Some(format!("it has not applied feature version {SPLIT_VERSION} yet"));
         }
         // A node that cannot flush cannot start the children, and then not even a delete would reach the rows.
         let causes = replica.context.health.causes();

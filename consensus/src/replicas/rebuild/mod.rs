@@ -16,7 +16,7 @@ use crate::{
     metadata::ClusterMap,
     net::peers::CallError,
 };
-use kvorum_api::{Feature, GroupId, Mode, NodeId, ShardId, backoff::Backoff, feature::NotFinalized};
+use kvorum_api::{GroupId, Mode, NodeId, ShardId, backoff::Backoff};
 use kvorum_storage::{
     ColumnFamily, StorageError,
     cp_shard::ShardSpec,
@@ -53,8 +53,6 @@ pub(crate) enum RebuildError {
     UnknownReplica,
     #[error("unknown transfer")]
     UnknownTransfer,
-    #[error(transparent)]
-    NotFinalized(#[from] NotFinalized),
     #[error(transparent)]
     Call(#[from] CallError),
     #[error(transparent)]
@@ -93,14 +91,14 @@ impl Rebuilder {
             let has_failed = replica.group().map_or(replica.assignment().is_pinned, |group| group.has_failed());
             if has_holes || has_failed || replica.is_suspended() {
                 damaged.push(replica.shard_id());
-                self.attempt(replica.shard_id(), map, cp::rebuild(&replica, has_holes)).await;
+                self.attempt(replica.shard_id(), cp::rebuild(&replica, has_holes)).await;
             }
         }
         for assignment in registry.assignments(map, Mode::Ap) {
             let config = &assignment.config;
             if let Some(hole) = holes_in(ap_ranges(config)).await.first() {
                 damaged.push(config.shard);
-                self.attempt(config.shard, map, ap::restore(registry, config, hole)).await;
+                self.attempt(config.shard, ap::restore(registry, config, hole)).await;
                 // A large hole takes many.
                 self.attempts.retain(|shard, attempt| *shard != config.shard || attempt.failure.is_some());
             }
@@ -109,24 +107,16 @@ impl Rebuilder {
         !damaged.is_empty()
     }
 
-    async fn attempt(
-        &mut self,
-        shard: ShardId,
-        map: &ClusterMap,
-        rebuild: impl Future<Output = Result<(), RebuildError>>,
-    ) {
+    async fn attempt(&mut self, shard: ShardId, rebuild: impl Future<Output = Result<(), RebuildError>>) {
         let first = Attempt { failure: None, backoff: BACKOFF, retry_at: Instant::now() };
         let attempt = self.attempts.entry(shard).or_insert(first);
         if Instant::now() < attempt.retry_at {
             return;
         }
-        attempt.failure = match map.require(Feature::Salvage) {
-            Ok(()) => rebuild.await.err(),
-            Err(error) => Some(error.into()),
-        };
+        attempt.failure = rebuild.await.err();
         match &attempt.failure {
-            // These have interrupted nothing.
-            Some(RebuildError::NoSource | RebuildError::NotFinalized(_)) => return,
+            // An attempt without a source has interrupted nothing, so the next one need not wait.
+            Some(RebuildError::NoSource) => return,
             Some(_) => {}
             None => tracing::info!(%shard, "rebuilt a damaged replica"),
         }

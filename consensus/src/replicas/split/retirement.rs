@@ -15,10 +15,10 @@ use crate::{
     worker::{StepResult, join_failures},
 };
 use futures::future::join_all;
-use kvorum_api::{Feature, WriteError, limits};
+use kvorum_api::{WriteError, limits};
 use kvorum_storage::{
     command::Settings,
-    split::{Sealed, SplitPlan},
+    split::{SPLIT_VERSION, Sealed, SplitPlan},
 };
 use std::{sync::Arc, time::Duration};
 
@@ -124,8 +124,8 @@ async fn seal_again(map: &ClusterMap, group: &Group) -> Result<(), WriteError> {
         return Ok(());
     }
     let Some(settings) = state.settings else { return Ok(()) };
-    if !settings.has(Feature::Splits) {
-        group.writes.configure(Settings { feature_version: Feature::Splits.version(), ..settings }).await?;
+    if settings.feature_version < SPLIT_VERSION {
+        group.writes.configure(Settings { feature_version: SPLIT_VERSION, ..settings }).await?;
     }
     let plan = SplitPlan {
         // Above every operator that the log may have cancelled.

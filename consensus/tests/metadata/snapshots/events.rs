@@ -1,4 +1,4 @@
-//! Tests of snapshots under failures, moves, drops, recoveries and upgrades.
+//! Tests of snapshots under failures, moves, drops and recoveries.
 
 use super::{Bank, TIMEOUT, assert_refused};
 use crate::{
@@ -7,7 +7,7 @@ use crate::{
 };
 use kvorum_api::{NodeId, ReadAt, ReadError};
 use kvorum_consensus::{
-    metadata::{ClusterVersion, DropCommand, MetadataCommand, OperatorSpec, OperatorState, Origin},
+    metadata::{DropCommand, MetadataCommand, OperatorSpec, OperatorState, Origin},
     snapshot::SnapshotError,
     txn::{Action, DropRequest, Request},
 };
@@ -160,18 +160,4 @@ async fn node_with_a_wrong_clock_neither_ends_a_hold_nor_mistakes_an_age() {
         Ok(earlier) => assert_eq!(bank.balances(1, &earlier).await.unwrap(), [0, 0]),
         Err(error) => assert!(matches!(error, SnapshotError::Read(ReadError::ClockSuspect { .. })), "{error}"),
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn snapshots_wait_for_the_upgrade_to_be_finalized() {
-    let configure = |cluster: &mut TestCluster| {
-        for row in &mut cluster.bootstrap.nodes {
-            row.feature_version = ClusterVersion(4);
-        }
-    };
-    let bank = Bank::on(TestCluster::bootstrapped_with(Setup::Metadata(3), configure).await).await;
-    assert_refused(bank.resolve(1, ReadAt::NewSnapshot).await, "kvctl cluster upgrade finalize");
-    let history = MetadataCommand::ConfigureHistory { name: "bank".to_owned(), keep_ms: Some(1), bytes_max: None };
-    assert!(run_command(&bank.cluster.nodes[&1], history).await.unwrap_err().to_string().contains("finalize"));
-    assert!(bank.list().await.is_empty());
 }

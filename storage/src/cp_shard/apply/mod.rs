@@ -47,7 +47,7 @@ use crate::{
 use bytes::Bytes;
 use dedup::DedupTable;
 use evaluate::{EvalContext, RowChange, WriteRules, evaluate};
-use kvorum_api::{Feature, Stamp, Version};
+use kvorum_api::{Stamp, Version};
 use log_entry::{LogPayload, LoggedEntry};
 use overlay::BatchOverlay;
 use read_ahead::ReadAhead;
@@ -66,6 +66,10 @@ use undo::UndoWriter;
 ///   followers state for leader leases.
 /// - 7: applies like 6; every node supports the formats and messages that `Feature` lists for version 7.
 pub const FEATURE_VERSION: u32 = 7;
+
+/// The feature version from which an expiry yields to an intent on its key. Log entries of a lower version are replayed
+/// without that rule, as they were first applied.
+const ORDERED_EXPIRY_VERSION: u32 = 5;
 
 /// The most entries that one `Maintain` removes.
 pub const EXPIRED_PER_COMMAND_MAX: u32 = 1_024;
@@ -315,7 +319,7 @@ impl<'a> ApplyContext<'a> {
         if settings.history.keep_ms > 0 {
             history::start(&mut self.state, proposal);
         }
-        if settings.has(Feature::Splits) {
+        if settings.feature_version >= crate::split::SPLIT_VERSION {
             claims::put_keyspace(self.overlay.unhashed(), self.spec);
         }
         let previous_policy = self.state.bound_settings().eviction;
@@ -564,7 +568,8 @@ impl<'a> ApplyContext<'a> {
 
     /// Whether expiries must agree with the order of stamps, in which snapshots and watches show transactions.
     fn orders_expiry(&self) -> bool {
-        self.state.history.is_some() || self.state.settings.as_ref().is_some_and(|it| it.has(Feature::Snapshots))
+        self.state.history.is_some()
+            || self.state.settings.as_ref().is_some_and(|it| it.feature_version >= ORDERED_EXPIRY_VERSION)
     }
 
     /// Keeps the expiry index in step with a row.
