@@ -11,7 +11,7 @@ use super::{
 };
 use bytes::Bytes;
 use kvorum_api::{
-    Expiry, Feature, Version,
+    Expiry, Version,
     collection::{Descriptor, StoredKind as Kind},
     frame::{Condition, Entry},
 };
@@ -223,9 +223,7 @@ impl Evaluation {
                 }
                 Some(item) => {
                     if let Some(mut write) = collection_write(name, item, old, condition.clone(), server) {
-                        if server.frontend.node.map().has(Feature::Splices) {
-                            write.base = old.and_then(|old| splice_base(old, &write, &self.pages));
-                        }
+                        write.base = old.and_then(|old| splice_base(old, &write, &self.pages));
                         commit.collections.push((*db, write));
                         continue;
                     }

@@ -13,7 +13,7 @@ use super::{
 };
 use bytes::Bytes;
 use kvorum_api::{
-    Feature, ReadLevel, ShardId,
+    ReadLevel, ShardId,
     frame::Entry,
     limits::{TXN_BYTES_MAX, TXN_OPERATIONS_MAX},
 };
@@ -50,7 +50,7 @@ pub async fn fetch_apart(
     for ((db, _), names) in groups {
         for names in names.chunks(TXN_OPERATIONS_MAX) {
             let keys: BTreeSet<Key> = names.iter().map(|name| (db, name.clone())).collect();
-            if level == Some(ReadLevel::Linearizable) && has_heads(store) {
+            if level == Some(ReadLevel::Linearizable) {
                 // A transaction that only reads in one shard is not logged.
                 entries.extend(Box::pin(read_snapshot(store, &keys, &BTreeSet::new(), None)).await?);
             } else {
@@ -69,16 +69,14 @@ pub async fn fetch_together(
     keys: BTreeSet<Key>,
     reservation: Option<&Bytes>,
 ) -> Result<Entries> {
-    if !needs_values(commands) && has_heads(store) {
+    if !needs_values(commands) {
         return read_snapshot(store, &keys, &BTreeSet::new(), reservation).await;
     }
     let found = store.read_together(keys.iter().cloned().collect(), reservation).await;
     match found {
         Ok(entries) => Ok(keys.into_iter().zip(entries).collect()),
         // The values are too large for one transaction. Any other refusal comes again.
-        Err(error) if error.code == Code::Err && has_heads(store) => {
-            Box::pin(read_and_validate(store, keys, reservation)).await
-        }
+        Err(error) if error.code == Code::Err => Box::pin(read_and_validate(store, keys, reservation)).await,
         Err(error) => Err(error),
     }
 }
@@ -104,10 +102,6 @@ pub async fn heads_with_gets(
 fn needs_values(commands: &[Command]) -> bool {
     const HEADS_ONLY: [&str; 8] = ["del", "unlink", "exists", "touch", "ttl", "pttl", "expiretime", "pexpiretime"];
     commands.iter().any(|command| !HEADS_ONLY.contains(&command.spec.name))
-}
-
-fn has_heads(store: &Store) -> bool {
-    store.server.frontend.node.map().has(Feature::ValuelessReads)
 }
 
 /// A snapshot of more bytes than one transaction returns.

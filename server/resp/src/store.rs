@@ -9,7 +9,7 @@ use super::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::{
-    Effect, Feature, MergeRule, Mode, ReadLevel, ShardId, Version, WriteAck,
+    Effect, MergeRule, Mode, ReadLevel, ShardId, Version, WriteAck,
     frame::{Condition, Entry, Operation},
     limits::{BATCH_OPERATIONS_MAX, TXN_OPERATIONS_MAX},
     proto::{self, operation_result::Status},
@@ -448,11 +448,6 @@ impl Store {
                 self.server.pages.add_written(keyspace.row.id, write);
             }
         }
-    }
-
-    /// Whether the cluster supports [`Store::watch_absent`].
-    pub fn can_watch_absent(&self) -> bool {
-        self.server.frontend.node.map().has(Feature::WatchMarkers)
     }
 
     /// Has the shards note any write to these keys from now on. Returns the version of each key's marker, or nothing if

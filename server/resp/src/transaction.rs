@@ -19,7 +19,7 @@ use super::{
 };
 use bytes::Bytes;
 use kvorum_api::{
-    Feature, Mode, ReadLevel, Version,
+    Mode, ReadLevel, Version,
     frame::{Condition, Entry, Operation},
     limits::TXN_OPERATIONS_MAX,
 };
@@ -50,9 +50,8 @@ const RENEW_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Clone, Copy, Debug)]
 pub enum Watch {
     Present(Version),
-    /// With the version of its marker. Without one, before feature version 5, a key that is created and deleted again
-    /// goes unnoticed.
-    Absent(Option<Version>),
+    /// With the version of its marker, which shows a key that was created and deleted again.
+    Absent(Version),
     /// It changed while `WATCH` ran, or `WATCH` failed.
     Broken,
 }
@@ -207,9 +206,6 @@ impl Transaction<'_> {
         let writes = evaluation.commit(&fetched, &self.store.server);
         let has_pops = self.batches.iter().any(|batch| !batch.pops.is_empty());
         let mut commit = Commit { watches, has_pops, reservation: reservation.clone(), ..writes };
-        if !self.store.can_watch_absent() {
-            commit.discarded.clear();
-        }
         self.keep_plain_writes_evictable(&mut commit);
         if evaluation.has_writes() && !notes.is_empty() {
             commit.notes = notes.iter().map(|note| (self.db, note.clone())).collect();
@@ -387,7 +383,7 @@ impl Transaction<'_> {
     fn absent_watches(&self) -> Vec<(Key, Version)> {
         let mut absent = Vec::new();
         for (key, watch) in self.watches.into_iter().flatten() {
-            if let Watch::Absent(Some(marker)) = watch {
+            if let Watch::Absent(marker) = watch {
                 absent.push((key.clone(), *marker));
             }
         }
@@ -445,10 +441,6 @@ impl Transaction<'_> {
     /// Refuses what the keyspaces that it uses cannot do, and returns the level of the reads; `None` for the default.
     async fn check_keyspaces(&self, evaluation: &Evaluation, may_write: bool) -> Result<Option<ReadLevel>> {
         check_count(evaluation.keys().count())?;
-        if evaluation.collection_kind.is_some() {
-            let map = self.store.server.frontend.node.map();
-            map.require(Feature::Collections).map_err(|it| it.malformed("collection"))?;
-        }
         let needs_consensus = may_write || self.watches.is_some();
         // After a stale read, a blocked reader would wait for a change that has been announced already.
         let may_block = self.commands.iter().any(|command| command.spec.may_block(&command.args));

@@ -11,7 +11,7 @@
 
 use super::{allocator, listen::ListenerGroup};
 use crate::run::startup::{Fatal, StartupInfo, node_config::node_config, random_number};
-use kvorum_api::{AdminError, Effect, Mode};
+use kvorum_api::{AdminError, Effect, Mode, feature::FEATURE_VERSION_MIN};
 use kvorum_consensus::{
     Clock, Env, Node,
     metadata::{ClusterMap, ClusterVersion, MetadataCommand, build_too_old},
@@ -145,7 +145,7 @@ impl Server {
             MemoryLimit::enforce(&frontend.memory, bytes_max, allocator::release_freed).map_err(Fatal::of)?;
         }
         let sinks = Arc::new(sinks);
-        tasks.spawn(sinks.clone().run(frontend.clone()));
+        tasks.spawn(run_sinks(sinks.clone(), frontend.clone()));
         tasks.spawn(sinks.clone().count_dead_letters(frontend.clone()));
         let queries = Arc::new(Queries::new(config.query, &env, frontend.clone()).map_err(Fatal::of)?);
         tasks.spawn(queries.clone().maintain_mirrors());
@@ -290,6 +290,15 @@ async fn follow_map(frontend: Arc<Frontend>, tls: PeerTls) {
         let map = Arc::clone(&maps.borrow_and_update());
         frontend.router.update(&map);
         tls.set_map(map);
+    }
+}
+
+/// Delivers to the sinks once the cluster has the minimum feature version. Before that it refuses their dead letters.
+async fn run_sinks(sinks: Arc<Sinks>, frontend: Arc<Frontend>) {
+    let mut maps = frontend.node.watch_map();
+    let has_version = maps.wait_for(|map| map.feature_version.0 >= FEATURE_VERSION_MIN).await.is_ok();
+    if has_version {
+        sinks.run(frontend).await;
     }
 }
 

@@ -16,7 +16,7 @@ use crate::cluster::{
 };
 use crate::resp::{Redis, strings};
 use crate::{backup::connect, conversion::convert_now};
-use kvorum_api::proto;
+use kvorum_api::{feature::FEATURE_VERSION_MIN, proto};
 use kvorum_client::{Client, FailureKind, Options, Transport};
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
@@ -24,14 +24,12 @@ use serde_json::{Value, json};
 use std::{
     collections::BTreeSet,
     fs,
-    io::{BufRead as _, BufReader, Write as _},
-    net::TcpStream,
     path::{Path, PathBuf},
     process::Command,
     time::Duration,
 };
 
-const FIRST: &str = "6dbf6f1";
+pub(crate) const FIRST: &str = "6dbf6f1";
 pub(crate) const SECOND: &str = "b1764067";
 pub(crate) const THIRD: &str = "79f1e03a";
 pub(crate) const FOURTH: &str = "91a38849";
@@ -231,11 +229,18 @@ async fn released_program_compiles_and_runs() {
 
 /// Starts a cluster on a release's archive: the directories of three nodes, two of which were killed.
 pub(crate) fn start_on_released_data(release: &str) -> Cluster {
+    let mut cluster = prepare_released_data(release);
+    cluster.nodes.iter_mut().for_each(Kvd::start);
+    cluster
+}
+
+/// As [`start_on_released_data`], but starts no node.
+pub(crate) fn prepare_released_data(release: &str) -> Cluster {
     let root = tempfile::tempdir().unwrap();
     let mut tar = Command::new("tar");
     assert!(tar.arg("-xzf").arg(released(release, "tar.gz")).current_dir(root.path()).status().unwrap().success());
     let id = fs::read_to_string(root.path().join("cluster.id")).unwrap();
-    let mut cluster = Cluster::prepare(root, 3);
+    let cluster = Cluster::prepare(root, 3);
     let storage_key = cluster.root().join("storage.key");
     for node in &cluster.nodes {
         fs::rename(cluster.root().join(format!("data{}", node.id)), node.data()).unwrap();
@@ -249,7 +254,6 @@ pub(crate) fn start_on_released_data(release: &str) -> Cluster {
         }
         node.configure(&(zone + &cluster.configuration(&extra).replace(CLUSTER, id.trim())));
     }
-    cluster.nodes.iter_mut().for_each(Kvd::start);
     cluster
 }
 
@@ -294,30 +298,47 @@ async fn print_plain_keyspaces(cluster: &Cluster) -> String {
     printed.concat()
 }
 
-/// The expected text is what that release printed.
+/// Fails unless the cluster has raised itself to exactly the minimum feature version: only `finalize` goes further.
+pub(crate) async fn assert_at_minimum_version(cluster: &Cluster) {
+    let version = wait_until("the raise", || async {
+        let status = read(cluster, "cluster upgrade status -o json").await.json();
+        status["behaviour"].as_u64().filter(|version| *version >= u64::from(FEATURE_VERSION_MIN))
+    });
+    assert_eq!(version.await, u64::from(FEATURE_VERSION_MIN));
+}
+
 #[tokio::test]
 async fn released_data_directories_open_whole() {
-    let printed = print_plain_keyspaces(&start_on_released_data(FIRST)).await;
+    Box::pin(assert_first_is_whole(&start_on_released_data(FIRST))).await;
+}
+
+/// The expected text is what that release printed.
+pub(crate) async fn assert_first_is_whole(cluster: &Cluster) {
+    let printed = print_plain_keyspaces(cluster).await;
     assert!(printed == released_text(FIRST, "expected"), "{printed}");
+    assert_at_minimum_version(cluster).await;
+}
+
+#[tokio::test]
+async fn released_data_of_feature_version_4_and_its_backup_open_whole() {
+    Box::pin(assert_second_is_whole(&start_on_released_data(SECOND))).await;
 }
 
 /// Adds transactions, a mirror, an AP changelog, access control, quotas, a node encrypted at rest, and a backup.
-#[tokio::test]
-async fn released_data_of_feature_version_4_and_its_backup_open_whole() {
-    let cluster = start_on_released_data(SECOND);
+pub(crate) async fn assert_second_is_whole(cluster: &Cluster) {
     let expected = released_text(SECOND, "expected");
     let (before_roles, rest) = expected.split_once("[{\"name\":\"admin\"").unwrap();
     let (roles, after_roles) = rest.split_once('\n').unwrap();
 
-    let mut printed = print_plain_keyspaces(&cluster).await;
-    printed += &sorted(read(&cluster, "-k bank export").await);
+    let mut printed = print_plain_keyspaces(cluster).await;
+    printed += &sorted(read(cluster, "-k bank export").await);
     let query = "SELECT region, count(*), sum(total) FROM orders GROUP BY 1 ORDER BY 1";
-    printed += &read_with(&cluster, &["query", query, "--as", "csv"]).await.out;
-    printed += &read(&cluster, "-k feed export --level all").await.out;
+    printed += &read_with(cluster, &["query", query, "--as", "csv"]).await.out;
+    printed += &read(cluster, "-k feed export --level all").await.out;
     assert!(printed == before_roles, "{printed}");
 
     let roles: Vec<Value> = serde_json::from_str(&format!("[{{\"name\":\"admin\"{roles}")).unwrap();
-    let listed = read(&cluster, "auth role list -o json").await.json();
+    let listed = read(cluster, "auth role list -o json").await.json();
     let summary = |role: &Value| {
         let grants = role["grants"].as_array().unwrap().iter();
         let grants: Vec<Value> = grants.map(|it| json!([it["action"], it["keyspace"], it["prefix"]])).collect();
@@ -325,10 +346,10 @@ async fn released_data_of_feature_version_4_and_its_backup_open_whole() {
     };
     assert!(listed["roles"].as_array().unwrap().iter().map(summary).eq(roles.iter().map(summary)), "{listed}");
 
-    assert!(read(&cluster, "quota list -o json").await.out.contains("1073741824"));
+    assert!(read(cluster, "quota list -o json").await.out.contains("1073741824"));
     let file = |name: &str| cluster.root().join(name).display().to_string();
     let get = async |credentials: &[&str], key: &str| {
-        kvctl(&cluster, &[credentials, &["-k", "bank", "get", key, "-o", "raw"]].concat()).await
+        kvctl(cluster, &[credentials, &["-k", "bank", "get", key, "-o", "raw"]].concat()).await
     };
     let token = file("shop.token");
     let by_token = get(&["--token-file", &token], "shop/note").await.ok().out;
@@ -336,12 +357,13 @@ async fn released_data_of_feature_version_4_and_its_backup_open_whole() {
     let by_password = get(&["--user", "shop", "--password-file", &file("shop.password")], "shop/note").await.ok().out;
     let key = file("backup.key");
     let restore = ["backup", "restore", &file("backup"), "--backup-key-file", &key, "-k", "bank", "--as", "restored"];
-    read_with(&cluster, &restore).await;
-    let restored = sorted(read(&cluster, "-k restored export").await);
+    read_with(cluster, &restore).await;
+    let restored = sorted(read(cluster, "-k restored export").await);
     assert_eq!(
         format!("1073741824\n{by_token}\noutside its prefix: {outside}\n{by_password}\n{restored}"),
         after_roles
     );
+    assert_at_minimum_version(cluster).await;
 }
 
 /// What `valkey-cli` prints of the third release's collections and bounded keyspace.
@@ -372,63 +394,68 @@ fn print_redis_keys(node: &Kvd) -> String {
     printed
 }
 
-/// Adds a split shard with a history, an index and a consumer's backlog, collections, a bounded keyspace, backups from
-/// before and after the split, and an export.
 #[tokio::test]
 async fn released_data_of_feature_version_5_and_its_files_open_whole() {
+    let cluster = start_on_released_data(THIRD);
+    Box::pin(assert_third_is_whole(&cluster)).await;
+    Box::pin(only_new_keyspaces_get_auto_leaders(&cluster)).await;
+}
+
+/// Adds a split shard with a history, an index and a consumer's backlog, collections, a bounded keyspace, backups from
+/// before and after the split, and an export.
+pub(crate) async fn assert_third_is_whole(cluster: &Cluster) {
     /// A day before the history in the archive ends.
     const HISTORY_END: Duration = Duration::from_secs(1_830_211_200);
-    let cluster = start_on_released_data(THIRD);
     let file = |name: &str| cluster.root().join(name).display().to_string();
     let expected = released_text(THIRD, "expected");
     let mut expected: Vec<&str> = expected.lines().collect();
     // The checksums of two copies of `jobs`, which are compared with the original instead.
     expected.truncate(expected.len() - 2);
 
-    let mut printed = sorted(read(&cluster, "-k events export").await);
+    let mut printed = sorted(read(cluster, "-k events export").await);
     let overwritten = expected.remove(printed.lines().count());
     if std::time::UNIX_EPOCH.elapsed().unwrap() < HISTORY_END {
         let at = fs::read_to_string(file("before-overwrite")).unwrap();
-        assert_eq!(read(&cluster, &format!("-k events get e0001 -o raw --at {}", at.trim())).await.out, overwritten);
+        assert_eq!(read(cluster, &format!("-k events get e0001 -o raw --at {}", at.trim())).await.out, overwritten);
     }
     let query = "SELECT _key FROM events WHERE kind = 'k3' ORDER BY 1";
-    printed += &read_with(&cluster, &["query", query, "--as", "csv"]).await.out;
+    printed += &read_with(cluster, &["query", query, "--as", "csv"]).await.out;
     let mut events = Vec::new();
-    for line in read(&cluster, "consumer run mailer --count 403").await.out.lines() {
+    for line in read(cluster, "consumer run mailer --count 403").await.out.lines() {
         let event: Value = serde_json::from_str(line).unwrap();
         let text = |name: &str| event[name].as_str().map_or_else(|| event[name].to_string(), str::to_owned);
         events.push(["key", "kind", "value"].map(text).join(" ") + "\n");
     }
     events.sort();
     printed.extend(events);
-    let jobs = sorted(read(&cluster, "-k jobs export").await);
-    read(&cluster, "-k cache scan").await;
+    let jobs = sorted(read(cluster, "-k jobs export").await);
+    read(cluster, "-k cache scan").await;
     printed += &print_redis_keys(&cluster.nodes[0]);
-    printed += &(read(&cluster, "-k likes get article -o raw --level all").await.out + "\n");
+    printed += &(read(cluster, "-k likes get article -o raw --level all").await.out + "\n");
     for (keyspace, copy) in [("events", "events-restored"), ("jobs", "jobs-restored")] {
-        read_with(&cluster, &["backup", "restore", &file("backup"), "-k", keyspace, "--as", copy]).await;
+        read_with(cluster, &["backup", "restore", &file("backup"), "-k", keyspace, "--as", copy]).await;
     }
-    printed += &sorted(read(&cluster, "-k events-restored export").await);
+    printed += &sorted(read(cluster, "-k events-restored export").await);
     for (number, (printed, expected)) in printed.lines().zip(&expected).enumerate() {
         assert_eq!(printed, *expected, "line {number}");
     }
     assert_eq!(printed.lines().count(), expected.len());
 
-    read(&cluster, "keyspace create imported").await;
-    read_with(&cluster, &["-k", "imported", "import", &file("jobs.jsonl")]).await;
+    read(cluster, "keyspace create imported").await;
+    read_with(cluster, &["-k", "imported", "import", &file("jobs.jsonl")]).await;
     for copy in ["jobs-restored", "imported"] {
-        assert!(sorted(read(&cluster, &format!("-k {copy} export")).await) == jobs, "{copy}");
+        assert!(sorted(read(cluster, &format!("-k {copy} export")).await) == jobs, "{copy}");
     }
-    Box::pin(only_keyspaces_created_after_finalizing_get_auto_leaders(&cluster)).await;
+    assert_at_minimum_version(cluster).await;
 }
 
-async fn only_keyspaces_created_after_finalizing_get_auto_leaders(cluster: &Cluster) {
+async fn only_new_keyspaces_get_auto_leaders(cluster: &Cluster) {
     let path = |name: &str| cluster.root().join(name).display().to_string();
     read(cluster, "cluster upgrade finalize").await;
     for node in &cluster.nodes {
         wait_until("the node to learn the version", || async {
             let status = node.admin().upgrade_status(proto::UpgradeStatusRequest {}).await.ok()?;
-            (status.get_ref().behaviour > 5).then_some(())
+            (status.get_ref().behaviour > FEATURE_VERSION_MIN).then_some(())
         })
         .await;
     }
@@ -436,87 +463,8 @@ async fn only_keyspaces_created_after_finalizing_get_auto_leaders(cluster: &Clus
     read_with(cluster, &["apply", "-f", &path("cluster.yaml")]).await;
     read_with(cluster, &["backup", "restore", &path("backup"), "-k", "events", "--as", "late"]).await;
     assert_eq!(leaders_of(cluster, "fresh").await, "auto");
-    for (keyspace, leaders) in
-        [("events", "together"), ("late", "together"), ("jobs", "spread"), ("imported", "spread")]
+    for (keyspace, leaders) in [("events", "together"), ("late", "together"), ("jobs", "spread"), ("imported", "auto")]
     {
         assert_eq!(leaders_of(cluster, keyspace).await, leaders, "{keyspace}");
     }
-}
-
-/// Until then a node of the release may hold a shard, and would plan the same text differently.
-#[tokio::test]
-async fn queries_keep_the_released_rules_until_the_upgrade_is_finalized() {
-    let cluster = start_on_released_data(SECOND);
-    let token = cluster.root().join("admin.token").display().to_string();
-    let run = async |line: &str| {
-        let arguments: Vec<&str> = ["--token-file", &token].into_iter().chain(line.split('|')).collect();
-        kvctl(&cluster, &arguments).await
-    };
-    // While the nodes learn their new addresses, a create can end with an unknown outcome and succeed all the same.
-    wait_until("the keyspace", || async {
-        let created = run("keyspace|create|notes|--shard-by|hash:3|--leaders|spread").await;
-        [0, 5].contains(&created.code).then_some(())
-    })
-    .await;
-    for (key, value) in [("a", r#"{"n":1,"tags":["x"]}"#), ("b", r#"{"n":2}"#), ("c", r#"{"n":"many"}"#)] {
-        read_with(&cluster, &["-k", "notes", "put", key, value]).await;
-    }
-    let query = async |rest: &str| run(&format!("-k|notes|query|--as|csv|--distribution|round-robin|{rest}")).await;
-    let lookup = "SELECT sum(n) AS n WHERE _key IN ('a', 'b')|--explain";
-    let released = query(lookup).await.ok();
-    assert_eq!((released.out.as_str(), released.err.matches(" scan ").count()), ("n\n3\n", 3), "{released:?}");
-    assert!(released.err.contains("`n` that are not i64 and count as null: 1"), "{released:?}");
-    assert!(query("SELECT * WHERE _key = 'b'").await.ok().out.contains('2'));
-    assert_eq!(query("SELECT 1 + 1 AS two").await.ok().out, "two\n2\n");
-    let newer = [
-        "SELECT n WHERE _key = ?|--param|a",
-        "SELECT n WHERE list_contains(tags, 'x')",
-        "SELECT count(*) WHERE now() > '2024-01-01'",
-        "SELECT count(day)|--schema|day:date",
-    ];
-    for rest in newer {
-        query(rest).await.refused(&["kvctl cluster upgrade finalize"]);
-    }
-    run("index|create|notes|n:i64").await.refused(&["kvctl cluster upgrade finalize"]);
-    run("keyspace|alter|notes|--max-bytes|1GiB").await.refused(&["kvctl cluster upgrade finalize"]);
-    for line in ["shard|split|1|--at|m", "keyspace|create|new|--split|auto", "keyspace|alter|notes|--keep-together|/"] {
-        run(line).await.refused(&["kvctl cluster upgrade finalize"]);
-    }
-    for line in ["keyspace|alter|notes|--leaders|together", "shard|unpin-leader|1"] {
-        run(line).await.refused(&["kvctl cluster upgrade finalize"]);
-    }
-    run("keyspace|describe|new").await.code_is(3);
-    let file = cluster.root().join("large.jsonl");
-    fs::write(&file, "{\"op\":\"del\",\"key\":\"none\"}\n".repeat(1_001)).unwrap();
-    let large_txn = format!("-k|notes|txn|{}", file.display());
-    run(&large_txn).await.refused(&["txn_operations_max is 1000", "kvctl cluster upgrade finalize"]);
-    let redis = |command: &str| {
-        let mut socket = TcpStream::connect(cluster.nodes[0].redis_address()).unwrap();
-        let secret = fs::read_to_string(&token).unwrap();
-        socket.write_all(format!("AUTH {}\r\n{command}\r\n", secret.trim()).as_bytes()).unwrap();
-        BufReader::new(socket).lines().nth(1).unwrap().unwrap()
-    };
-    for command in ["PUBLISH c x", "SUBSCRIBE c", "PUBSUB NUMPAT", "HSET h f v", "LLEN l", "BLPOP l 0"] {
-        wait_until(command, || async { redis(command).contains("cluster upgrade finalize").then_some(()) }).await;
-    }
-    assert_eq!(redis("SUBSCRIBE __redis__:invalidate"), "*3");
-    // The lock works without its flag, so its two counters are rows.
-    let count_after_lock = async || {
-        run("-k|notes|lock|job|--|/bin/true").await.ok();
-        query("SELECT count(*) AS n").await.ok().out
-    };
-    assert_eq!(count_after_lock().await, "n\n5\n");
-
-    read(&cluster, "cluster upgrade finalize").await;
-    wait_until("every node to flag the rows", || async { (count_after_lock().await == "n\n3\n").then_some(()) }).await;
-    for rest in newer {
-        wait_until(rest, || async { (query(rest).await.code == 0).then_some(()) }).await;
-    }
-    wait_until("Pub/Sub", || async { (redis("PUBLISH c x") == ":0").then_some(()) }).await;
-    wait_until("collections", || async { (redis("HLEN h") == ":0").then_some(()) }).await;
-    wait_until("a large transaction", || async { (run(&large_txn).await.code == 0).then_some(()) }).await;
-    let current =
-        wait_until("a lookup", || async { Some(query(lookup).await).filter(|run| run.err.contains(" key ")) });
-    let current = current.await;
-    assert!(current.out == released.out && !current.err.contains("warning"), "{current:?}");
 }

@@ -5,8 +5,6 @@ use crate::cluster::{
     program::{kvctl, kvctl_at, kvctl_json},
     small_config, wait_until,
 };
-use kvorum_api::ClusterId;
-use kvorum_server_core::datadir::map_file::MapFile;
 use serde_json::json;
 use std::{
     collections::BTreeMap,
@@ -147,7 +145,7 @@ async fn no_file_holds_a_value_after_flushes_kills_and_a_snapshot() {
 }
 
 #[tokio::test]
-async fn released_cluster_switches_on_node_by_node_once_it_is_finalized() {
+async fn released_cluster_switches_on_node_by_node() {
     let root = tempfile::tempdir().unwrap();
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/6dbf6f1.tar.gz");
     assert!(Command::new("tar").arg("-xzf").arg(archive).current_dir(root.path()).status().unwrap().success());
@@ -159,17 +157,14 @@ async fn released_cluster_switches_on_node_by_node_once_it_is_finalized() {
         fs::rename(cluster.root().join(format!("data{}", node.id)), node.data()).unwrap();
     }
     let encrypted = |node: &Kvd| plain.clone() + &key_file(node, &node.id.to_string());
-    let first = encrypted(cluster.node(1));
-    assert_refused(cluster.node(1), &first, &["`kvctl cluster upgrade finalize`"]).await;
-    cluster.nodes.iter().for_each(|node| node.configure(&plain));
-    cluster.nodes.iter_mut().for_each(Kvd::start);
-    // Finalizing raises nothing until every node has announced its build.
-    wait_until("every node to store feature version 4", || async {
-        kvctl(&cluster, &["cluster", "upgrade", "finalize"]).await;
-        let stored = |node: &Kvd| MapFile::new(&node.data(), ClusterId::parse(id.trim()).unwrap()).load();
-        cluster.nodes.iter().all(|node| stored(node).is_some_and(|map| map.feature_version.0 >= 4)).then_some(())
-    })
-    .await;
+    // Node 2 encrypts the files as the release left them, before the cluster has raised its feature version.
+    for node in &mut cluster.nodes {
+        node.configure(&if node.id == 2 { encrypted(node) } else { plain.clone() });
+        node.start();
+    }
+    for node in &mut cluster.nodes {
+        node.ready().await;
+    }
     create_keyspaces(&cluster, 3).await;
     write_markers(&endpoints, "before").await;
     let exports = async || {
@@ -178,8 +173,8 @@ async fn released_cluster_switches_on_node_by_node_once_it_is_finalized() {
     };
     let before = exports().await;
 
-    for node in &mut cluster.nodes {
-        // One node has its values in table files, the others only in the journal.
+    for node in cluster.nodes.iter_mut().filter(|node| node.id != 2) {
+        // One node has its values in table files, the other only in the journal.
         if node.id == 1 {
             assert!(node.stop().await.success());
             assert!(contains(&node.data().join("engine"), MARKER));

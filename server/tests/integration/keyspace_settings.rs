@@ -7,13 +7,9 @@ use crate::{
         program::{kvctl, kvctl_json},
         wait_until,
     },
-    compatibility::{THIRD, read_with, start_on_released_data},
+    compatibility::read_with,
 };
-use kvorum_api::{
-    Expiry,
-    live::{self, keyspaces_client::KeyspacesClient},
-    proto,
-};
+use kvorum_api::live::{self, keyspaces_client::KeyspacesClient};
 use std::time::Duration;
 use tonic::{Request, Status};
 
@@ -97,59 +93,4 @@ async fn keyspace_gets_all_its_settings_or_none() {
     cluster.nodes.iter_mut().for_each(|node| node.start());
     read_with(&cluster, &["-k", "cli", "put", "k", "v"]).await;
     assert_eq!(settings(&cluster).await, expected);
-}
-
-#[tokio::test]
-async fn settings_are_applied_in_steps_before_feature_version_6() {
-    let cluster = start_on_released_data(THIRD);
-    // While the nodes learn their new addresses a create can end with an unknown outcome, and it cannot be repeated.
-    for node in &cluster.nodes {
-        let knows_all = || async {
-            let nodes = node.admin().list_nodes(proto::ListNodesRequest {}).await.ok()?.into_inner().nodes;
-            nodes.into_iter().map(|node| node.client).eq(cluster.endpoints()).then_some(())
-        };
-        wait_until("the new addresses", knows_all).await;
-        node.serving().await;
-    }
-    kvctl(&cluster, &[&["keyspace", "create", "cli", "--timeout", "60s"][..], &FLAGS].concat()).await.ok();
-    let created = describe(&cluster, "cli").await.unwrap();
-    assert_eq!((created.history.unwrap().keep_ms, created.bound.unwrap().max_bytes), (3_600_000, 1 << 20));
-    assert_eq!(created.protected, Some(true));
-    assert_all_settings_or_none(&cluster).await;
-    Box::pin(assert_bounds_change_at_finalizing(&cluster)).await;
-}
-
-async fn assert_bounds_change_at_finalizing(cluster: &Cluster) {
-    let create = ["keyspace", "create", "lru", "--timeout", "60s", "--max-bytes", "1MiB", "--eviction"];
-    let refused = kvctl(cluster, &[&create[..], &["allkeys-lru"]].concat()).await;
-    assert!(refused.err.contains("feature version 6"), "{refused:?}");
-    let mut with_policy = settings("lru", 1 << 20);
-    with_policy.bound.as_mut().unwrap().eviction = Some("allkeys-lru".to_owned());
-    let node = &cluster.nodes[0];
-    let refused = refusal(KeyspacesClient::new(node.channel()).create(request(cluster, with_policy)).await);
-    assert_eq!(refused.effect(), "none");
-
-    kvctl(cluster, &[&create[..], &["safe"]].concat()).await.ok();
-    node.kv().put(request(cluster, put_in("lru", "k", "v"))).await.unwrap();
-    let released = wait_until("the row", || expiry_of(cluster, "k")).await;
-    assert!(released < Expiry::IMPLIED_MS);
-
-    // The shard gets new settings, although the keyspace's own have not changed.
-    let gives_implied_expiry = || async {
-        kvctl(cluster, &["cluster", "upgrade", "finalize"]).await;
-        node.kv().put(request(cluster, put_in("lru", "new", "v"))).await.ok()?;
-        expiry_of(cluster, "new").await.filter(|expires_ms| *expires_ms == Expiry::IMPLIED_MS)
-    };
-    wait_until("an implied expiry", gives_implied_expiry).await;
-    assert_eq!(wait_until("the older row", || expiry_of(cluster, "k")).await, released);
-    let takes_policy = || async {
-        let run = kvctl(cluster, &["keyspace", "alter", "lru", "--eviction", "allkeys-lru"]).await;
-        (run.code == 0).then_some(())
-    };
-    wait_until("a policy", takes_policy).await;
-}
-
-async fn expiry_of(cluster: &Cluster, key: &'static str) -> Option<u64> {
-    let found = cluster.nodes[0].kv().get(request(cluster, get_from("lru", key))).await.ok()?;
-    found.into_inner().entry?.expires_ms
 }

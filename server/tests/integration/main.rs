@@ -45,6 +45,7 @@ mod links;
 mod manual;
 mod memory;
 mod metadata;
+mod minimum_version;
 mod one_full_disk;
 mod operations;
 mod operators;

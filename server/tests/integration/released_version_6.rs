@@ -46,7 +46,7 @@ async fn print_rows(cluster: &Cluster, flags: &str) -> String {
 }
 
 /// Checks every keyspace of the archive, and its backup and export, which are loaded under names that end in `round`.
-async fn assert_whole(cluster: &Cluster, round: &str) {
+pub(crate) async fn assert_whole(cluster: &Cluster, round: &str) {
     let file = |name: &str| cluster.root().join(name).display().to_string();
     let mut printed = print_redis_keys(cluster).await;
     for flags in ["sessions --level all", "zoned --level all", "moved --level all", "merged", "frozen"] {

@@ -1,18 +1,18 @@
 //! Rolling restart and upgrade of a serving cluster, with the real `kvctl`.
 
 use crate::cluster::{
-    self, Cluster, FAST_ELECTIONS, WAIT_TIMEOUT, calls,
+    self, Cluster, FAST_ELECTIONS, WAIT_TIMEOUT,
     program::{kvctl, kvctl_json, program},
     wait_until,
 };
 use kvorum_api::ClusterId;
 use kvorum_client::{Client, Options};
 use kvorum_consensus::metadata::ClusterVersion;
-use kvorum_server_core::{datadir::map_file::MapFile, peer::tcp};
+use kvorum_server_core::datadir::map_file::MapFile;
 use kvorum_storage::cp_shard::FEATURE_VERSION;
 use serde_json::json;
 use std::{
-    path::{Path, PathBuf},
+    path::Path,
     process::{Command, Stdio},
     sync::{
         Arc,
@@ -20,7 +20,7 @@ use std::{
     },
     time::Duration,
 };
-use tokio::{net::TcpStream, task::JoinSet};
+use tokio::task::JoinSet;
 
 /// Writes distinct keys until `stop` is set. Returns the acknowledged keys and the number of failures.
 async fn write_until_stopped(endpoints: Vec<String>, writer: usize, stop: Arc<AtomicBool>) -> (Vec<String>, usize) {
@@ -192,69 +192,4 @@ async fn upgrade_is_blocked_by_dead_node_and_rejects_older_builds() {
     assert_eq!(cluster.node(3).exit().await.code(), Some(1));
     let message = cluster.node(3).exit_message();
     assert!(message.contains("raised to 99") && message.contains("newer build"), "{message}");
-}
-
-/// Restarts a node with another build, then writes through every node: replication, and forwarding between builds.
-async fn restart_with(cluster: &mut Cluster, id: u64, program: Option<&PathBuf>) {
-    assert!(cluster.node(id).stop().await.success());
-    cluster.node(id).program = program.cloned();
-    cluster.node(id).start();
-    cluster.node(id).ready().await;
-    for node in cluster.nodes.iter().filter(|node| node.program.is_none()) {
-        wait_until("a write", || async { node.kv().put(calls::put("k", "v")).await.ok() }).await;
-    }
-}
-
-async fn accepts_plaintext_lane(port: u16) -> bool {
-    tcp::handshake(&mut TcpStream::connect(("127.0.0.1", port)).await.unwrap()).await
-}
-
-#[tokio::test]
-#[ignore = "needs the kvd of release 6dbf6f1: ./dev compat upgrade"]
-async fn released_cluster_is_upgraded_to_tls_and_refuses_plaintext_once_finalized() {
-    let released = crate::cluster::prerequisite("KVORUM_TEST_RELEASED_KVD");
-    let mut cluster = Cluster::prepare(tempfile::tempdir().unwrap(), 3);
-    let text = cluster.configuration("");
-    for node in &mut cluster.nodes {
-        node.configure(&text);
-        node.program = Some(released.clone());
-        node.start();
-    }
-    cluster.leader().await;
-    let refused = kvctl(&cluster, &["keyspace", "create", "new", "--split", "auto"]).await;
-    assert!(refused.code != 0 && refused.err.contains("older build"), "{refused:?}");
-    // A node of this build joins through released ones, and a released one through a node of this build.
-    assert_eq!(cluster.join().await, 4);
-    let mut old = cluster.prepare_joiner();
-    old.program = Some(released.clone());
-    old.flags[1] = format!("127.0.0.1:{}", cluster.node(4).ports.peer);
-    old.start();
-    old.ready().await;
-    cluster.nodes.push(old);
-
-    for (id, program) in [(1, None), (2, None), (1, Some(&released)), (1, None), (3, None), (5, None)] {
-        restart_with(&mut cluster, id, program).await;
-    }
-    assert!(accepts_plaintext_lane(cluster.node(1).ports.peer).await);
-    wait_until("every node to support TLS", || async {
-        (kvctl_json(&cluster, &["cluster", "upgrade", "status"]).await["can_be_raised"] == true).then_some(())
-    })
-    .await;
-    // Node 4 misses the finalization, unless the others notice its absence first and refuse.
-    cluster.node(4).kill();
-    let finalize = ["cluster", "upgrade", "finalize"];
-    kvctl(&cluster, &finalize).await;
-    cluster.node(4).start();
-    cluster.node(4).ready().await;
-    wait_until("the finalization", || async { (kvctl(&cluster, &finalize).await.code == 0).then_some(()) }).await;
-    for node in &cluster.nodes {
-        let refusal = || async { (!accepts_plaintext_lane(node.ports.peer).await).then_some(()) };
-        wait_until("plaintext to be refused", refusal).await;
-    }
-    restart_with(&mut cluster, 2, None).await;
-
-    let mut late = cluster.prepare_joiner();
-    late.program = Some(released);
-    late.start();
-    wait_until("the reason", || async { (late.log_count("nodes need a newer build") > 0).then_some(()) }).await;
 }

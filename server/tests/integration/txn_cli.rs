@@ -5,7 +5,7 @@ mod lock_faults;
 
 use crate::{
     cluster::{
-        CLUSTER, Cluster, FAST_ELECTIONS, Kvd,
+        Cluster,
         program::{Run, kvctl, kvctl_json, program},
         wait_until,
     },
@@ -16,7 +16,7 @@ use serde_json::json;
 use std::{
     fs::{self, File},
     future::ready,
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::{Child, Command, Stdio},
 };
 
@@ -220,33 +220,4 @@ async fn observer_sees_each_leader_of_an_election() {
     observer.until_printed(&format!("{next}\thost-2\n")).await;
     let leader = json!({ "token": next, "value": { "utf8": "host-2" } });
     assert_eq!(kvctl_json(&cluster, &["elect", "primary"]).await, leader);
-}
-
-#[tokio::test]
-async fn released_cluster_refuses_transactions_until_it_is_finalized() {
-    let root = tempfile::tempdir().unwrap();
-    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/6dbf6f1.tar.gz");
-    assert!(Command::new("tar").arg("-xzf").arg(archive).current_dir(root.path()).status().unwrap().success());
-    let id = fs::read_to_string(root.path().join("cluster.id")).unwrap();
-    let mut cluster = Cluster::prepare(root, 3);
-    for node in &cluster.nodes {
-        fs::rename(cluster.root().join(format!("data{}", node.id)), node.data()).unwrap();
-        node.configure(&cluster.configuration(FAST_ELECTIONS).replace(CLUSTER, id.trim()));
-    }
-    cluster.nodes.iter_mut().for_each(Kvd::start);
-    wait_until("a write", async || (kvctl(&cluster, &["put", "plain", "1"]).await.code == 0).then_some(())).await;
-
-    let put = r#"{"op":"put","key":"new","value":"1","if_absent":true}"#;
-    let fix = "kvctl cluster upgrade finalize";
-    txn(&cluster, put, &[]).await.refused(&[fix]);
-    kvctl(&cluster, &["lease", "grant", "--ttl", "5s"]).await.refused(&[fix]);
-    kvctl(&cluster, &["lock", "job", "--", "/bin/true"]).await.refused(&[fix]);
-    for command in ["snapshot create", "get plain --at=-1s", "history plain", "keyspace alter default --history 1h"] {
-        kvctl(&cluster, &command.split(' ').collect::<Vec<_>>()).await.refused(&[fix]);
-    }
-    wait_until("a transaction", async || {
-        kvctl(&cluster, &["cluster", "upgrade", "finalize"]).await;
-        (txn(&cluster, put, &[]).await.code == 0).then_some(())
-    })
-    .await;
 }

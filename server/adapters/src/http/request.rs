@@ -15,7 +15,7 @@ use hyper::{
     header,
     http::request::Parts,
 };
-use kvorum_api::{Feature, ReadAt, ReadLevel, WriteAck, limits, zone::LOCAL_QUORUM_LEVEL};
+use kvorum_api::{ReadAt, ReadLevel, WriteAck, limits, zone::LOCAL_QUORUM_LEVEL};
 use kvorum_server_core::{
     access::{Caller, Denial},
     frontend::{Frontend, Locality, ReadOptions, RequestHeader, RequestId},
@@ -263,15 +263,10 @@ impl<'a> Request<'a> {
         self.sessions.lock().observe(token);
     }
 
-    /// Whether every node reads the short forms of session tokens and cursors.
-    pub fn may_shorten_tokens(&self) -> bool {
-        self.frontend().router.table().map.has(Feature::ShortTokens)
-    }
-
     pub fn session_bytes_max(&self) -> usize {
         match self.server.context.config.http_session_bytes_max {
-            max if max > 0 && self.may_shorten_tokens() => max as usize,
-            _ => usize::MAX,
+            0 => usize::MAX,
+            max => max as usize,
         }
     }
 

@@ -174,7 +174,7 @@ pub async fn transact(request: &Request<'_>) -> Result<Response, Problem> {
     let default_keyspace = document.take("keyspace", keyspace)?.unwrap_or_else(|| "default".to_owned());
     document.require("operations", json::array)?;
     document.finish()?;
-    txn::check_count_in(&request.frontend().node.map(), lines.len())?;
+    txn::check_count(lines.len())?;
     let mut operations = Vec::new();
     let mut ttls = TimesToLive::new();
     for (index, line) in lines.into_iter().enumerate() {

@@ -76,8 +76,20 @@ struct EventWriter {
     text: String,
     /// The cursor of the last id.
     cursor: Option<Cursor>,
-    may_compress: bool,
     options: ReadOptions,
+}
+
+fn shortened(id: String) -> String {
+    if id.len() > PLAIN_ID_BYTES_MAX { token::compress(&id).unwrap_or(id) } else { id }
+}
+
+fn problem_of(failure: WatchFailure) -> Problem {
+    match failure {
+        WatchFailure::Truncated { oldest, message } => {
+            Problem::new(StatusCode::GONE, "WATCH_TRUNCATED", message).with("oldest", shortened(oldest))
+        }
+        WatchFailure::Failed(error) => error.into(),
+    }
 }
 
 /// Whether the client is one that reconnects by itself.
@@ -143,13 +155,13 @@ pub async fn open(request: &Request<'_>) -> Result<Response, Problem> {
     let caller = request.caller.clone();
     let pass = watch::admit(&frontend, &caller, &wanted)?;
     let options = request.read_options()?;
-    let writer = EventWriter { may_compress: request.may_shorten_tokens(), options, ..EventWriter::default() };
+    let writer = EventWriter { options, ..EventWriter::default() };
     let is_from_now = matches!(wanted.from.as_str(), "" | "now") && !wanted.initial;
     let is_persistent = reconnects(request.head) && !is_from_now;
     let mut follower = Follower { frontend, wanted, watch: None, is_persistent, writer };
     let mut stop = request.server.stop.clone();
     tokio::select! {
-        opened = follower.open() => opened.map_err(|failure| follower.writer.problem(failure))?,
+        opened = follower.open() => opened.map_err(problem_of)?,
         () = super::stopped(&mut stop) => return Err(Refused::Draining.into()),
     }
     let mut first = follower.writer.take();
@@ -185,7 +197,7 @@ impl EventStream {
         };
         let text = self.follower.writer.take();
         if let Err(failure) = written {
-            return ((text + &failure_event(self.follower.writer.problem(failure))).into(), None);
+            return ((text + &failure_event(problem_of(failure))).into(), None);
         }
         self.read_ahead.resize(watch::READ_AHEAD_BYTES);
         match self.budget.hold(text.into()) {
@@ -252,21 +264,8 @@ impl EventWriter {
         std::mem::take(&mut self.text)
     }
 
-    fn shortened(&self, id: String) -> String {
-        if self.may_compress && id.len() > PLAIN_ID_BYTES_MAX { token::compress(&id).unwrap_or(id) } else { id }
-    }
-
-    fn problem(&self, failure: WatchFailure) -> Problem {
-        match failure {
-            WatchFailure::Truncated { oldest, message } => {
-                Problem::new(StatusCode::GONE, "WATCH_TRUNCATED", message).with("oldest", self.shortened(oldest))
-            }
-            WatchFailure::Failed(error) => error.into(),
-        }
-    }
-
     fn id(&mut self, cursor: Cursor) {
-        let id = self.shortened(cursor.to_string());
+        let id = shortened(cursor.to_string());
         _ = writeln!(self.text, "id: {id}");
         self.cursor = Some(cursor);
     }

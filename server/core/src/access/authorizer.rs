@@ -14,7 +14,7 @@ use super::{
     policy::Principal,
 };
 use crate::text::quoted;
-use kvorum_api::{Feature, Permission, frame::Operation, proto::Grant};
+use kvorum_api::{Permission, frame::Operation, proto::Grant};
 use sha2::{Digest as _, Sha256};
 use std::{sync::Arc, time::Duration};
 
@@ -286,16 +286,12 @@ impl Authorizer<'_> {
         u128::from_be_bytes(*Sha256::digest(input).first_chunk().expect("a SHA-256 has 32 bytes"))
     }
 
-    /// The name that change records carry, once every node can read it.
+    /// The name that change records carry.
     #[must_use]
     pub fn author(&self) -> Option<Arc<str>> {
-        let name = match &self.caller.credential {
-            Credential::Node(forwarded_for) => forwarded_for.as_ref(),
-            _ => self.principal.name.as_ref(),
-        };
-        match name {
-            Some(name) if self.current.map.has(Feature::AccessControl) => Some(name.clone()),
-            _ => None,
+        match &self.caller.credential {
+            Credential::Node(forwarded_for) => forwarded_for.clone(),
+            _ => self.principal.name.clone(),
         }
     }
 }

@@ -3,17 +3,16 @@
 //! **Invariant.** While access control is on, some user has the admin grant on the cluster.
 
 use super::{
-    grant::{Need, is_monitor},
+    grant::Need,
     rows::{Rules, Token, User},
 };
 use crate::config::KEYSPACE_NAME_BYTES_MAX;
 use bytes::Bytes;
 use kvorum_api::{
-    AdminError, Feature, Permission,
+    AdminError, Permission,
     limits::{ACCESS_LIST_MAX, ACCESS_NAME_BYTES_MAX, ACCESS_ROWS_MAX, KEY_BYTES_MAX},
     proto::{Grant, RoleDescription, UserDescription, change_auth_request::Change},
 };
-use kvorum_consensus::metadata::ClusterVersion;
 use prost::Message as _;
 use std::collections::BTreeMap;
 
@@ -101,24 +100,7 @@ pub fn check_size(rows: &BTreeMap<u128, Bytes>, edits: &[(u128, Option<Bytes>)])
     if added > removed { check_count("bytes of users, roles and tokens", total, RULES_BYTES_MAX) } else { Ok(()) }
 }
 
-/// Refuses to store a monitor grant while a node may not know it.
-///
-/// # Errors
-/// The upgrade is not finalized.
-pub fn check_feature_version(version: ClusterVersion, before: &Rules, after: &Rules) -> Result<(), AdminError> {
-    if after.monitor_grants() > before.monitor_grants() {
-        Feature::MonitorGrant.require(version.0).map_err(|it| it.invalid("request"))?;
-    }
-    Ok(())
-}
-
 impl Rules {
-    fn monitor_grants(&self) -> usize {
-        let of_roles = self.roles.values().flat_map(|role| &role.grants);
-        let of_tokens = self.tokens.values().flat_map(|token| &token.description.scope);
-        of_roles.chain(of_tokens).filter(|grant| is_monitor(grant)).count()
-    }
-
     /// The grants of a user's roles; none for an unknown user.
     #[must_use]
     pub fn grants_of(&self, user: &str) -> Vec<Grant> {
@@ -315,26 +297,6 @@ impl Rules {
     fn revoke_descendants(&mut self, mut parents: Vec<String>) {
         while let Some(parent) = parents.pop() {
             parents.extend(self.tokens.extract_if(.., |_, token| token.parent == parent).map(|(id, _)| id));
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn monitor_grant_waits_for_its_feature_version() {
-        let grants = vec![Need::MONITOR.to_grant()];
-        let mut with_role = Rules::default();
-        with_role.roles.insert("r".to_owned(), RoleDescription { name: "r".to_owned(), grants: grants.clone() });
-        let mut with_token = Rules::default();
-        with_token.tokens.entry("t".to_owned()).or_default().description.scope = grants;
-        for after in [with_role, with_token] {
-            let refusal = check_feature_version(ClusterVersion(4), &Rules::default(), &after).unwrap_err();
-            assert!(refusal.to_string().contains("kvctl cluster upgrade finalize"));
-            assert_eq!(check_feature_version(ClusterVersion(4), &after, &after), Ok(()));
-            assert_eq!(check_feature_version(ClusterVersion(5), &Rules::default(), &after), Ok(()));
         }
     }
 }

@@ -13,13 +13,10 @@ use super::{
     atomic_file,
     identity::{self, IdentityError},
     keyring::{self, Keyring, KeyringError},
-    map_file::MapFile,
     storage::{ENGINE, JOURNAL, Storage},
     storage_key::{self, StorageKey, StorageKeyError},
 };
 use crate::config::Config;
-use kvorum_api::Feature;
-use kvorum_consensus::metadata::ClusterVersion;
 use kvorum_storage::{StorageError, cipher::Cipher, copy, journal::BatchNumber};
 use std::{
     fs::{self, File},
@@ -51,11 +48,6 @@ pub(super) enum EncryptionError {
     Storage(#[from] StorageError),
     #[error("data directory {} is encrypted: set encryption.key_file or encryption.key_command", .0.display())]
     NoKey(PathBuf),
-    #[error(
-        "encryption at rest needs feature version {}, and the cluster is at {}: start without [encryption], run \
-         `kvctl cluster upgrade finalize`, then switch it on", Feature::Encryption.version(), .0.0
-    )]
-    NotFinalized(ClusterVersion),
     #[error("this node stopped while it installed a snapshot: start it once without [encryption], then switch it on")]
     Installing,
     #[error(
@@ -88,7 +80,6 @@ pub(super) fn prepare(config: &Config, directory: &Path) -> Result<Option<Arc<Ci
         None => return abandon_copy(directory).map(|()| None),
     };
     if !is_encrypted {
-        check_feature_version(directory)?;
         if exists(&directory.join(ENGINE).join("db"))? || exists(&directory.join(JOURNAL).join("lock"))? {
             switch_on(config, directory, &keys)?;
         } else {
@@ -106,15 +97,6 @@ pub(super) fn prepare(config: &Config, directory: &Path) -> Result<Option<Arc<Ci
     }
     tracing::info!(earlier_storage_keys = keys.len() - 1, "encryption at rest is on, under the first storage key");
     Ok(Some(cipher))
-}
-
-fn check_feature_version(directory: &Path) -> Result<(), EncryptionError> {
-    // Without a map the node is about to bootstrap a cluster, which starts at the highest version.
-    let map = identity::cluster(directory)?.and_then(|cluster| MapFile::new(directory, cluster).load());
-    match map.map(|map| map.feature_version) {
-        Some(version) if !Feature::Encryption.is_in(version.0) => Err(EncryptionError::NotFinalized(version)),
-        _ => Ok(()),
-    }
 }
 
 /// Writes the encrypted copy, or continues with it, and commits to it.

@@ -313,11 +313,6 @@ impl DataDirectory {
     }
 }
 
-/// The cluster of a directory that this process has locked.
-pub(super) fn cluster(directory: &Path) -> Result<Option<ClusterId>, IdentityError> {
-    Ok(read(directory)?.and_then(|record| record.member).map(|(cluster, _)| cluster))
-}
-
 pub(super) fn is_encrypted(directory: &Path) -> Result<bool, IdentityError> {
     Ok(read(directory)?.is_some_and(|record| record.is_encrypted))
 }

@@ -106,8 +106,7 @@ impl Frontend {
         let level = validate::read_level(level, row)?;
         let route = resolved.keyspace.shard_of(&key);
         if is_local {
-            zone::check_read(resolved, route, self.id)
-                .map_err(|error| error.for_read(route.row.shard, route.row.epoch))?;
+            zone::check(resolved, route, self.id).map_err(|error| error.for_read(route.row.shard, route.row.epoch))?;
         }
         match self.local_replica(resolved, route, epoch) {
             Ok(replicator) => Ok(RoutedGet { route, replicator, key, level }),
@@ -139,9 +138,6 @@ impl Frontend {
         };
         command.principal = author;
         validate::check_write_supported(&command, row)?;
-        for operation in &command.operations {
-            validate::check_expiry_supported(operation, &resolved.table.map)?;
-        }
         let keys = command.operations.iter().map(kvorum_storage::Operation::key);
         let (route, spans_shards) = match resolved.keyspace.shard_of_all(keys) {
             Ok(route) => (route, false),
@@ -197,7 +193,7 @@ impl Frontend {
             return Err(ReadError::paused(shard));
         }
         if resolved.locality.is_local_quorum {
-            zone::check_read(resolved, route, self.id).map_err(|error| error.for_read(shard, route.row.epoch))?;
+            zone::check(resolved, route, self.id).map_err(|error| error.for_read(shard, route.row.epoch))?;
         }
         let replica = self.local_replica(resolved, route, epoch);
         let replicator = replica.map_err(|error| error.for_read(shard, route.row.epoch))?;

@@ -1,7 +1,7 @@
 //! The gate: the one function that authorizes and admits a request for data, whatever its kind and protocol.
 //!
 //! ```text
-//!   grants ─▶ keyspace's quota ─▶ draining? ─▶ user's rate and share ─▶ node's limit ─▶ audit ─▶ Pass
+//!   grants ─▶ keyspace's quota ─▶ serving? ─▶ user's rate and share ─▶ node's limit ─▶ audit ─▶ Pass
 //! ```
 //!
 //! **Invariant.** A request is judged by the names and keys that it states, before anything is looked up for it. One
@@ -14,11 +14,12 @@ use super::{
 };
 use crate::{
     access::{Authorizer, Denial, Need, Resource, Share, reveals_value},
-    error::{Error, Reason},
+    error::{Error, RETRY_LATER, Reason},
     observability::metrics::Op,
 };
 use bytes::Bytes;
-use kvorum_api::{Permission, Refused, WriteError, frame::Operation};
+use kvorum_api::{Permission, Refused, WriteError, feature::FEATURE_VERSION_MIN, frame::Operation};
+use std::sync::atomic::Ordering;
 use tokio::time::Instant;
 
 /// What a request wants to do.
@@ -113,7 +114,7 @@ impl Frontend {
     /// Authorizes and admits a request.
     ///
     /// # Errors
-    /// A grant is missing, a quota or limit is reached, or the node is draining.
+    /// A grant is missing, a quota or limit is reached, or the node does not serve at present.
     #[inline]
     pub fn admit<'a>(
         &self,
@@ -129,9 +130,9 @@ impl Frontend {
                 authorizer.check_room(keyspace, operations)?;
             }
         }
-        self.check_running()?;
+        self.check_serving()?;
         let pass = self.take_capacity(authorizer, cost)?;
-        // Last, so that the log names only what was let in, and a user's rate bounds its records.
+        // The audit record is written after admission, so that refused requests cannot flood the log.
         if authorizer.audits_data() {
             for intent in intents {
                 audit(authorizer, intent);
@@ -172,6 +173,31 @@ impl Frontend {
     /// `Draining`.
     pub fn check_running(&self) -> Result<(), Refused> {
         if self.is_draining() { Err(Refused::Draining) } else { Ok(()) }
+    }
+
+    /// Refuses new work while the node is stopping, or while the cluster is below the minimum feature version. Every
+    /// request for data and every change passes this check, except the changes of a node's state and the recovery: an
+    /// operator needs those to remove a dead node that blocks the raise.
+    ///
+    /// # Errors
+    /// `Draining`, or `MetadataUnavailable` with what the cluster waits for.
+    #[inline]
+    pub fn check_serving(&self) -> Result<(), Error> {
+        self.check_running()?;
+        if self.has_minimum_version.load(Ordering::Relaxed) { Ok(()) } else { self.check_minimum_version() }
+    }
+
+    #[cold]
+    fn check_minimum_version(&self) -> Result<(), Error> {
+        if self.node.map().feature_version.0 >= FEATURE_VERSION_MIN {
+            self.has_minimum_version.store(true, Ordering::Relaxed);
+            return Ok(());
+        }
+        match self.node.metadata().minimum_version_wait() {
+            Some(why) => Err(Error::new(Reason::MetadataUnavailable, why, RETRY_LATER)),
+            // The node has no map yet, and so no shards. The request's own lookup waits for one.
+            None => Ok(()),
+        }
     }
 
     /// A poisoned node calls no peer, so it cannot refresh or change the cluster map. This turns an error that may

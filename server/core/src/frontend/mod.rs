@@ -104,6 +104,8 @@ pub struct Frontend {
     /// Read by every request, which must not take the lock of `drain_signal`.
     is_draining: AtomicBool,
     drain_signal: watch::Sender<bool>,
+    /// Set once the map has had the minimum feature version, so that a request need not look at the map for that.
+    has_minimum_version: AtomicBool,
 }
 
 /// What a frontend is built from, besides the configuration.
@@ -140,6 +142,7 @@ impl Frontend {
             tasks: TaskTracker::new(),
             is_draining: AtomicBool::new(false),
             drain_signal: watch::Sender::new(false),
+            has_minimum_version: AtomicBool::new(false),
         })
     }
 

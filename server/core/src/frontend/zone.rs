@@ -4,7 +4,7 @@
 //! exception is a write for which neither its caller nor its keyspace names zones: it fails over to any replica.
 
 use super::{ResolvedRequest, convert::malformed, dispatch::RouteError, router::ShardRoute};
-use kvorum_api::{Feature, Mode, NodeId, ReadLevel, WriteAck, proto, zone::LOCAL_QUORUM_LEVEL};
+use kvorum_api::{Mode, NodeId, ReadLevel, WriteAck, proto, zone::LOCAL_QUORUM_LEVEL};
 use kvorum_consensus::metadata::{ClusterMap, KeyspaceRow};
 use std::sync::Arc;
 
@@ -82,10 +82,4 @@ pub(super) fn check(resolved: &ResolvedRequest, route: &ShardRoute, here: NodeId
         return Err(RouteError::Refused(malformed("zone", problem)));
     }
     if zone == own { Ok(()) } else { Err(RouteError::OtherZone) }
-}
-
-/// As [`check`], for a read. An older node to which it is forwarded would read at `quorum`.
-pub(super) fn check_read(resolved: &ResolvedRequest, route: &ShardRoute, here: NodeId) -> Result<(), RouteError> {
-    resolved.table.map.require(Feature::ZoneReplicas).map_err(|it| RouteError::Refused(it.malformed("level")))?;
-    check(resolved, route, here)
 }

@@ -26,7 +26,7 @@ pub struct Summary {
     pub build: String,
     pub replicas: u64,
     pub zone: String,
-    /// `None` before feature version 5.
+    /// `None` from a node of release 0.1.1 that has no cluster map yet.
     pub condition: Option<Condition>,
     /// For each peer with which it shares AP shards. A summary that was read has only those for the reader.
     pub digests: BTreeMap<NodeId, Digests>,

@@ -21,7 +21,7 @@ use crate::{
     tls::{PeerIdentity, PeerTls, Sessions},
 };
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use kvorum_api::{Feature, NodeId};
+use kvorum_api::NodeId;
 use kvorum_client::{Connector, Io};
 use kvorum_consensus::net::liveness::Liveness;
 use parking_lot::Mutex;
@@ -99,7 +99,7 @@ impl Routes {
         loop {
             let map = self.tls.map();
             for node in map.nodes.keys().copied() {
-                if map.has(Feature::Relays) && liveness.is_lost(node) && targets.insert(node) {
+                if liveness.is_lost(node) && targets.insert(node) {
                     searches.push(self.route_around(me, node, &liveness));
                 }
             }

@@ -23,7 +23,7 @@ use tokio::{
     time::timeout,
 };
 
-/// Sent in place of a lane's preamble, from feature version 6 on.
+/// Sent in place of a lane's preamble.
 pub(super) const PREAMBLE: [u8; 8] = *b"kvrelay1";
 
 /// A port of the target. The numbers are on the wire.

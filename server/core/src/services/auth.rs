@@ -6,7 +6,7 @@ use super::admin::AdminCall;
 use crate::{
     access::{
         Authorizer, Credential, Denial, Need,
-        change::{ADMIN_ROLE, check_feature_version, check_grants, check_size, invalid},
+        change::{ADMIN_ROLE, check_grants, check_size, invalid},
         detail,
         rows::{Rules, Token},
         token,
@@ -16,7 +16,7 @@ use crate::{
     text::quoted,
 };
 use kvorum_api::{
-    AdminError, Effect, Feature, Permission,
+    AdminError, Effect, Permission,
     proto::{self, change_auth_request::Change},
 };
 use kvorum_consensus::metadata::{AccessChange, MetadataCommand};
@@ -37,7 +37,7 @@ async fn commit(
     mut edit: impl FnMut(&Authorizer<'_>, &mut Rules) -> Result<String, Error>,
 ) -> Result<proto::ChangeAuthReply, Error> {
     let Frontend { access, node, .. } = call.frontend();
-    call.frontend().check_running()?;
+    call.frontend().check_serving()?;
     let deadline = Instant::now() + call.deadline().shard_timeout;
     let time_left = || deadline.saturating_duration_since(Instant::now());
     let mut is_recorded = false;
@@ -55,8 +55,6 @@ async fn commit(
             rules.purge(access.now_ms().saturating_sub(PURGE_AFTER_MS));
         }
         let detail = edit(&authorizer, &mut rules)?;
-        map.require(Feature::AccessControl).map_err(|it| it.invalid("request"))?;
-        check_feature_version(map.feature_version, &policy.rules, &rules)?;
         if !is_recorded {
             is_recorded = true;
             authorizer.record_change(detail, rules.enabled).await;

@@ -20,7 +20,7 @@ use crate::frontend::{
     keyspace_stats::{Family, Lookups},
 };
 use futures::future::{join, join_all};
-use kvorum_api::{EvictionPolicy, Feature, KeyspaceId, ShardId, live as proto};
+use kvorum_api::{EvictionPolicy, KeyspaceId, ShardId, live as proto};
 use kvorum_consensus::{
     Node,
     metadata::KeyspaceRow,
@@ -91,14 +91,11 @@ fn local_lookups(frontend: &Frontend, keyspace: KeyspaceId) -> Lookups {
     table.keyspaces().find(|it| it.row.id == keyspace).map(|it| it.stats.lookups()).unwrap_or_default()
 }
 
-/// The sum over the nodes that answer within `timeout`; before feature version 6, only this node's.
+/// The sum over the nodes that answer within `timeout`.
 async fn cluster_lookups(frontend: &Frontend, keyspace: KeyspaceId, timeout: Duration) -> Lookups {
     let node = &frontend.node;
     let map = node.map();
     let mut sum = local_lookups(frontend, keyspace);
-    if !map.has(Feature::EvictionByUse) {
-        return sum;
-    }
     let request = field::encode(FORMAT, &keyspace);
     let mut calls = Vec::new();
     for other in map.nodes.keys() {

@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** A CP write is applied at most once, and an AP write is never repeated.
 
-use super::txn::{Step, TxnCall, TxnRequest};
+use super::txn::{TxnCall, TxnRequest};
 use crate::{
     access::Caller,
     error::{Error, Reason},
@@ -12,7 +12,7 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::{
-    Expiry, Feature, ReadLevel, SessionToken, ShardId, Stamp, WriteAck, WriteOrder,
+    ReadLevel, SessionToken, ShardId, Stamp, WriteAck, WriteOrder,
     frame::{Entry, Operation},
     proto,
 };
@@ -117,11 +117,8 @@ impl Session {
         caller: &Caller,
         keyspace: &Keyspace,
         shard: ShardId,
-        mut operations: Vec<Operation>,
+        operations: Vec<Operation>,
     ) -> Result<proto::WriteReply, Error> {
-        for operation in &mut operations {
-            self.adapt_expiry(operation);
-        }
         let id = self.ids.take(&self.frontend)?;
         let mut request = WriteRequest::new(RequestHeader::of(&keyspace.row.name), operations);
         // Without an id, the forwarder adds its own and can batch the write with those of other sessions. But it
@@ -148,9 +145,7 @@ impl Session {
     ) -> Vec<Result<proto::WriteReply, Error>> {
         let mut writes = Vec::with_capacity(operations.len());
         for operation in operations {
-            let mut operation = operation.clone();
-            self.adapt_expiry(&mut operation);
-            let mut request = WriteRequest::new(RequestHeader::of(&keyspace.row.name), vec![operation]);
+            let mut request = WriteRequest::new(RequestHeader::of(&keyspace.row.name), vec![operation.clone()]);
             if is_ordered_by_stamp(keyspace, None) {
                 request.header.stamp = self.stamp;
                 request.header.session = self.header(keyspace).session.and_then(|it| it.for_write()).map(Arc::new);
@@ -165,12 +160,7 @@ impl Session {
     }
 
     /// The coordinator gives the transaction a request id, and repeats it across leader changes.
-    pub async fn transact(&mut self, caller: &Caller, mut request: TxnRequest) -> Result<proto::TransactReply, Error> {
-        for operation in &mut request.operations {
-            if let Step::Write { operation, .. } = &mut operation.step {
-                self.adapt_expiry(operation);
-            }
-        }
+    pub async fn transact(&mut self, caller: &Caller, request: TxnRequest) -> Result<proto::TransactReply, Error> {
         let reply = TxnCall::new(&self.frontend, caller).transact(request).await?;
         let table = self.frontend.router.table();
         for (name, token) in &reply.session_tokens {
@@ -179,16 +169,6 @@ impl Session {
             }
         }
         Ok(reply)
-    }
-
-    /// Until the cluster takes a time of expiry, it becomes a time to live, which the write's own delay lengthens.
-    fn adapt_expiry(&self, operation: &mut Operation) {
-        if let Operation::Put { ttl_ms: Some(ttl_ms), .. } = operation
-            && let Expiry::At(expires_ms) = Expiry::from_ttl_ms(*ttl_ms)
-            && !self.frontend.node.map().has(Feature::AbsoluteExpiry)
-        {
-            *ttl_ms = expires_ms.saturating_sub(self.frontend.access.now_ms()).max(1);
-        }
     }
 
     /// Adds what a reply has shown. A caller of [`Session::header`] passes every receipt that it gets.

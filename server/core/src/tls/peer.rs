@@ -1,7 +1,7 @@
 //! Mutual TLS between nodes: dials and accepts connections, and decides which of them may stay open.
 //!
 //! A node always tries TLS first. Plaintext serves only the upgrade from a build without TLS: it needs a feature
-//! version without [`Feature::PeerTls`] or no cluster map yet, and a loopback address or `node.insecure`.
+//! version below `TLS_VERSION` or no cluster map yet, and a loopback address or `node.insecure`.
 //!
 //! **Invariant.** A connection is admitted and registered under one lock, so a later change cannot miss it.
 
@@ -18,7 +18,7 @@ use crate::{
     config::PeerCertificates,
     connection::{Connection, Revocation},
 };
-use kvorum_api::{AdminError, Feature, NodeId};
+use kvorum_api::{AdminError, NodeId};
 use kvorum_client::{Connector, Io};
 use kvorum_consensus::metadata::ClusterMap;
 use parking_lot::Mutex;
@@ -34,6 +34,9 @@ use tokio::{
     time::Instant,
 };
 use tokio_rustls::{Connect, StartHandshake, TlsConnector, client::TlsStream};
+
+/// The feature version from which every node speaks TLS.
+const TLS_VERSION: u32 = 4;
 
 const TLS_REQUIRED: &str = "this peer port requires TLS: nodes need a newer build, and clients use the client port";
 
@@ -214,7 +217,7 @@ impl PeerTls {
     pub fn set_map(&self, map: Arc<ClusterMap>) {
         let mut state = self.0.state.lock();
         state.sessions.revoke_if(|session| match session.identity {
-            PeerIdentity::Plaintext => map.has(Feature::PeerTls),
+            PeerIdentity::Plaintext => map.feature_version.0 >= TLS_VERSION,
             PeerIdentity::Node(node) => node.is_some_and(|node| map.was_removed(node)),
             PeerIdentity::Joiner | PeerIdentity::Forgotten(_) => false,
         });
@@ -434,7 +437,7 @@ impl PeerTls {
     fn admit_plaintext(&self, remote: SocketAddr) -> Option<Arc<Revocation>> {
         let mut state = self.0.state.lock();
         let is_trusted_network = self.0.is_insecure || remote.ip().to_canonical().is_loopback();
-        (is_trusted_network && !state.map.has(Feature::PeerTls))
+        (is_trusted_network && state.map.feature_version.0 < TLS_VERSION)
             .then(|| state.sessions.add(Session { identity: PeerIdentity::Plaintext, proof: None }))
     }
 }

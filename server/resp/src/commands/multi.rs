@@ -12,7 +12,7 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::{Mode, ReadLevel, limits::TXN_OPERATIONS_MAX};
-use kvorum_server_core::services::txn::check_count_in;
+use kvorum_server_core::services::txn::check_count;
 use std::collections::BTreeSet;
 
 pub fn multi(client: &mut Client, _: &[Bytes]) -> Result {
@@ -38,7 +38,7 @@ pub async fn exec(client: &mut Client, _: &[Bytes]) -> Result {
         }
     }
     if watches.is_empty()
-        && is_large_delete(&client.store, &queue.commands)
+        && is_large_delete(&queue.commands)
         && client.store.keyspace(client.db).await?.row.mode == Mode::Cp
     {
         let writes: Vec<Write> = queue.commands.iter().map(|command| Write::delete(&command.args[1..])).collect();
@@ -49,11 +49,11 @@ pub async fn exec(client: &mut Client, _: &[Bytes]) -> Result {
 
 /// Whether the commands only delete, as when a cache is cleared by a pattern. The shards then count the keys, so the
 /// node fetches no value, and a concurrent write to one of the many keys is no conflict.
-fn is_large_delete(store: &Store, commands: &[Command]) -> bool {
+fn is_large_delete(commands: &[Command]) -> bool {
     let keys: usize = commands.iter().map(|command| command.args.len() - 1).sum();
     // Repeated keys count here. Beyond the limit the ordinary path decides, which counts each key once.
     keys > TXN_OPERATIONS_MAX
-        && check_count_in(&store.server.frontend.node.map(), keys).is_ok()
+        && check_count(keys).is_ok()
         && commands.iter().all(|command| command.spec.shortcut == Shortcut::Delete)
 }
 
@@ -63,7 +63,7 @@ pub async fn watch(client: &mut Client, args: &[Bytes]) -> Result {
     // Copies, which do not keep the input buffer alive.
     let keys: BTreeSet<Bytes> = args[1..].iter().filter(is_new).map(|key| Bytes::copy_from_slice(key)).collect();
     let keys = Vec::from_iter(keys);
-    check_count_in(&client.store.server.frontend.node.map(), client.watches.len() + keys.len())?;
+    check_count(client.watches.len() + keys.len())?;
     let (watches, reply) = match start_watches(&mut client.store, db, &keys).await {
         Ok(watches) => (watches, Ok(OK)),
         // A pipeline goes on after the error, and its `EXEC` must not commit unguarded.
@@ -91,15 +91,13 @@ async fn start_watches(store: &mut Store, db: usize, keys: &[Bytes]) -> Result<V
             absent.push(key.clone());
         }
     }
-    let has_markers = !absent.is_empty() && store.can_watch_absent();
-    let markers = if has_markers { store.watch_absent(db, &absent).await? } else { Vec::new() };
+    let markers = if absent.is_empty() { Vec::new() } else { store.watch_absent(db, &absent).await? };
     let mut markers = markers.into_iter();
     let mut watches = Vec::with_capacity(keys.len());
     for entry in entries {
         watches.push(match entry {
             Some(entry) => Watch::Present(entry.version),
-            None if !has_markers => Watch::Absent(None),
-            None => markers.next().map_or(Watch::Broken, |marker| Watch::Absent(Some(marker))),
+            None => markers.next().map_or(Watch::Broken, Watch::Absent),
         });
     }
     Ok(watches)

@@ -32,7 +32,7 @@ use super::{
 };
 use bytes::Bytes;
 use futures::future::join_all;
-use kvorum_api::{Feature, KeyspaceId, Mode, NodeId, SessionToken, Version};
+use kvorum_api::{KeyspaceId, Mode, NodeId, SessionToken, Version};
 use kvorum_consensus::{node::Topic, txn::Note};
 use kvorum_server_core::{
     access::{Credential, ForwardedCredential},
@@ -173,10 +173,7 @@ pub fn destination(store: &Store, batch: &Batch, key: &Bytes) -> Option<Destinat
         return None;
     }
     let table = server.frontend.router.table();
-    if !table.map.has(Feature::ForwardedCommands)
-        || !is_forwardable(batch)
-        || server.forwarding.would_decline(node, batch)
-    {
+    if !is_forwardable(batch) || server.forwarding.would_decline(node, batch) {
         return None;
     }
     let watched = batch.watches.iter().flat_map(Watches::keys).map(|watched| &watched.1);
@@ -354,7 +351,7 @@ pub async fn kill_scripts(server: &Server, only_user: Option<u128>) -> bool {
     let request = Request::KillScripts(only_user).encode();
     let mut calls = Vec::new();
     for node in map.nodes.keys() {
-        if *node != frontend.id && map.has(Feature::ForwardedCommands) {
+        if *node != frontend.id {
             calls.push(frontend.node.server_calls().call(*node, Topic::RedisBatch, &request, KILL_TIMEOUT));
         }
     }

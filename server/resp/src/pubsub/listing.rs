@@ -73,7 +73,6 @@ pub fn help(_: &mut Client, _: &[Bytes]) -> Result {
 async fn count_subscribers(store: &Store, kind: Kind, selection: Selection) -> Result<BTreeMap<Bytes, u64>> {
     let broker = &store.server.broker;
     let frontend = &store.server.frontend;
-    broker.check_version()?;
     let authorizer = store.caller.authorizer()?;
     let no_intents: [Intent<'_>; 0] = [];
     let _pass = frontend.admit(&authorizer, no_intents, Cost::Scan)?;

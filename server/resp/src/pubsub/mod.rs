@@ -24,7 +24,7 @@ pub use wire::Kind;
 use super::reply::{Error, Result};
 use bytes::Bytes;
 use inbound::Inbound;
-use kvorum_api::{Feature, NodeId};
+use kvorum_api::NodeId;
 use kvorum_consensus::{Node, net::peers::CallError, node::Topic};
 use kvorum_server_core::{frontend::Frontend, services::ServerContext};
 use mailbox::End;
@@ -118,10 +118,6 @@ impl Broker {
 
     fn other_nodes(&self) -> Vec<NodeId> {
         self.frontend.node.map().nodes.keys().copied().filter(|node| *node != self.frontend.id).collect()
-    }
-
-    fn check_version(&self) -> Result<()> {
-        self.frontend.node.map().require(Feature::PubSub).map_err(|it| Error::new(it.to_string()))
     }
 }
 

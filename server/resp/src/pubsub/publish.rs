@@ -69,7 +69,6 @@ pub fn authorize(store: &Store, publications: &mut [Publication]) -> Result<()> 
     }
     let server = &*store.server;
     let authorizer = store.caller.authorizer()?;
-    server.broker.check_version()?;
     let mut intents = Vec::with_capacity(publications.len());
     let mut bytes = 0;
     for Publication { db, message, .. } in publications.iter() {

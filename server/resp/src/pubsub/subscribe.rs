@@ -198,7 +198,6 @@ pub async fn subscribe(client: &mut Client, args: &[Bytes], kind: Kind) -> Resul
 async fn register(client: &mut Client, kind: Kind, names: &BTreeSet<Bytes>) -> Result<()> {
     let broker = client.store.server.broker.clone();
     let db = client.db;
-    broker.check_version()?;
     let count_max = if kind == Kind::Pattern { PATTERNS_MAX } else { CHANNELS_MAX };
     if client.subscriptions.count(kind) + names.len() > count_max {
         return Err(Error::fixed(

@@ -12,7 +12,7 @@ use super::{
 use crate::commands::{Command, Handler};
 use bytes::Bytes;
 use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
-use kvorum_api::{Feature, NodeId};
+use kvorum_api::NodeId;
 use kvorum_consensus::node::Topic;
 use kvorum_lua::{Digest, SOURCE_BYTES_MAX, digest};
 use kvorum_server_core::frontend::Frontend;
@@ -174,13 +174,10 @@ impl Replication {
         (peer, position)
     }
 
-    /// The other nodes that are not known to be down. There are none until the upgrade is finalized.
+    /// The other nodes that are not known to be down.
     fn peers(&self) -> Vec<NodeId> {
         let node = &self.frontend.node;
         let map = node.map();
-        if !map.has(Feature::SharedScripts) {
-            return Vec::new();
-        }
         map.nodes.keys().copied().filter(|peer| *peer != self.frontend.id && !node.liveness().is_lost(*peer)).collect()
     }
 

@@ -8,7 +8,6 @@ use crate::{
         program::{kvctl, kvctl_json},
         wait_until,
     },
-    compatibility,
     splits::split_at,
 };
 use kvorum_api::proto::{self, BackupRecord, backup_record::Kind};
@@ -352,33 +351,9 @@ async fn bounded_keyspace_keeps_its_bound_its_locks_and_its_evictions() {
 }
 
 #[tokio::test]
-async fn streams_are_refused_by_version_5_before_anything_is_restored() {
-    let old = compatibility::start_on_released_data(compatibility::THIRD);
-    let (cluster, _client, mut redis) = start_with_jobs(1).await;
-    let place = destination(&cluster);
-    redis.expect("XADD events 1-1 a b", "$");
-    kvctl(&cluster, &["backup", "create", &place]).await.ok();
-    let command = ["backup", "restore", &place, "-k", "jobs", "--as", "first"];
-    let refused = wait_until("a refusal", || async { Some(kvctl(&old, &command).await).filter(|run| run.code == 2) });
-    assert_fails(refused.await, 2, &["jobs has streams", "kvctl cluster upgrade finalize"]);
-    let listed = compatibility::read_with(&old, &["keyspace", "list"]).await;
-    assert!(!listed.out.contains("restoring-"), "{listed:?}");
-}
-
-#[tokio::test]
-async fn collections_are_refused_by_an_unfinalized_cluster_and_if_malformed() {
-    let old = compatibility::start_on_released_data(compatibility::SECOND);
+async fn malformed_collections_are_refused_by_a_restore() {
     let (cluster, client, mut redis) = start_with_jobs(1).await;
-    let place = destination(&cluster);
     redis.expect("HSET small field value", ":1");
-    kvctl(&cluster, &["backup", "create", &place]).await.ok();
-    let token = old.root().join("admin.token").display().to_string();
-    let command = ["backup", "restore", &place, "-k", "jobs", "--token-file", &token];
-    let refused = wait_until("a refusal", || async { Some(kvctl(&old, &command).await).filter(|run| run.code == 2) });
-    assert_fails(refused.await, 2, &["jobs has collections", "kvctl cluster upgrade finalize"]);
-    let listed = compatibility::read_with(&old, &["keyspace", "list"]).await;
-    assert!(!listed.out.contains("restoring-"), "{listed:?}");
-
     let hash = read_page(&cluster, "jobs", bytes::Bytes::new()).await.1.remove(0);
     let settings = proto::BackupSettings { spec: Some(calls::hash(1).unwrap()), options: None };
     let request = proto::BeginRestoreRequest { name: "first".into(), settings: Some(settings) };

@@ -1,14 +1,10 @@
 //! Export and import of collections, and the service and library calls under them.
 
 use super::{Redis, start};
-use crate::{
-    cluster::{
-        Cluster,
-        calls::refusal,
-        program::{Run, kvctl, program},
-        wait_until,
-    },
-    compatibility,
+use crate::cluster::{
+    Cluster,
+    calls::refusal,
+    program::{Run, kvctl, program},
 };
 use kvorum_api::{ReadAt, collection::Kind, proto};
 use kvorum_client::{
@@ -132,14 +128,6 @@ async fn bad_collections_are_named_and_leave_nothing_behind() {
     let path = write_file(&cluster, "good.jsonl", &lines("good", "set", &numbers(2), 2));
     let run = kvctl(&cluster, &["-k", "ap", "import", &path]).await;
     assert!(run.code == 1 && run.err.contains("good is a set, and an ap keyspace"), "{run:?}");
-
-    let old = compatibility::start_on_released_data(compatibility::SECOND);
-    let token = old.root().join("admin.token").display().to_string();
-    let create = ["keyspace", "create", "notes", "--token-file", &token];
-    wait_until("the keyspace", || async { matches!(kvctl(&old, &create).await.code, 0 | 5).then_some(()) }).await;
-    let import = ["-k", "notes", "import", &path, "--token-file", &token];
-    let run = wait_until("a refusal", || async { Some(kvctl(&old, &import).await).filter(|run| run.code < 3) }).await;
-    run.refused(&["kvctl cluster upgrade finalize"]);
 }
 
 #[tokio::test]

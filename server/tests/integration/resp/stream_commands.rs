@@ -5,10 +5,7 @@ use super::{
     blocking::{block, leader_of_default, replies, wait_for_blocked},
     encode, start, strings,
 };
-use crate::{
-    cluster::{Cluster, wait_until},
-    compatibility::{THIRD, read_with, start_on_released_data},
-};
+use crate::cluster::{Cluster, wait_until};
 use rustix::process::Signal;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -42,27 +39,6 @@ async fn stream_readers_wake_through_any_node() {
     writer.wait_for("XLEN after", ":1");
     writer.expect("XADD after 2 f v", "$3 2-0");
     assert_eq!(replies(&mut readers), vec![one_entry("after", 2); 2]);
-}
-
-#[tokio::test]
-async fn streams_are_refused_before_feature_version_6() {
-    let cluster = start_on_released_data(THIRD);
-    for node in &cluster.nodes {
-        node.serving().await;
-    }
-    let mut redis = Redis::connect(&cluster.nodes[0], 0);
-    for command in [
-        "XADD new-stream * f v",
-        "XGROUP CREATE new-stream g $ MKSTREAM",
-        "EVAL redis.call('set','beside',1);redis.pcall('xadd','new-stream','*','f','v') 0",
-    ] {
-        redis.wait_until(command, |reply| reply.starts_with("-ERR") && reply.contains("needs feature version 6"));
-    }
-    redis.wait_for("EXISTS new-stream beside", ":0");
-    let mut readers = block(&cluster.nodes[0], 0, &["XREAD BLOCK 0 COUNT 1 STREAMS new-stream $"]);
-    read_with(&cluster, &["cluster", "upgrade", "finalize"]).await;
-    redis.wait_for("XADD new-stream 1-* f v", "$");
-    assert_eq!(readers[0].read(), one_entry("new-stream", 1));
 }
 
 async fn timeout_skips_no_entry_that_the_feed_reports_late(cluster: &Cluster) {

@@ -3,9 +3,9 @@
 use super::{crdt, malformed};
 use bytes::Bytes;
 use kvorum_api::{
-    Expiry, Feature, Limits, MergeRule, Mode, ReadLevel, Refused, Sharding, WriteAck, capabilities, frame, limits,
+    Expiry, Limits, MergeRule, Mode, ReadLevel, Refused, Sharding, WriteAck, capabilities, frame, limits,
 };
-use kvorum_consensus::metadata::{ClusterMap, KeyspaceRow};
+use kvorum_consensus::metadata::KeyspaceRow;
 use kvorum_storage::{Condition, Operation, RequestId, WriteCommand};
 
 /// The year 2001. A time to live just above `i64::MAX`, meant as "for ever", must not pass for a time in 1970.
@@ -57,17 +57,6 @@ fn ttl_ms(ttl_ms: Option<u64>) -> Result<Option<u64>, Refused> {
         }),
         other => Ok(other),
     }
-}
-
-/// Refuses a time of expiry until every replica reads it as one.
-#[inline]
-pub(crate) fn check_expiry_supported(operation: &Operation, map: &ClusterMap) -> Result<(), Refused> {
-    if let Operation::Put { ttl_ms: Some(ttl_ms), .. } = operation
-        && matches!(Expiry::from_ttl_ms(*ttl_ms), Expiry::At(_))
-    {
-        map.require(Feature::AbsoluteExpiry).map_err(|it| it.malformed("ttl_ms"))?;
-    }
-    Ok(())
 }
 
 pub(crate) fn condition(condition: frame::Condition, limits: &Limits) -> Result<Condition, Refused> {

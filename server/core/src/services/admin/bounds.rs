@@ -27,7 +27,7 @@ pub async fn configure(call: &AdminCall, request: proto::ConfigureBoundRequest) 
     let keyspace = frontend.keyspace(&name).await?;
     let after = keyspace.row.options.bound.with(max_bytes, default_ttl_ms);
     Box::pin(check(frontend, &keyspace.row, after, deadline)).await?;
-    Box::pin(call.change_all(commands)).await?;
+    Box::pin(call.change(MetadataCommand::Batch(commands))).await?;
     let table = frontend.refresh_routes();
     let row = &table.keyspace(&name)?.row;
     Box::pin(wait_for_shards(frontend, &table.map, row, deadline)).await?;
@@ -56,7 +56,7 @@ pub(super) async fn check(
     after: BoundOptions,
     deadline: Deadline,
 ) -> Result<(), Error> {
-    // The metadata leader checks this too, but one of an older build could not even decode the command.
+    // The metadata leader checks this too. Checking first keeps an AP keyspace from being asked for its leases.
     check_bound(&frontend.node.map(), row, after)?;
     if !after.is_set() || row.options.bound.is_set() {
         return Ok(());

@@ -10,7 +10,7 @@ use crate::{
     services::{context::ServerContext, describe, snapshot::moment::refresh_map},
 };
 use kvorum_api::{
-    AdminError, Effect, Feature, KeyspaceId, MergeRule, Mode, Sharding, capabilities::CAPABILITIES, live as proto, text,
+    AdminError, Effect, KeyspaceId, MergeRule, Mode, Sharding, capabilities::CAPABILITIES, live as proto, text,
 };
 use kvorum_consensus::metadata::{
     ClusterMap, ConversionPreview, ConvertCommand, KeyspaceRow, MetadataCommand, ShardRow, preview_conversion,
@@ -33,7 +33,6 @@ pub async fn convert(call: &AdminCall, request: proto::ConvertRequest) -> Result
     refresh_map(frontend, deadline.time_left()).await;
     frontend.table_with(&request.name, deadline.time_left()).await?;
     let map = frontend.node.map();
-    map.require(Feature::Conversions).map_err(|it| it.invalid("request"))?;
     let source = named(&map, &request.name)?;
     if request.source != 0 && request.source != source.id.0 {
         let problem = format!("{} was converted or replaced since the dry run: check it, and try again", source.name);

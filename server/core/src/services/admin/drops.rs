@@ -4,7 +4,7 @@
 
 use super::AdminCall;
 use crate::error::Error;
-use kvorum_api::{AdminError, Feature, live as proto, text};
+use kvorum_api::{AdminError, live as proto, text};
 use kvorum_consensus::{
     metadata::{ClusterMap, DropCommand, KeyspaceRow, MetadataCommand},
     txn::DropRequest,
@@ -30,12 +30,12 @@ pub async fn drop(call: &AdminCall, request: proto::DropKeyspaceRequest) -> Resu
 
 pub async fn drop_with(call: &AdminCall, request: proto::DropWithRequest) -> Result<proto::DropWithReply, Error> {
     call.authorize(&request, &request.name).await?;
-    Ok(drop_keyspace(call, request).await?)
+    drop_keyspace(call, request).await
 }
 
-async fn drop_keyspace(call: &AdminCall, request: proto::DropWithRequest) -> Result<proto::DropWithReply, AdminError> {
+async fn drop_keyspace(call: &AdminCall, request: proto::DropWithRequest) -> Result<proto::DropWithReply, Error> {
     let frontend = call.frontend();
-    frontend.check_running()?;
+    frontend.check_serving()?;
     let deadline = Instant::now() + call.deadline().shard_timeout;
     let time_left = || deadline.saturating_duration_since(Instant::now());
     let wanted = DropRequest { name: request.name.clone(), is_immediate: request.now, is_forced: request.force };
@@ -46,13 +46,13 @@ async fn drop_keyspace(call: &AdminCall, request: proto::DropWithRequest) -> Res
             let map = fresh_map(call).await;
             let mut kept = map.dropped_keyspaces();
             let Some((row, _)) = kept.find(|(row, state)| row.name == request.name && !state.is_name_reused) else {
-                return Err(unknown);
+                return Err(unknown.into());
             };
             let id = row.id.0;
             let purged = purge_dropped(call, &request.name, id).await?;
             return Ok(proto::DropWithReply { id, map_revision: purged.map_revision, ..Default::default() });
         }
-        Err(error) => return Err(error),
+        Err(error) => return Err(error.into()),
     };
     // The replicas stay, so a node with an older map would go on serving them.
     frontend.node.metadata().nodes_behind(outcome.revision, PROPAGATION_WAIT.min(time_left())).await;
@@ -71,7 +71,6 @@ pub async fn undrop(call: &AdminCall, request: proto::UndropRequest) -> Result<p
         call.authorize(&request, &request.new_name).await?;
     }
     let map = fresh_map(call).await;
-    map.require(Feature::Undrop).map_err(|it| it.invalid("request"))?;
     let row = dropped(&map, &request.name, request.id)?.pop().expect("there is at least one");
     if row.options.drop.dropped.is_some_and(|dropped| dropped.is_forced) && !request.accept_data_loss {
         let problem = format!(
@@ -92,22 +91,22 @@ pub async fn undrop(call: &AdminCall, request: proto::UndropRequest) -> Result<p
     }
     let name = if request.new_name.is_empty() { request.name } else { request.new_name };
     let undrop = DropCommand::Undrop { id: row.drop_id(), name };
-    Ok(call.change_keyspace(MetadataCommand::Drop(undrop)).await?)
+    call.change_keyspace(MetadataCommand::Drop(undrop)).await
 }
 
 pub async fn purge(call: &AdminCall, request: proto::PurgeRequest) -> Result<proto::PurgeReply, Error> {
     call.authorize(&request, &request.name).await?;
-    Ok(purge_dropped(call, &request.name, request.id).await?)
+    purge_dropped(call, &request.name, request.id).await
 }
 
-async fn purge_dropped(call: &AdminCall, name: &str, id: u32) -> Result<proto::PurgeReply, AdminError> {
+async fn purge_dropped(call: &AdminCall, name: &str, id: u32) -> Result<proto::PurgeReply, Error> {
     let map = fresh_map(call).await;
     let rows = dropped(&map, name, id)?;
     let purge = DropCommand::CountDown(rows.iter().map(|row| (row.drop_id(), 0)).collect());
     let (reply, table) = call.change(MetadataCommand::Drop(purge)).await?;
     if rows.iter().any(|row| table.map.keyspaces.contains_key(&row.id)) {
         let problem = format!("{name} was undropped meanwhile: see `kvctl keyspace list`");
-        return Err(AdminError::Invalid { field: "name", problem });
+        return Err(AdminError::Invalid { field: "name", problem }.into());
     }
     Ok(proto::PurgeReply { ids: rows.iter().map(|row| row.id.0).collect(), map_revision: reply.revision })
 }
@@ -119,7 +118,6 @@ pub async fn protect(call: &AdminCall, request: proto::ProtectRequest) -> Result
             AdminError::Invalid { field: "protect", problem: "is missing: give true or false".to_owned() }.into()
         );
     };
-    fresh_map(call).await.require(Feature::Undrop).map_err(|it| it.invalid("request"))?;
     let protect = DropCommand::Protect { name: request.name, is_protected };
     let (reply, _) = call.change(MetadataCommand::Drop(protect)).await?;
     Ok(proto::ProtectReply { map_revision: reply.revision })
@@ -143,7 +141,7 @@ pub async fn list_drops(call: &AdminCall, _: proto::ListDropsRequest) -> Result<
     let node = &call.frontend().node;
     let authorizer = call.caller.authorizer()?;
     let map = node.map();
-    let mut reply = proto::ListDropsReply { enabled: map.has(Feature::Undrop), ..Default::default() };
+    let mut reply = proto::ListDropsReply { enabled: true, ..Default::default() };
     for row in map.keyspaces.values().filter(|row| !row.is_conversion_target() && authorizer.lists(&row.name)) {
         if row.options.drop.is_protected {
             reply.protected.push(row.name.clone());

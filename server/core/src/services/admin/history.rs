@@ -1,33 +1,9 @@
 //! The history of a keyspace: its settings, and how much of it is kept.
 
 use super::AdminCall;
-use crate::{
-    error::Error,
-    frontend::{Cost, Frontend},
-    services::{describe, snapshot::moment::refresh_map},
-};
-use kvorum_api::{Feature, Mode, proto};
-use kvorum_consensus::metadata::{HistoryOptions, MetadataCommand, check_history};
-use std::time::Duration;
-
-/// Refuses settings that a keyspace of this mode cannot have. The metadata leader checks them again, but one of an
-/// older build could not even decode the command.
-async fn check(
-    frontend: &Frontend,
-    mode: Mode,
-    request: &proto::ConfigureHistoryRequest,
-    timeout: Duration,
-) -> Result<(), Error> {
-    if !frontend.node.map().has(Feature::Snapshots) {
-        refresh_map(frontend, timeout).await;
-    }
-    let history = HistoryOptions {
-        keep_ms: request.keep_ms.unwrap_or(0),
-        bytes_max: request.bytes_max.unwrap_or(0),
-        ..Default::default()
-    };
-    Ok(check_history(&frontend.node.map(), mode, history)?)
-}
+use crate::{error::Error, frontend::Cost, services::describe};
+use kvorum_api::{Mode, proto};
+use kvorum_consensus::metadata::MetadataCommand;
 
 /// Returns once the shards that answer have the settings, so that a write after it is recorded.
 pub async fn configure(
@@ -37,8 +13,7 @@ pub async fn configure(
     call.authorize(&request, &request.keyspace).await?;
     let frontend = call.frontend();
     let deadline = call.deadline();
-    let keyspace = frontend.keyspace(&request.keyspace).await?;
-    check(frontend, keyspace.row.mode, &request, deadline.time_left()).await?;
+    frontend.keyspace(&request.keyspace).await?;
     let proto::ConfigureHistoryRequest { keyspace: name, keep_ms, bytes_max } = request;
     let (_, table) = call.change(MetadataCommand::ConfigureHistory { name: name.clone(), keep_ms, bytes_max }).await?;
     let row = &table.keyspace(&name)?.row;
@@ -61,7 +36,7 @@ pub async fn describe(
     let deadline = call.deadline();
     let keyspace = frontend.table_with(name, deadline.time_left()).await?.keyspace(name)?.clone();
     let settings = Some(describe::history(&keyspace.row));
-    if request.settings_only || keyspace.row.mode == Mode::Ap || !frontend.node.map().has(Feature::Snapshots) {
+    if request.settings_only || keyspace.row.mode == Mode::Ap {
         return Ok(proto::HistoryDescription { settings, ..Default::default() });
     }
     let status = frontend.node.snapshots().history_status(keyspace.row.id, deadline.time_left()).await?;

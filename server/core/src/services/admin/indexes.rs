@@ -46,12 +46,12 @@ pub async fn create(call: &AdminCall, request: proto::CreateIndexRequest) -> Res
         Err(error) => return Err(invalid(error.to_string()).into()),
     }
     let frontend = call.frontend();
-    // The metadata leader checks this too, but one of an older build could not even decode the command.
+    // Only this node compares the index with the schema, so its map must be recent.
     refresh_map(frontend, call.deadline().time_left()).await;
     frontend.table_with(&keyspace, call.deadline().time_left()).await?;
     let map = frontend.node.map();
     let row = map.keyspace(&keyspace).ok_or_else(|| unknown_keyspace(&keyspace))?;
-    check_indexable(&map, row.mode)?;
+    check_indexable(row.mode)?;
     let kind = logical.word();
     if let Some(conflict) = schema_conflict(&row.options.schema, &field, &kind) {
         return Err(invalid(format!("{conflict}: use the schema's type, or alter the schema first")).into());
@@ -70,7 +70,7 @@ pub async fn drop(call: &AdminCall, request: proto::DropIndexRequest) -> Result<
     frontend.table_with(&keyspace, call.deadline().time_left()).await?;
     let map = frontend.node.map();
     let row = map.keyspace(&keyspace).ok_or_else(|| unknown_keyspace(&keyspace))?;
-    check_indexable(&map, row.mode)?;
+    check_indexable(row.mode)?;
     call.change(MetadataCommand::DropIndex { keyspace, field }).await?;
     Ok(proto::DropIndexReply {})
 }

@@ -7,7 +7,7 @@ use crate::{
 };
 use kvorum_analytics::keyspace::parse_schema;
 use kvorum_api::{
-    AdminError, Effect, Feature, MergeRule, Mode, RowCachePolicy, WriteOrder, live as proto, placement::zone_counts,
+    AdminError, Feature, MergeRule, Mode, RowCachePolicy, WriteOrder, live as proto, placement::zone_counts,
 };
 use kvorum_consensus::metadata::{ClusterMap, ConvertCommand, DropCommand, KeyspaceRow, KeyspaceSpec, MetadataCommand};
 
@@ -44,14 +44,7 @@ pub async fn create(
 ) -> Result<proto::KeyspaceDescription, Error> {
     let mut spec = authorized_spec(call, &request, "Splits/CreatePlaced").await?;
     if call.accepts_auto_leaders {
-        let frontend = call.frontend();
-        if !frontend.node.map().has(Feature::AutoLeaders) {
-            // The upgrade may have been finalized a moment ago.
-            refresh_map(frontend, call.deadline().time_left()).await;
-        }
-        if frontend.node.map().has(Feature::AutoLeaders) {
-            spec = call.context.config.with_default_leaders(spec);
-        }
+        spec = call.context.config.with_default_leaders(spec);
     }
     let create = MetadataCommand::CreateKeyspace { name: request.name.clone(), spec };
     change(call, Some(create), &request).await
@@ -115,10 +108,8 @@ fn further_commands(
         commands.push(("Keyspaces/Alter", command));
     }
     if let Some(is_protected) = request.protect {
-        // If they are applied one by one, a failure in between leaves the keyspace protected.
-        let position = if is_protected { 0 } else { commands.len() };
         let command = MetadataCommand::Drop(DropCommand::Protect { name: name(), is_protected });
-        commands.insert(position, ("Drops/Protect", command));
+        commands.push(("Drops/Protect", command));
     }
     Ok(commands)
 }
@@ -137,21 +128,12 @@ async fn change(
     if further.is_empty()
         && let Some(command) = first
     {
-        return Ok(call.change_keyspace(command).await?);
+        return call.change_keyspace(command).await;
     }
     let frontend = call.frontend();
     let deadline = call.deadline();
-    if !frontend.node.map().has(Feature::MetadataBatches) {
-        // With an outdated map, a change that should be atomic would be made in steps.
-        Box::pin(frontend.node.catch_up_with_map(deadline.time_left() / 2)).await.map_err(|error| {
-            AdminError::Unavailable { why: format!("the cluster map could not be read: {error}"), effect: Effect::None }
-        })?;
-    }
-    if let Some(MetadataCommand::CreateKeyspace { spec, .. } | MetadataCommand::AlterKeyspace { spec, .. }) = &first {
-        check_schema_version(&frontend.node.map(), spec)?;
-    }
     let commands = first.into_iter().chain(further.into_iter().map(|(_, command)| command)).collect();
-    Box::pin(call.change_all(commands)).await?;
+    Box::pin(call.change(MetadataCommand::Batch(commands))).await?;
     let table = frontend.refresh_routes();
     let keyspace = table.keyspace(&request.name).map_err(|gone| Error::from(gone).with_unknown_effect())?;
     if request.history.is_some() {
@@ -233,22 +215,10 @@ pub fn parsed(
     Ok(spec)
 }
 
-/// Refuses a schema with a type that a node of an older build cannot parse, until the upgrade is finalized.
-///
-/// # Errors
-/// The schema has such a type.
-pub fn check_schema_version(map: &ClusterMap, spec: &KeyspaceSpec) -> Result<(), AdminError> {
-    let schema = parse_schema(spec.options.schema.as_deref().unwrap_or_default()).ok().flatten();
-    if schema.is_some_and(|schema| schema.has_logical_types()) {
-        map.require(Feature::LogicalTypes).map_err(|it| it.invalid("schema"))?;
-    }
-    Ok(())
-}
-
 /// The options of a keyspace. They can be passed back.
 #[must_use]
 pub fn options(map: &ClusterMap, KeyspaceRow { options, mode, merge, .. }: &KeyspaceRow) -> proto::KeyspaceOptions {
-    let has_write_order = *mode == Mode::Ap && *merge == MergeRule::Lww && map.has(Feature::WriteOrder);
+    let has_write_order = *mode == Mode::Ap && *merge == MergeRule::Lww;
     proto::KeyspaceOptions {
         columnar: Some(options.columnar),
         schema: Some(options.schema.clone()),

@@ -38,12 +38,13 @@ pub mod upgrade;
 use super::{context::ServerContext, describe};
 use crate::{
     access::{Caller, Denial, Need, detail},
+    error::Error,
     frontend::{Deadline, Frontend, router::RoutingTable},
 };
-use kvorum_api::{AdminError, Effect, Feature, KeyspaceId, Mode, Permission, live as proto};
-use kvorum_consensus::metadata::{ClusterMap, MetadataCommand, MetadataReply, check_feature_version, plan::plan};
+use kvorum_api::{AdminError, Effect, KeyspaceId, Permission, live as proto};
+use kvorum_consensus::metadata::{ClusterMap, MetadataCommand, MetadataReply};
 use prost::Message;
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
 
 /// One call of the admin, auth or backup API. What needs a right on the whole cluster was judged before it was made.
@@ -73,37 +74,18 @@ impl AdminCall {
     }
 
     /// Submits a metadata command and waits until the local routing table includes it.
-    pub(super) async fn change(
-        &self,
-        command: MetadataCommand,
-    ) -> Result<(MetadataReply, Arc<RoutingTable>), AdminError> {
+    pub(super) async fn change(&self, command: MetadataCommand) -> Result<(MetadataReply, Arc<RoutingTable>), Error> {
         let frontend = self.frontend();
-        frontend.check_running()?;
+        // Forgetting a dead node is how a cluster below the minimum feature version gets past it.
+        if matches!(command, MetadataCommand::SetNodeState { .. }) {
+            frontend.check_running()?;
+        } else {
+            frontend.check_serving()?;
+        }
         let deadline = self.deadline();
         let reply = frontend.node.change_metadata(command, deadline.shard_timeout).await?;
         let table = self.table_with(reply.revision, deadline).await?;
         Ok((reply, table))
-    }
-
-    /// Makes all changes or none. Before feature version 6 it checks them all, and then makes them one by one.
-    async fn change_all(&self, commands: Vec<MetadataCommand>) -> Result<(), AdminError> {
-        let map = self.frontend().node.map();
-        let batch = MetadataCommand::Batch(commands.clone());
-        if map.has(Feature::MetadataBatches) {
-            return self.change(batch).await.map(drop);
-        }
-        self.context.blocking.run(move || plan(&map, &batch, 0, &BTreeSet::new())).await?;
-        for (done, command) in commands.into_iter().enumerate() {
-            match self.change(command).await {
-                Ok(_) => {}
-                Err(error) if done == 0 => return Err(error),
-                Err(error) => {
-                    let why = format!("only some of the settings were applied, so alter the keyspace again: {error}");
-                    return Err(AdminError::Unavailable { why, effect: Effect::Unknown });
-                }
-            }
-        }
-        Ok(())
     }
 
     /// The routing table, once it includes the committed change with this revision.
@@ -129,23 +111,7 @@ impl AdminCall {
     }
 
     /// Applies a keyspace change and describes the resulting keyspace.
-    async fn change_keyspace(&self, command: MetadataCommand) -> Result<proto::KeyspaceDescription, AdminError> {
-        // The metadata leader checks this too, but one of an older build could not even decode the command.
-        if let MetadataCommand::CreateKeyspace { name, spec } | MetadataCommand::AlterKeyspace { name, spec } = &command
-        {
-            let check = |map: &ClusterMap| {
-                let mode = map.keyspace(name).map(|row| row.mode).or(spec.mode).unwrap_or(Mode::Cp);
-                keyspaces::check_schema_version(map, spec)?;
-                check_feature_version(map, spec, mode)
-            };
-            let node = &self.frontend().node;
-            let limits = &self.frontend().limits;
-            if check(&node.map()).is_err() {
-                // The upgrade may have been finalized a moment ago.
-                let _ = node.catch_up_with_map(limits.request_timeout_default / 2).await;
-                check(&node.map())?;
-            }
-        }
+    async fn change_keyspace(&self, command: MetadataCommand) -> Result<proto::KeyspaceDescription, Error> {
         let (reply, table) = self.change(command).await?;
         let is_changed = |id: KeyspaceId| Some(id) == reply.keyspace;
         let keyspace = table.keyspaces().find(|keyspace| is_changed(keyspace.row.id));

@@ -27,7 +27,7 @@ pub async fn list_torn(call: &AdminCall, request: proto::ListTornRequest) -> Res
         let what = "recovery with that id: `kvctl recover report` lists them".to_owned();
         find().ok_or(AdminError::NotFound { what })?.torn
     } else {
-        frontend.node.plan_recovery(&nodes(&request.lost)).await?.torn
+        Some(frontend.node.plan_recovery(&nodes(&request.lost)).await?.torn)
     };
     let Some(torn) = torn else { return Ok(proto::ListTornReply::default()) };
     let table = frontend.router.table();

@@ -15,7 +15,7 @@ use crate::{
     frontend::{Cost, Deadline, Frontend, Intent, Pass, convert::malformed, router::Keyspace},
     observability::metrics::Op,
     services::snapshot::{
-        moment::{check_cluster, check_finalized, not_found, parse_id, prepare, refresh_map},
+        moment::{check_cluster, check_moment, not_found, parse_id, refresh_map},
         read_at,
     },
     text::quoted,
@@ -89,7 +89,8 @@ impl<'a> OpenCall<'a> {
                 "is empty, and there is no CP keyspace for it that the caller may read: see `kvctl keyspace list`";
             return Err(malformed("keyspaces", problem).into());
         }
-        let time_left = prepare(frontend, &at, &keyspaces, self.deadline.time_left()).await?;
+        check_moment(frontend, &at, &keyspaces)?;
+        let time_left = self.deadline.time_left();
         frontend.advance_clock(Stamp(request.stamp))?;
         let owner = if request.transient { None } else { Some(self.user().to_owned()) };
         let open = OpenRequest { keyspaces: ids_of(&keyspaces), at, keep: keep(request.keep_ms), owner };
@@ -160,7 +161,7 @@ impl<'a> OpenCall<'a> {
             let what = "may not read in every keyspace of this snapshot: `kvctl auth whoami` lists its grants";
             return Err(self.authorizer.forbid(what).into());
         }
-        check_finalized(self.frontend, self.deadline.time_left()).await
+        Ok(())
     }
 
     /// Lets the owner change a named snapshot, or an administrator, whose act is audited.

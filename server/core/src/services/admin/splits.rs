@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 pub async fn split(call: &AdminCall, request: proto::SplitShardRequest) -> Result<proto::SplitShardReply, Error> {
     call.authorize(&request, "").await?;
     let frontend = call.frontend();
-    frontend.check_running()?;
+    frontend.check_serving()?;
     let deadline = call.deadline();
     refresh_map(frontend, deadline.time_left()).await;
     let shard = ShardId(request.shard);
@@ -45,8 +45,6 @@ pub async fn split(call: &AdminCall, request: proto::SplitShardRequest) -> Resul
 }
 
 /// The placement key at which the shard can be split: that of `key`, or else its middle.
-///
-/// The metadata leader checks the split too, but one of an older build could not even decode the command.
 async fn find_point(
     frontend: &Frontend,
     shard: ShardId,
@@ -86,7 +84,7 @@ pub async fn unpin_leader(
     let frontend = call.frontend();
     refresh_map(frontend, call.deadline().time_left()).await;
     let command = MetadataCommand::Leaders(LeaderCommand::Unpin(ShardId(request.shard)));
-    // A metadata leader of an older build could not even decode the command.
+    // The leader's reply does not say whether the command changed anything, so it is planned here too.
     let was_pinned = !plan(&frontend.node.map(), &command, 0, &BTreeSet::new())?.edits.is_empty();
     call.change(command).await?;
     Ok(proto::UnpinLeaderReply { was_pinned })

@@ -50,8 +50,7 @@ struct Cursor {
 /// What a cursor belongs to.
 #[derive(Clone, Copy)]
 pub struct Origin {
-    /// `None` until the cluster has feature version 6: no cursor names its shard before.
-    pub shard: Option<ShardId>,
+    pub shard: ShardId,
     pub sharding: Sharding,
     pub incarnation: u32,
     /// The incarnation of the oldest ancestor that the shard continues without an unsafe recovery; else its own.
@@ -79,7 +78,7 @@ fn encode_cursor(position: &Position, Origin { shard, incarnation, created_ms, .
         covered: covered(&position.covered),
         next_seq: position.next_seq,
         created_ms,
-        shard: shard.map(|shard| shard.0),
+        shard: Some(shard.0),
         ..Cursor::default()
     };
     if let Some(scan) = &position.scan {
@@ -148,7 +147,7 @@ pub fn page(page: Page, position: &Position, origin: Origin) -> proto::BackupPag
     proto::BackupPage { kind, row_count, rows, resolved_ms, cursor: encode_cursor(position, origin) }
 }
 
-pub fn is_stream(record: &BackupRecord) -> bool {
+fn is_stream(record: &BackupRecord) -> bool {
     Descriptor::decode(record.collection.clone()).is_some_and(|descriptor| descriptor.is_stream())
 }
 
@@ -274,7 +273,7 @@ mod tests {
 
     #[test]
     fn cursor_of_a_forgotten_shard_starts_a_scan() {
-        let shard = Some(ShardId(3));
+        let shard = ShardId(3);
         let origin = Origin { shard, sharding: Sharding::Range, incarnation: 1, oldest_incarnation: 1, created_ms: 5 };
         let saved = Position { next_seq: Some(7), ..Position::default() };
         let read = |lineage: [u64; 2]| position(encode_cursor(&saved, origin), origin, &lineage.map(ShardId)).unwrap();

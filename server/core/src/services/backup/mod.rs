@@ -23,13 +23,13 @@ use futures::{
     stream::{self, BoxStream},
 };
 use kvorum_api::{
-    AdminError, Effect, Feature, KeyspaceId, Mode, ReadError, Refused, ShardId,
+    AdminError, Effect, KeyspaceId, ReadError, Refused, ShardId,
     live::{self as proto, BackupPageFlag},
 };
 use kvorum_consensus::{
     backup::{self, BackupError, Page, ShardReader},
     feed::FeedError,
-    metadata::{ClusterMap, MetadataCommand, NodeState, ShardRow, check_feature_version, check_name},
+    metadata::{ClusterMap, MetadataCommand, NodeState, ShardRow, check_name},
 };
 use prost::Message as _;
 use std::{
@@ -60,9 +60,7 @@ async fn newest_table(call: &AdminCall) -> Result<Arc<RoutingTable>, Error> {
     let node = &call.frontend().node;
     let unavailable = |why: String| AdminError::Unavailable { why, effect: Effect::None };
     node.catch_up_with_map(MAP_TIMEOUT).await.map_err(|error| unavailable(error.to_string()))?;
-    let table = call.frontend().refresh_routes();
-    table.map.require(Feature::Backups).map_err(|it| it.invalid("request"))?;
-    Ok(table)
+    Ok(call.frontend().refresh_routes())
 }
 
 async fn find(call: &AdminCall, shard: ShardId) -> Result<(Arc<Keyspace>, Arc<ShardRoute>), Error> {
@@ -72,8 +70,8 @@ async fn find(call: &AdminCall, shard: ShardId) -> Result<(Arc<Keyspace>, Arc<Sh
     };
     let table = call.frontend().router.table();
     let found = match find_in(&table) {
-        Some(found) if table.map.has(Feature::Backups) => Some(found),
-        _ => find_in(&*newest_table(call).await?),
+        Some(found) => Some(found),
+        None => find_in(&*newest_table(call).await?),
     };
     let what = format!("shard {shard}: it was split, or its keyspace was dropped");
     found.ok_or_else(|| AdminError::NotFound { what }.into())
@@ -146,7 +144,7 @@ pub async fn read(call: &AdminCall, request: proto::BackupReadRequest) -> Result
     let mut lineage = table.map.ancestors_of(shard);
     lineage.push(shard);
     let origin = convert::Origin {
-        shard: if table.map.has(Feature::CursorShards) { Some(shard) } else { None },
+        shard,
         sharding: row.sharding,
         incarnation: route.row.incarnation,
         oldest_incarnation: oldest_incarnation(&table.map, &route.row),
@@ -242,13 +240,10 @@ pub async fn begin_placed_restore(
     let settings = request.settings.unwrap_or_default();
     check_name(&request.name)?;
     let mut spec = keyspaces::parsed(settings.spec, settings.options, None)?;
-    keyspaces::check_schema_version(&table.map, &spec)?;
     spec.options.is_restoring = true;
     if let Some(placement) = placement {
         spec.options.layout = splits::layout_spec(placement)?;
     }
-    // The metadata leader checks this too, but one of an older build could not even decode the command.
-    check_feature_version(&table.map, &spec, spec.mode.unwrap_or(Mode::Cp))?;
     if table.keyspace(&name).is_ok_and(|left| left.row.options.is_restoring) {
         call.change(MetadataCommand::DropKeyspace { name: name.clone() }).await?;
     }
@@ -259,18 +254,10 @@ pub async fn begin_placed_restore(
 
 pub async fn load(call: &AdminCall, request: proto::LoadRequest) -> Result<proto::RestoreReply, Error> {
     let records = request.rows.into_iter().map(convert::record_of_row).collect::<Result<_, _>>()?;
-    store(call, proto::LoadRecordsRequest { shard: request.shard, records }).await
+    load_records(call, proto::LoadRecordsRequest { shard: request.shard, records }).await
 }
 
 pub async fn load_records(call: &AdminCall, request: proto::LoadRecordsRequest) -> Result<proto::RestoreReply, Error> {
-    let feature = if request.records.iter().any(convert::is_stream) { Feature::Streams } else { Feature::Collections };
-    if !call.frontend().node.map().has(feature) {
-        newest_table(call).await?.map.require(feature).map_err(|it| it.malformed("collection"))?;
-    }
-    store(call, request).await
-}
-
-async fn store(call: &AdminCall, request: proto::LoadRecordsRequest) -> Result<proto::RestoreReply, Error> {
     let frontend = call.frontend();
     let shard = ShardId(request.shard);
     let bytes = request.encoded_len();

@@ -5,7 +5,7 @@ use crate::{
     frontend::Frontend,
     gossip::{Condition, Summary, SummaryFn, digest::Digests},
 };
-use kvorum_api::{Feature, NodeId};
+use kvorum_api::NodeId;
 use kvorum_consensus::metadata::NodeState;
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -16,23 +16,20 @@ pub fn summary_fn(frontend: Arc<Frontend>, zone: String) -> SummaryFn {
     Box::new(move || {
         let map = frontend.node.map();
         let replicas = map.shards.values().flat_map(|row| &row.replicas).chain(&map.metadata);
-        let mut summary = Summary {
+        let is_being_emptied = map.nodes.get(&frontend.id).is_some_and(|row| row.state != NodeState::Active);
+        let condition = Condition {
+            is_draining: frontend.is_draining() || is_being_emptied,
+            is_disk_full: frontend.node.is_disk_full(),
+            load_percent: load.percent(&frontend.admission),
+        };
+        Summary {
             map_revision: map.revision,
             build: crate::build::name(),
             replicas: replicas.filter(|row| row.node == frontend.id).count() as u64,
             zone: zone.clone(),
-            ..Summary::default()
-        };
-        if map.has(Feature::GossipedConditions) {
-            let is_being_emptied = map.nodes.get(&frontend.id).is_some_and(|row| row.state != NodeState::Active);
-            summary.condition = Some(Condition {
-                is_draining: frontend.is_draining() || is_being_emptied,
-                is_disk_full: frontend.node.is_disk_full(),
-                load_percent: load.percent(&frontend.admission),
-            });
-            summary.digests = digests(&frontend);
+            condition: Some(condition),
+            digests: digests(&frontend),
         }
-        summary
     })
 }
 

@@ -210,6 +210,7 @@ impl Readiness {
             // A keyspace that is created once all nodes are ready must find every zone.
             faults.push("its zone is not in the cluster map yet".to_owned());
         }
+        faults.extend(frontend.node.metadata().minimum_version_wait().map(|why| format!("upgrading: {why}")));
         faults
     }
 

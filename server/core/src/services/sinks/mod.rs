@@ -179,7 +179,7 @@ impl Supervisor {
             self.workers.insert((id, shard), self.tasks.spawn(worker::run(assignment, self.sinks.outlet_of(row))));
         }
         self.reconcile_scan_ends(map, &assignments);
-        for row in map.consumers.values().filter(|row| row.has_table() && map.has(table_switch::FEATURE)) {
+        for row in map.consumers.values().filter(|row| row.has_table()) {
             let Ok(outlet) = self.sinks.outlet_of(row) else { continue };
             if self.table_checks.insert(row.id) {
                 self.tasks.spawn(table_switch::check_in_background(self.frontend.clone(), outlet, row.id));

@@ -8,7 +8,7 @@
 
 use super::{outlet::Outlet, table::reset};
 use crate::{datadir::atomic_file, frontend::Frontend};
-use kvorum_api::{Feature, consumer::ConsumerId};
+use kvorum_api::consumer::ConsumerId;
 use std::{
     collections::BTreeMap,
     fs, io,
@@ -16,9 +16,6 @@ use std::{
     sync::Arc,
 };
 use tokio::{sync::Mutex, task::spawn_blocking, time::sleep};
-
-/// The files came with the same feature version as this.
-pub const FEATURE: Feature = Feature::TableSwitches;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Step {
@@ -67,7 +64,7 @@ pub async fn check(frontend: &Frontend, outlet: &Outlet, id: ConsumerId) -> Resu
     let known = &outlet.known_tables;
     let mut steps = known.steps.lock().await;
     let step = steps.entry(id).or_insert(Step::Compare);
-    if *step == Step::Done || !frontend.node.map().has(FEATURE) {
+    if *step == Step::Done {
         return Ok(());
     }
     let identity = outlet.turn().await.call(table.identity()).await.map_err(|error| error.to_string())?;

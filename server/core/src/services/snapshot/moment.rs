@@ -5,9 +5,8 @@ use crate::{
     error::{Error, Reason},
     frontend::{Frontend, convert::malformed, router::Keyspace},
 };
-use kvorum_api::{Feature, Mode, ReadAt, ReadLevel, Retry, SnapshotId, proto};
+use kvorum_api::{Mode, ReadAt, ReadLevel, Retry, SnapshotId, proto};
 use std::{sync::Arc, time::Duration};
-use tokio::time::Instant;
 
 /// How long a node that seems to lag waits for a newer map before it refuses.
 const MAP_REFRESH_MAX: Duration = Duration::from_millis(500);
@@ -33,9 +32,9 @@ impl Moment {
         keyspaces: &[Arc<Keyspace>],
         timeout: Duration,
     ) -> Result<Moment, Error> {
-        let time_left = prepare(frontend, at, keyspaces, timeout).await?;
+        check_moment(frontend, at, keyspaces)?;
         let ids: Vec<_> = keyspaces.iter().map(|keyspace| keyspace.row.id).collect();
-        let id = Box::pin(frontend.node.snapshots().resolve(at, &ids, time_left)).await?;
+        let id = Box::pin(frontend.node.snapshots().resolve(at, &ids, timeout)).await?;
         let needed_until_ms = frontend.node.stamp().ms() + TRANSIENT_KEEP.as_millis() as u64;
         let is_in_history =
             |keyspace: &Arc<Keyspace>| id.stamp.ms() + keyspace.row.options.history.keep_ms >= needed_until_ms;
@@ -84,14 +83,8 @@ impl Moment {
     }
 }
 
-/// Checks that these keyspaces can have the moment. Returns the time left.
-pub async fn prepare(
-    frontend: &Frontend,
-    at: &ReadAt,
-    keyspaces: &[Arc<Keyspace>],
-    timeout: Duration,
-) -> Result<Duration, Error> {
-    let started = Instant::now();
+/// Checks that these keyspaces can have the moment.
+pub fn check_moment(frontend: &Frontend, at: &ReadAt, keyspaces: &[Arc<Keyspace>]) -> Result<(), Error> {
     for keyspace in keyspaces {
         check_mode(keyspace)?;
     }
@@ -101,16 +94,7 @@ pub async fn prepare(
             check_included(id, keyspace)?;
         }
     }
-    check_finalized(frontend, timeout).await?;
-    Ok(timeout.saturating_sub(started.elapsed()))
-}
-
-pub async fn check_finalized(frontend: &Frontend, timeout: Duration) -> Result<(), Error> {
-    // The upgrade may have been finalized a moment ago.
-    if !frontend.node.map().has(Feature::Snapshots) {
-        refresh_map(frontend, timeout).await;
-    }
-    Ok(frontend.node.map().require(Feature::Snapshots).map_err(|it| it.malformed("cluster"))?)
+    Ok(())
 }
 
 /// Fetches a newer map, if one can be had in a small part of `timeout`.

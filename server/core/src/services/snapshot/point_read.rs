@@ -2,10 +2,7 @@
 //!
 //! Any replica serves them. One that fails here is forwarded, unless the caller routes by itself.
 
-use super::{
-    Moment, check_level,
-    moment::{check_finalized, check_mode},
-};
+use super::{Moment, check_level, moment::check_mode};
 use crate::{
     access::Caller,
     error::Error,
@@ -150,7 +147,6 @@ async fn serve_versions(
     let reading = async {
         check_mode(&resolved.keyspace)?;
         let versions_max = versions_max(limit)?;
-        check_finalized(frontend, deadline.time_left()).await?;
         let local = async {
             let LocalRead { shard, placement, context } =
                 LocalRead::new(frontend, &resolved, &key, header.epoch, deadline)?;

@@ -25,7 +25,7 @@ use crate::{
 use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture};
 use kvorum_api::{
-    Effect, Feature, Permission, Refused, Retry, Version,
+    Effect, Permission, Refused, Retry, Version,
     frame::{Condition, Operation},
     live,
 };
@@ -89,7 +89,6 @@ impl Target {
             return Err(Refused::OverLimit { field: "value", actual, limit: "lock_value_bytes_max", max, fix }.into());
         }
         let keyspace = call.cp_keyspace(&self.keyspace).await?;
-        call.frontend.node.map().require(Feature::LockClaims).map_err(|it| it.malformed("cluster"))?;
         validate::unplaced(put(queue_key(&self.name, 0), value), &keyspace.row)?;
         Ok(())
     }

@@ -12,7 +12,7 @@ mod request;
 
 pub use collection::CollectionWrite;
 pub use convert::encode;
-pub use request::{Step, TxnOperation, TxnRequest, check_count, check_count_in, cost_bytes};
+pub use request::{Step, TxnOperation, TxnRequest, check_count, cost_bytes};
 
 use super::snapshot::Moment;
 use crate::{
@@ -88,7 +88,7 @@ impl<'a> TxnCall<'a> {
     pub async fn transact(&self, request: TxnRequest) -> Result<proto::TransactReply, Error> {
         let work = async {
             let operations = &request.operations;
-            request::check_size(&self.frontend.node.map(), operations)?;
+            request::check_size(operations)?;
             let token_bytes = request.reservation.as_ref().map_or(0, Bytes::len);
             let bytes = cost_bytes(operations) + token_bytes;
             let mut call = self.admit(operations.iter().flat_map(TxnOperation::intents), bytes)?;
@@ -111,7 +111,7 @@ impl<'a> TxnCall<'a> {
     pub async fn transact_at(&self, request: TxnRequest, at: &ReadAt) -> Result<proto::TransactAtReply, Error> {
         let work = async {
             let operations = &request.operations;
-            request::check_size(&self.frontend.node.map(), operations)?;
+            request::check_size(operations)?;
             let mut call = self.admit(operations.iter().flat_map(TxnOperation::intents), cost_bytes(operations))?;
             let reads = ReadMemory::reserve(self, operations, &mut call.timeout).await?;
             let reply = call.transact_at(request, at, &self.trace).await?;
@@ -150,7 +150,7 @@ impl<'a> TxnCall<'a> {
     /// to write.
     pub async fn reserve(&self, keys: Vec<TxnOperation>) -> Result<Bytes, Error> {
         let work = async {
-            request::check_size(&self.frontend.node.map(), &keys)?;
+            request::check_size(&keys)?;
             let intents = keys.iter().map(|it| Intent::Grant(Need { action: Permission::Write, ..it.need_to_read() }));
             let mut call = self.admit(intents, cost_bytes(&keys))?;
             let expires_at = Instant::now() + call.timeout;
@@ -427,7 +427,7 @@ impl<'a> OpenCall<'a> {
         let rows = rows.filter(|row| row.stage != ShardStage::Pending && map.drop_of(row.shard).is_none());
         let shards = rows.map(|row| row.shard).filter(|shard| map.mode_of(*shard) == Mode::Cp).collect();
         let mut reply = proto::ListTransactionsReply::default();
-        for (shard, parts) in self.transactions().pending(shards, self.timeout).await? {
+        for (shard, parts) in self.transactions().pending(shards, self.timeout).await {
             let keyspace = map.keyspaces.get(&map.shards[&shard].keyspace).map_or("", |row| &row.name);
             match parts {
                 Ok(parts) => reply.transactions.extend(parts.into_iter().map(|part| pending(keyspace, shard, part))),
@@ -518,7 +518,6 @@ impl<'a> OpenCall<'a> {
         yield_if_large(operations.len()).await;
         let mut bytes = 0;
         let mut actions = Vec::with_capacity(operations.len());
-        let map = self.frontend.node.map();
         let mut last: Option<Arc<Keyspace>> = None;
         for TxnOperation { keyspace: name, step } in operations {
             let keyspace = match last {
@@ -526,9 +525,6 @@ impl<'a> OpenCall<'a> {
                 _ => self.cp_keyspace(&name).await?,
             };
             let action = request::action(step, &keyspace.row, &mut bytes)?;
-            if let Action::Write(operation, _) = &action {
-                validate::check_expiry_supported(operation, &map)?;
-            }
             actions.push((keyspace.row.id, action));
             last = Some(keyspace);
         }

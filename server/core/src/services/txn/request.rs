@@ -11,7 +11,7 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::{
-    Feature, Permission, PlacementRange, Refused, Stamp, Version,
+    Permission, PlacementRange, Refused, Stamp, Version,
     frame::{Condition, Operation},
     limits::{
         KEY_BYTES_MAX, LARGE_TXN_OPERATIONS_MAX, TXN_BYTES_MAX, TXN_OPERATIONS_MAX, TXN_RANGES_MAX,
@@ -19,7 +19,7 @@ use kvorum_api::{
     },
 };
 use kvorum_consensus::{
-    metadata::{ClusterMap, KeyspaceRow},
+    metadata::KeyspaceRow,
     txn::{Action, LeaseId, Note, PageRead, RangeCheck},
 };
 use std::{iter, slice, sync::Arc};
@@ -186,7 +186,7 @@ fn over_limit(field: &'static str, actual: usize, limit: &'static str, max: usiz
 /// Refuses too many operations.
 ///
 /// # Errors
-/// There are more than a transaction takes in any cluster.
+/// There are more than a transaction takes.
 pub fn check_count(count: usize) -> Result<(), Refused> {
     if count > LARGE_TXN_OPERATIONS_MAX {
         return Err(over_limit("operations", count, "txn_operations_max", LARGE_TXN_OPERATIONS_MAX, SPLIT));
@@ -194,26 +194,13 @@ pub fn check_count(count: usize) -> Result<(), Refused> {
     Ok(())
 }
 
-/// As [`check_count`], for the feature version of a cluster.
-///
-/// # Errors
-/// There are more than a transaction takes in this cluster.
-pub fn check_count_in(map: &ClusterMap, count: usize) -> Result<(), Refused> {
-    if count > TXN_OPERATIONS_MAX && !map.has(Feature::LargeTransactions) {
-        let fix = "split the transaction, or upgrade every node and run `kvctl cluster upgrade finalize`, which raises \
-                   the limit to 100000";
-        return Err(over_limit("operations", count, "txn_operations_max", TXN_OPERATIONS_MAX, fix));
-    }
-    check_count(count)
-}
-
 /// Refuses too many operations, and what else only a large transaction can have too much of.
-pub(super) fn check_size(map: &ClusterMap, operations: &[TxnOperation]) -> Result<(), Refused> {
+pub(super) fn check_size(operations: &[TxnOperation]) -> Result<(), Refused> {
     let steps = || operations.iter().map(|operation| &operation.step);
     // Each of these comes with another operation on its key, and the key counts once.
     let count =
         steps().filter(|step| !matches!(step, Step::CheckWatch { .. } | Step::BreakWatches(_) | Step::Note(_))).count();
-    check_count_in(map, count)?;
+    check_count(count)?;
     if count <= TXN_OPERATIONS_MAX {
         return Ok(());
     }

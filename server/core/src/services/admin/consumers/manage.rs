@@ -18,7 +18,7 @@ use crate::{
 };
 use futures::future::join_all;
 use kvorum_api::{
-    AdminError, Feature, Retry,
+    AdminError, Retry,
     consumer::{ConsumerError, ConsumerSpec, ConsumerStatus, SinkKind, Start},
     live, proto,
 };
@@ -39,22 +39,12 @@ pub async fn create(call: &AdminCall, request: proto::ConsumerSpec) -> Result<li
     call.authorize(&request, scope).await?;
     let spec = ConsumerSpec::try_from(request)?;
     spec.validate()?;
-    require_feature(call, deadline).await?;
     let sink_kind = match &spec.sink {
         Some(name) => Some(configured_sink(call, name)?),
         None => None,
     };
     change(call, ConsumerChange::Create(ConsumerRequest::new(&spec, sink_kind))).await?;
     started(call, &spec.name, deadline).await
-}
-
-/// The metadata leader checks this too, but one of an older build could not even decode the command.
-async fn require_feature(call: &AdminCall, deadline: Deadline) -> Result<(), AdminError> {
-    let frontend = call.frontend();
-    if !frontend.node.map().has(Feature::Consumers) {
-        refresh_map(frontend, deadline.time_left()).await;
-    }
-    frontend.node.map().require(Feature::Consumers).map_err(|it| it.invalid("consumer"))
 }
 
 fn configured_sink(call: &AdminCall, name: &str) -> Result<SinkKind, AdminError> {
@@ -158,7 +148,7 @@ pub async fn delete(call: &AdminCall, request: proto::ConsumerName) -> Result<pr
     Ok(proto::DeleteConsumerReply {})
 }
 
-async fn change(call: &AdminCall, change: ConsumerChange) -> Result<(), AdminError> {
+async fn change(call: &AdminCall, change: ConsumerChange) -> Result<(), Error> {
     Box::pin(call.change(MetadataCommand::Consumer(change))).await?;
     Ok(())
 }
