@@ -1,8 +1,7 @@
 name: rolling-upgrade
 about: >
   The cluster starts on the program that --kvd names. Node by node it is upgraded to the kvd beside jepsen, rolled back,
-  upgraded again, and then the upgrade is finalized, while CP and AP clients work. Until then a read that is not of one
-  moment must say so.
+  upgraded again, and then the upgrade is finalized, while CP and AP clients work.
 nodes: 3
 seconds: 12
 deadline: 5s

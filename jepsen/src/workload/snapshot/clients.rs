@@ -105,7 +105,6 @@ async fn record(caller: &mut Caller, call: Call, made: impl Future<Output = Resu
             }
             Err(Failure::Error(error)) => return Err(error),
             Err(Failure::Refused(why)) => ("refused", why),
-            Err(Failure::Unsupported(why)) => ("unsupported", why),
             Err(Failure::PerShard(why)) => ("per_shard", why),
         };
         Ok(Some(map([(field, Value::Text(why))])))

@@ -72,8 +72,6 @@ fn classify(error: impl Into<CallError>) -> Failure {
     let has = |word: &str| error.reason.contains(word);
     if has("SNAPSHOT_NOT_FOUND") || has("HISTORY_UNAVAILABLE") {
         Failure::Refused(error.reason)
-    } else if error.effect == Effect::None && (has("UNIMPLEMENTED") || has("upgrade")) {
-        Failure::Unsupported(error.reason)
     } else {
         Failure::Error(error)
     }
@@ -223,7 +221,6 @@ impl ClusterClient {
         match output.status.code() {
             Some(0) if remarks.contains("part of a transaction") => return Err(Failure::PerShard(remarks)),
             Some(0) => {}
-            Some(EXIT_USAGE) if remarks.contains("upgrade") => return Err(Failure::Unsupported(remarks)),
             Some(EXIT_USAGE | EXIT_NOT_FOUND) if at.is_some() => return Err(Failure::Refused(remarks)),
             _ => return Err(error(remarks)),
         }

@@ -90,9 +90,6 @@ fn failure(status: Status) -> Failure {
     let why = status.message().to_owned();
     match status.code() {
         Code::NotFound | Code::OutOfRange => Failure::Refused(why),
-        Code::Unimplemented => Failure::Unsupported(why),
-        // An older node does not know the member `at`.
-        Code::InvalidArgument if why.contains("upgrade") || why.contains("unknown field") => Failure::Unsupported(why),
         _ => error(status),
     }
 }

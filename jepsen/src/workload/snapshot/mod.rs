@@ -89,8 +89,6 @@ impl View {
 pub enum Failure {
     /// The moment is not kept.
     Refused(String),
-    /// A node or the cluster's feature version is too old.
-    Unsupported(String),
     /// The reply says that its rows are not of one moment.
     PerShard(String),
     Error(CallError),

@@ -18,10 +18,9 @@ use kvorum_server_core::error::{Error, Reason};
 use rand::Rng as _;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::{Code, Response, Status, transport::Channel};
+use tonic::{Response, Status, transport::Channel};
 
-/// Repeats a call on one node after another. `None` if the lock is busy, the lease has ended, or the cluster is too old
-/// for these calls.
+/// Repeats a call on one node after another. `None` if the lock is busy or the lease has ended.
 async fn on_any_node<T, F: Future<Output = Result<Response<T>, Status>>>(
     channels: &[Channel],
     deadline: Duration,
@@ -34,8 +33,7 @@ async fn on_any_node<T, F: Future<Output = Result<Response<T>, Status>>>(
             Ok(Err(status)) => Error::from(status),
             Err(_elapsed) => continue,
         };
-        let is_too_old = error.code() == Code::Unimplemented || error.detail("field") == Some("cluster");
-        if is_too_old || error.is(&Reason::LockBusy) || error.is(&Reason::LeaseNotFound) {
+        if error.is(&Reason::LockBusy) || error.is(&Reason::LeaseNotFound) {
             return Ok(None);
         }
         reason = error.to_string();
