@@ -298,7 +298,7 @@ async fn malformed_messages_are_rejected_with_no_effect() {
     for (channel, methods) in [
         (node.channel(), &["Kv/Put", "Kv/Get", "Kv/Scan", "Kv/Batch", "Admin/NodeStatus", "Kv/Handshake"][..]),
         (node.channel(), &["KvStream/Exchange"][..]),
-        (peer_channel(&node), &["Peer/Lane", "Peer/Join"][..]),
+        (peer_channel(&node), &["Peer/Join"][..]),
     ] {
         for method in methods {
             for body in [framed(&garbage), cut.clone(), vec![0, 0], vec![9; 5]] {
@@ -323,20 +323,6 @@ async fn malformed_messages_are_rejected_with_no_effect() {
     let (_, metrics) = http(node.ports.admin, "/metrics").unwrap();
     let counted = metrics.lines().find(|line| line.starts_with("kv_server_undecodable_requests_total"));
     assert!(counted.is_some_and(|line| !line.ends_with(" 0")), "{counted:?}");
-}
-
-/// The message is valid protobuf, but the envelope inside it is not.
-#[tokio::test]
-async fn malformed_envelope_gets_an_envelope_in_response() {
-    let (_root, node) = node().await;
-    let mut peer = proto::peer_client::PeerClient::new(peer_channel(&node));
-    for envelope in [vec![], vec![0xff; 3], vec![0; 4_096], b"GET / HTTP/1.1\r\n\r\n".to_vec()] {
-        let call = proto::LaneCall { id: 7, envelope: envelope.into() };
-        let calls = tokio_stream::once(proto::LaneFrame { calls: vec![call] });
-        let responses = peer.lane(calls).await.unwrap().into_inner().message().await.unwrap().unwrap();
-        assert!(responses.calls.len() == 1 && responses.calls[0].id == 7 && !responses.calls[0].envelope.is_empty());
-    }
-    assert!(node.kv().put(calls::put("k", "v")).await.is_ok());
 }
 
 #[tokio::test]

@@ -8,7 +8,6 @@ use crate::cluster::{
     program::kvctl,
     small_config, wait_until,
 };
-use bytes::Bytes;
 use futures::StreamExt as _;
 use kvorum_api::{
     ClusterId, NodeId,
@@ -89,12 +88,16 @@ async fn ask_as(tls: &PeerTls, port: u16, from: u64) -> Option<Envelope> {
     empty[..2].fill(1);
     let cluster = ClusterId(u128::from_str_radix(CLUSTER, 16).unwrap().to_be_bytes());
     let envelope = Envelope { cluster, from: NodeId(from), to: NodeId(1), ..Envelope::decode(&empty.into()).unwrap() };
-    let frame = proto::LaneFrame { calls: vec![proto::LaneCall { id: 1, envelope: envelope.encode() }] };
+    let answer = call_on_lane(tls, port, proto::LaneCall { id: 1, envelope: envelope.encode() }).await?;
+    Some(Envelope::decode(&answer.calls[0].envelope).unwrap())
+}
+
+/// Sends one call on a new lane. Returns the frame that answers it, if there is one.
+async fn call_on_lane(tls: &PeerTls, port: u16, call: proto::LaneCall) -> Option<proto::LaneFrame> {
     let mut lane = dial(tls, port, Protocol::Lane).await.ok()?;
     tcp::handshake(&mut lane).await.then_some(())?;
-    tcp::send(futures::stream::iter([frame]), &mut lane).await.ok()?;
-    let answer = Box::pin(tcp::receive(lane)).next().await?.ok()?;
-    Some(Envelope::decode(&answer.calls[0].envelope).unwrap())
+    tcp::send(futures::stream::iter([proto::LaneFrame { calls: vec![call] }]), &mut lane).await.ok()?;
+    Box::pin(tcp::receive(lane)).next().await?.ok()
 }
 
 type Recording = Arc<Mutex<Vec<u8>>>;
@@ -192,11 +195,34 @@ async fn peer_port_admits_only_holders_of_the_key_and_only_as_themselves() {
     assert_eq!(ask_as(&seven, port, 8).await, None);
     assert_eq!(ask_as(&joiner, port, 7).await, None);
     assert_eq!(join(node_channel(&joiner, port)).await.reason, "WRONG_KEY", "it reaches the handler");
-    let frame = proto::LaneFrame { calls: vec![proto::LaneCall { id: 1, envelope: Bytes::new() }] };
-    for (tls, is_answered) in [(&seven, true), (&joiner, false)] {
-        let lane = PeerClient::new(node_channel(tls, port)).lane(tokio_stream::once(frame.clone())).await;
-        assert_eq!(lane.unwrap().into_inner().message().await.is_ok(), is_answered);
+}
+
+/// The frame is valid protobuf, but the envelope inside it is not.
+#[tokio::test]
+async fn malformed_envelope_gets_an_envelope_in_response() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster.nodes[0];
+    let tls = peer_tls(&cluster.key_file(), Some(2));
+    for envelope in [vec![], vec![0xff; 3], vec![0; 4_096], b"GET / HTTP/1.1\r\n\r\n".to_vec()] {
+        let call = proto::LaneCall { id: 7, envelope: envelope.into() };
+        let responses = call_on_lane(&tls, node.ports.peer, call).await.unwrap();
+        assert!(responses.calls.len() == 1 && responses.calls[0].id == 7 && !responses.calls[0].envelope.is_empty());
     }
+    put(node.channel(), "still served").await;
+}
+
+#[tokio::test]
+async fn malformed_frame_ends_its_lane_and_is_counted() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster.nodes[0];
+    let mut lane = dial(&peer_tls(&cluster.key_file(), Some(2)), node.ports.peer, Protocol::Lane).await.unwrap();
+    assert!(tcp::handshake(&mut lane).await);
+    lane.write_all(b"\0\0\0\x02\xff\xff").await.unwrap();
+    lane.flush().await.unwrap();
+    let response = timeout(WAIT_TIMEOUT, Box::pin(tcp::receive(lane)).next()).await.expect("the node ends the lane");
+    assert!(!matches!(response, Some(Ok(_))), "{response:?}");
+    assert!(has_metric(node, "kv_server_undecodable_requests_total 1"));
+    put(node.channel(), "still served").await;
 }
 
 #[tokio::test]
@@ -256,7 +282,7 @@ async fn own_ca_admits_certificates_with_the_peer_name_and_can_be_replaced() {
     let holder_of = |name: &str| {
         let own = CertificateFiles { certificate: at.join(format!("{name}.pem")), key: at.join(format!("{name}.key")) };
         let files = PeerCertificates { own, ca: at.join("ca.pem"), name: "spiffe://example.org/*".to_owned() };
-        PeerTls::new(Some(files), keys.clone(), None, false).unwrap()
+        PeerTls::new(Some(files), keys.clone(), None).unwrap()
     };
     for port in [node.ports.peer, node.ports.client] {
         let refused = dial(&holder_of("app"), port, Protocol::Grpc).await.err().unwrap();

@@ -140,8 +140,7 @@ pub const FIELDS: &[Field] = &[
     field("node", "listen_redis", Kind::Text, Some(""),
         "`ip:port` of the Redis protocol listener; off if empty"),
     field("node", "insecure", Kind::Flag, Some("false"),
-        "allow unencrypted connections on non-loopback addresses: from clients, and from peers until the upgrade to \
-         feature version 4 is finalized; logs a warning at each start"),
+        "allow unencrypted connections from clients on non-loopback addresses; logs a warning at each start"),
     field("node", "trust_clock_at_boot", Kind::Flag, Some("false"),
         "believe the wall clock at boot however long the node was stopped, so that it takes all writes before a \
          majority confirms the clock; a wrong clock can then lose data"),

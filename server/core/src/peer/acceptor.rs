@@ -1,6 +1,6 @@
-//! Dispatch on the peer port: a connection is a raw TCP lane, a tunnel to another node, or gRPC.
+//! Dispatch on the peer port: a connection is a lane, a tunnel to another node, or gRPC.
 //!
-//! **Invariant.** Raw lanes and tunnels end when the listener stops.
+//! **Invariant.** Lanes and tunnels end when the listener stops.
 
 use super::{inbound, tcp, tunnel};
 use crate::{
@@ -9,7 +9,7 @@ use crate::{
     tls::{PeerInfo, PeerTls, Protocol},
 };
 use bytes::Bytes;
-use futures::{Stream, StreamExt as _, TryStreamExt as _, future::ready, stream};
+use futures::{Stream, StreamExt as _, future::ready, stream};
 use kvorum_api::proto::LaneFrame;
 use std::{io, task::Poll};
 use tokio::{
@@ -17,9 +17,8 @@ use tokio::{
     task::JoinSet,
     time::timeout,
 };
-use tonic::Status;
 
-/// Yields the gRPC connections among `connections`. Raw TCP lanes are served with `handle` until `stop` is set.
+/// Yields the gRPC connections among `connections`. Lanes are served with `handle` until `stop` is set.
 pub fn demultiplex<H, F>(
     connections: impl Stream<Item = Connection<PeerInfo>>,
     tls: PeerTls,
@@ -57,16 +56,13 @@ where
     let (report, mut reports) = mpsc::channel(1);
     // One report that waits is enough.
     let on_progress = move || drop(report.try_send(LaneFrame::default()));
-    let calls = tcp::receive_with_progress(reader, on_progress).map_err(|why| match why.kind() {
-        io::ErrorKind::InvalidData => Status::internal(why.to_string()),
-        _ => Status::unavailable(why.to_string()),
-    });
+    let calls = tcp::receive_with_progress(reader, on_progress);
     let mut responses = inbound::serve(inbound::authenticate(calls, identity), handle, stop);
     let frames = stream::poll_fn(|context| match reports.poll_recv(context) {
-        Poll::Ready(Some(report)) => Poll::Ready(Some(Ok(report))),
+        Poll::Ready(Some(report)) => Poll::Ready(Some(report)),
         _ => responses.poll_next_unpin(context),
     });
-    if let Err(error) = tcp::send(frames.filter_map(|frame| ready(frame.ok())), writer).await {
+    if let Err(error) = tcp::send(frames, writer).await {
         tracing::debug!(%error, "inbound peer connection failed");
     }
 }

@@ -11,7 +11,7 @@
 //!
 //! There are no deadlines here: the caller times out on its own, and a started call runs to completion.
 
-use crate::{error::wire, limits::ENVELOPE_BYTES_MAX, observability::metrics, tls::PeerIdentity};
+use crate::{limits::ENVELOPE_BYTES_MAX, observability::metrics, tls::PeerIdentity};
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream::FuturesUnordered};
 use kvorum_api::proto::{LaneCall, LaneFrame};
@@ -19,6 +19,7 @@ use kvorum_consensus::{batching::BatchDelay, net::envelope::Envelope};
 use std::{
     collections::VecDeque,
     future::Future,
+    io,
     pin::Pin,
     task::{Context, Poll},
 };
@@ -26,13 +27,12 @@ use tokio::{
     sync::{mpsc, watch},
     task::{JoinSet, yield_now},
 };
-use tonic::{Code, Status};
 
 /// Bytes of envelopes batched into one frame; a larger envelope is sent alone.
-pub const ENVELOPES_BYTES_PER_FRAME: usize = 1 << 20;
+pub(super) const ENVELOPES_BYTES_PER_FRAME: usize = 1 << 20;
 
 /// Maximum frame size: one envelope of the largest size, or many small ones with their framing.
-pub const FRAME_BYTES_MAX: usize = ENVELOPE_BYTES_MAX + (1 << 20);
+pub(super) const FRAME_BYTES_MAX: usize = ENVELOPE_BYTES_MAX + (1 << 20);
 
 /// Bytes of calls in flight on one lane above which reading pauses.
 const IN_FLIGHT_BYTES_MAX: usize = 32 << 20;
@@ -41,15 +41,14 @@ const IN_FLIGHT_BYTES_MAX: usize = 32 << 20;
 const CALL_OVERHEAD_BYTES: usize = 1 << 10;
 
 /// Whether an envelope of `more` bytes fits into a frame that holds `bytes`.
-#[must_use]
-pub fn fits_frame(bytes: usize, more: usize) -> bool {
+pub(super) fn fits_frame(bytes: usize, more: usize) -> bool {
     bytes == 0 || bytes + more <= ENVELOPES_BYTES_PER_FRAME
 }
 
 /// Whether every envelope of `frame` names the sender that the connection's certificate names.
 pub(super) fn is_sent_by(frame: &LaneFrame, identity: PeerIdentity) -> bool {
     match identity {
-        PeerIdentity::Plaintext | PeerIdentity::Node(None) => true,
+        PeerIdentity::Node(None) => true,
         PeerIdentity::Joiner => false,
         // An envelope that does not decode is refused by the node.
         PeerIdentity::Node(Some(node)) | PeerIdentity::Forgotten(node) => {
@@ -59,28 +58,29 @@ pub(super) fn is_sent_by(frame: &LaneFrame, identity: PeerIdentity) -> bool {
 }
 
 /// Fails at a frame that claims another sender. A forgotten node gets one frame, whose refusals make it exit.
-pub fn authenticate(
-    calls: impl Stream<Item = Result<LaneFrame, Status>>,
+pub(super) fn authenticate(
+    calls: impl Stream<Item = io::Result<LaneFrame>>,
     identity: PeerIdentity,
-) -> impl Stream<Item = Result<LaneFrame, Status>> {
+) -> impl Stream<Item = io::Result<LaneFrame>> {
     let frames_max = if matches!(identity, PeerIdentity::Forgotten(_)) { 1 } else { usize::MAX };
     calls.take(frames_max).map(move |frame| match frame {
         Ok(frame) if !is_sent_by(&frame, identity) => {
-            Err(Status::permission_denied("the sender is not the node of the connection's certificate"))
+            let why = "the sender is not the node of the connection's certificate";
+            Err(io::Error::new(io::ErrorKind::PermissionDenied, why))
         }
         frame => frame,
     })
 }
 
 /// The response frames of one lane.
-pub struct ResponseStream {
-    frames: mpsc::Receiver<Result<LaneFrame, Status>>,
+pub(super) struct ResponseStream {
+    frames: mpsc::Receiver<LaneFrame>,
     /// Handles the calls; aborted when the stream is dropped.
     _task: JoinSet<()>,
 }
 
 impl Stream for ResponseStream {
-    type Item = Result<LaneFrame, Status>;
+    type Item = LaneFrame;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.frames.poll_recv(context)
@@ -88,8 +88,8 @@ impl Stream for ResponseStream {
 }
 
 /// Serves the calls of one lane until it ends or `stop` is set.
-pub fn serve<H, F>(
-    calls: impl Stream<Item = Result<LaneFrame, Status>> + Send + 'static,
+pub(super) fn serve<H, F>(
+    calls: impl Stream<Item = io::Result<LaneFrame>> + Send + 'static,
     handle: H,
     stop: watch::Receiver<bool>,
 ) -> ResponseStream
@@ -105,9 +105,9 @@ where
 }
 
 async fn run<H, F>(
-    calls: impl Stream<Item = Result<LaneFrame, Status>>,
+    calls: impl Stream<Item = io::Result<LaneFrame>>,
     handle: H,
-    out: mpsc::Sender<Result<LaneFrame, Status>>,
+    out: mpsc::Sender<LaneFrame>,
     stop: watch::Receiver<bool>,
 ) where
     H: Fn(Bytes) -> F,
@@ -140,14 +140,16 @@ async fn run<H, F>(
                 let Ok(permit) = permit else { return };
                 let frame = responses.take_frame();
                 batch_delay.record_batch(frame.calls.len());
-                permit.send(Ok(frame));
+                permit.send(frame);
             }
             frame = calls.next(), if !has_ended && in_flight_bytes < IN_FLIGHT_BYTES_MAX => {
                 let frame = match frame.transpose() {
                     Ok(frame) => frame,
                     Err(error) => {
-                        // Report a malformed frame to the peer. On a broken connection this is lost.
-                        let _ = out.send(Err(undecodable(&error))).await;
+                        if error.kind() == io::ErrorKind::InvalidData {
+                            metrics::undecodable();
+                        }
+                        tracing::debug!(%error, "cannot read from an inbound peer connection");
                         return;
                     }
                 };
@@ -164,14 +166,6 @@ async fn run<H, F>(
             }
         }
     }
-}
-
-/// Maps a frame decoding failure to a status, replacing tonic's misleading codes as the other services do.
-fn undecodable(error: &Status) -> Status {
-    if matches!(error.code(), Code::Internal | Code::OutOfRange) {
-        metrics::undecodable();
-    }
-    wire::undecodable(error)
 }
 
 /// Responses not yet sent.

@@ -10,7 +10,10 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use kvorum_api::{AdminError, ClusterId, NodeId, Refused, proto};
+use kvorum_api::{
+    AdminError, ClusterId, NodeId, Refused,
+    proto::{self, peer_server::Peer},
+};
 use tonic::{Request, Response, Status};
 
 /// HMAC label of join requests, including a version.
@@ -62,7 +65,7 @@ impl JoinRequest {
 /// Assigns a node id through the metadata service; returns it with an encoded map that includes the node.
 pub type AddNodeFn = Box<dyn Fn(JoinRequest) -> BoxFuture<'static, Result<(NodeId, Bytes), AdminError>> + Send + Sync>;
 
-/// Handles join requests.
+/// Serves `kv.v1.Peer`, whose one method is the join request.
 pub struct JoinHandler {
     keys: ClusterKeys,
     cluster: ClusterId,
@@ -74,12 +77,12 @@ impl JoinHandler {
     pub fn new(keys: ClusterKeys, cluster: ClusterId, add_node: AddNodeFn) -> Self {
         JoinHandler { keys, cluster, add_node }
     }
+}
 
-    /// Handles one join request.
-    ///
-    /// # Errors
-    /// The proof or an address is invalid, or the metadata service is unavailable.
-    pub async fn join(&self, request: Request<proto::JoinRequest>) -> Result<Response<proto::JoinReply>, Status> {
+#[tonic::async_trait]
+impl Peer for JoinHandler {
+    /// Fails if the proof or an address is invalid, or if the metadata service is unavailable.
+    async fn join(&self, request: Request<proto::JoinRequest>) -> Result<Response<proto::JoinReply>, Status> {
         let from = request.extensions().get::<PeerInfo>().map(|info| info.remote);
         let verified = |key| JoinRequest::verified(request.get_ref().clone(), &key);
         let Some(joiner) = self.keys.accepted().into_iter().find_map(verified) else {

@@ -161,7 +161,7 @@ mod tests {
     }
 
     fn tls() -> PeerTls {
-        PeerTls::new(None, ClusterKey::new([1; 32]).into(), None, false).unwrap()
+        PeerTls::new(None, ClusterKey::new([1; 32]).into(), None).unwrap()
     }
 
     #[tokio::test]

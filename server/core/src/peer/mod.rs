@@ -3,13 +3,12 @@
 pub mod acceptor;
 mod addresses;
 pub mod backlog;
-pub mod inbound;
+mod inbound;
 pub mod join;
 pub mod join_client;
 mod multiplex;
 mod outbound;
 pub mod routes;
-pub mod service;
 pub mod tcp;
 pub mod transport;
 mod tunnel;

@@ -11,11 +11,11 @@
 use super::{
     addresses::{AddressBook, Resolver},
     backlog::{Backlog, CallTimer},
-    inbound::{FRAME_BYTES_MAX, is_sent_by},
+    inbound::is_sent_by,
     multiplex::{Call, CallError, CallQueue},
     routes::{DIRECT_TIMEOUT, RELAYED_TIMEOUT, Routes},
     tcp,
-    transport::{CONNECT_TIMEOUT, grpc_endpoint},
+    transport::CONNECT_TIMEOUT,
     tunnel::{self, Port},
 };
 use crate::{
@@ -23,12 +23,8 @@ use crate::{
     tls::{ConnectError, PeerIdentity, PeerInfo, PeerTls, Protocol},
 };
 use bytes::Bytes;
-use futures::{Stream, StreamExt as _, TryStreamExt as _};
-use kvorum_api::{
-    NodeId,
-    backoff::Backoff,
-    proto::{LaneFrame, peer_client::PeerClient},
-};
+use futures::{Stream, StreamExt as _};
+use kvorum_api::{NodeId, backoff::Backoff, proto::LaneFrame};
 use kvorum_consensus::{Lane, net::transport::RefusalListener};
 use std::{
     collections::BTreeMap,
@@ -43,7 +39,6 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep, timeout},
 };
-use tonic::{Status, Streaming};
 
 /// The delays between attempts to connect.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(100));
@@ -91,12 +86,8 @@ impl Drop for PeerConnection {
     }
 }
 
-/// A connection that the peer has accepted.
-enum Link {
-    Raw(Connection<PeerInfo>),
-    /// The response stream; tonic pulls the calls itself.
-    Grpc(Box<Streaming<LaneFrame>>, PeerIdentity),
-}
+/// A connection on which the peer has answered the preamble of a lane.
+type Link = Connection<PeerInfo>;
 
 /// Why a connection cannot be made or has broken.
 #[derive(Debug, thiserror::Error)]
@@ -123,10 +114,6 @@ enum LinkError {
     Replaced,
     #[error(transparent)]
     Io(#[from] io::Error),
-    #[error("{}", error_chain(.0))]
-    Transport(#[from] tonic::transport::Error),
-    #[error("{:?}: {}", .0.code(), .0.message())]
-    Status(#[from] Status),
 }
 
 impl LinkError {
@@ -161,7 +148,7 @@ async fn run(calls: Arc<CallQueue>, backlog: Backlog, node: NodeId, mapped: Stri
         let address = if relay.is_some() { &mapped } else { &candidates[failures % candidates.len()] };
         let link = match relay {
             Some(relay) => Box::pin(connect_through(tls, relay, node)).await,
-            None => connect(&calls, tls, address, resolvers.entry(address.clone()).or_default()).await,
+            None => connect(tls, address, resolvers.entry(address.clone()).or_default()).await,
         };
         let why = match link {
             Err(why) if why.is_refused() => {
@@ -212,15 +199,10 @@ async fn run(calls: Arc<CallQueue>, backlog: Backlog, node: NodeId, mapped: Stri
     }
 }
 
-async fn connect(
-    calls: &Arc<CallQueue>,
-    tls: &PeerTls,
-    address: &str,
-    resolver: &mut Resolver,
-) -> Result<Link, LinkError> {
+async fn connect(tls: &PeerTls, address: &str, resolver: &mut Resolver) -> Result<Link, LinkError> {
     let mut outcome = Err(LinkError::NoAddress(address.to_owned()));
     for address in resolver.resolve(address).await.map_err(|error| LinkError::Resolve(address.to_owned(), error))? {
-        outcome = Box::pin(connect_to(calls, tls, address)).await;
+        outcome = timeout(DIRECT_TIMEOUT, Box::pin(connect_to(tls, address))).await.unwrap_or(Err(LinkError::TimedOut));
         if outcome.is_ok() {
             break;
         }
@@ -228,44 +210,25 @@ async fn connect(
     outcome
 }
 
-async fn connect_to(calls: &Arc<CallQueue>, tls: &PeerTls, address: SocketAddr) -> Result<Link, LinkError> {
-    let late = |_| LinkError::TimedOut;
-    match timeout(DIRECT_TIMEOUT, connect_raw(tls, address)).await.map_err(late)?? {
-        Some(connection) => Ok(Link::Raw(connection)),
-        None => timeout(DIRECT_TIMEOUT, connect_grpc(calls, tls, address)).await.map_err(late)?,
-    }
+async fn connect_to(tls: &PeerTls, address: SocketAddr) -> Result<Link, LinkError> {
+    let socket = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await.unwrap_or_else(|late| Err(late.into()));
+    let socket = socket.map_err(LinkError::Connect)?;
+    tcp::limit_unsent_bytes(&socket);
+    let connection = tls.connect(socket, Protocol::Lane).await?;
+    open_lane(connection).await
 }
 
 async fn connect_through(tls: &PeerTls, relay: NodeId, node: NodeId) -> Result<Link, LinkError> {
     let connecting = async {
         let opened = tunnel::open(tls, relay, node, Port::Peer).await;
-        let mut connection = opened.map_err(|why| LinkError::Relay(relay, why))?;
-        if tcp::handshake(&mut connection).await { Ok(Link::Raw(connection)) } else { Err(LinkError::Closed) }
+        let connection = opened.map_err(|why| LinkError::Relay(relay, why))?;
+        open_lane(connection).await
     };
     timeout(RELAYED_TIMEOUT, connecting).await.map_err(|_| LinkError::TimedOut)?
 }
 
-async fn dial(tls: &PeerTls, address: SocketAddr, protocol: Protocol) -> Result<Connection<PeerInfo>, LinkError> {
-    let socket = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await.unwrap_or_else(|late| Err(late.into()));
-    let socket = socket.map_err(LinkError::Connect)?;
-    tcp::limit_unsent_bytes(&socket);
-    Ok(tls.connect(socket, protocol).await?)
-}
-
-/// Returns `None` if the peer does not support raw TCP lanes.
-async fn connect_raw(tls: &PeerTls, address: SocketAddr) -> Result<Option<Connection<PeerInfo>>, LinkError> {
-    let mut connection = dial(tls, address, Protocol::Lane).await?;
-    if tcp::handshake(&mut connection).await { Ok(Some(connection)) } else { Ok(None) }
-}
-
-async fn connect_grpc(calls: &Arc<CallQueue>, tls: &PeerTls, address: SocketAddr) -> Result<Link, LinkError> {
-    let connection = dial(tls, address, Protocol::Grpc).await?;
-    let identity = connection.info.identity;
-    let channel = connection.into_channel(grpc_endpoint(address)?).await?;
-    let mut client =
-        PeerClient::new(channel).max_decoding_message_size(FRAME_BYTES_MAX).max_encoding_message_size(FRAME_BYTES_MAX);
-    let responses = client.lane(calls.frames()).await?;
-    Ok(Link::Grpc(Box::new(responses.into_inner()), identity))
+async fn open_lane(mut connection: Connection<PeerInfo>) -> Result<Link, LinkError> {
+    if tcp::handshake(&mut connection).await { Ok(connection) } else { Err(LinkError::Closed) }
 }
 
 /// Sends calls and receives responses until the connection ends.
@@ -276,19 +239,13 @@ async fn exchange(
     revocation: Arc<Revocation>,
     is_misdialled: impl FnOnce(&Bytes) -> bool,
 ) -> CloseReason {
-    let connection = match link {
-        Link::Raw(connection) => connection,
-        Link::Grpc(responses, identity) => {
-            return receive_responses(calls, responses.err_into(), identity, is_misdialled).await;
-        }
-    };
-    let identity = connection.info.identity;
-    let (reader, writer) = tokio::io::split(Connection::new(connection, ()).with_revocation(revocation));
+    let identity = link.info.identity;
+    let (reader, writer) = tokio::io::split(Connection::new(link, ()).with_revocation(revocation));
     let responses = tcp::receive_with_progress(reader, || backlog.record_progress());
     tokio::select! {
         // Deliver the responses received before the connection broke.
         biased;
-        end = receive_responses(calls, responses.err_into(), identity, is_misdialled) => end,
+        end = receive_responses(calls, responses, identity, is_misdialled) => end,
         sent = tcp::send(calls.frames(), writer) => {
             CloseReason::Broken(sent.map_or_else(LinkError::Io, |()| LinkError::Replaced))
         }
@@ -298,7 +255,7 @@ async fn exchange(
 /// Delivers responses until the connection ends. The first response identifies the node at the other end.
 async fn receive_responses(
     calls: &CallQueue,
-    responses: impl Stream<Item = Result<LaneFrame, LinkError>>,
+    responses: impl Stream<Item = io::Result<LaneFrame>>,
     identity: PeerIdentity,
     is_misdialled: impl FnOnce(&Bytes) -> bool,
 ) -> CloseReason {
@@ -314,13 +271,7 @@ async fn receive_responses(
                 calls.complete(frame);
             }
             Ok(None) => return CloseReason::Broken(LinkError::Closed),
-            Err(why) => return CloseReason::Broken(why),
+            Err(why) => return CloseReason::Broken(why.into()),
         }
     }
-}
-
-/// Joins an error with its sources, where tonic's transport errors keep their details.
-fn error_chain(error: &dyn std::error::Error) -> String {
-    let causes = std::iter::successors(Some(error), |error| error.source());
-    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }

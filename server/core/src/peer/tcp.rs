@@ -6,7 +6,7 @@
 //! ```
 //!
 //! A lane is the only stream on its connection, so HTTP/2 would add nothing to TCP. The port is shared with
-//! `kv.v1.Peer`; ALPN selects the protocol, or without TLS the first byte.
+//! `kv.v1.Peer`; ALPN selects the protocol.
 //!
 //! While a frame of calls arrives slowly, the receiver sends keepalives much more often than an idle one does. The
 //! caller takes those for reports of progress.
@@ -72,7 +72,7 @@ pub(super) fn limit_unsent_bytes(_socket: &TcpStream) {
     let _ = socket2::SockRef::from(_socket).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
 }
 
-/// Exchanges preambles and returns whether they match. A gRPC-only peer sends something else or closes the connection.
+/// Exchanges preambles and returns whether they match. A node that serves no lanes yet closes the connection.
 pub async fn handshake(connection: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> bool {
     exchange_preambles(connection, &Protocol::LANE_PREAMBLE).await.is_ok_and(|it| it == Protocol::LANE_PREAMBLE)
 }

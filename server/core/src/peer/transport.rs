@@ -1,9 +1,9 @@
-//! The peer transport: sends envelopes to other nodes over TLS, as raw frames or, if the peer needs it, gRPC.
+//! The peer transport: sends envelopes to other nodes as length-prefixed frames over TLS.
 //!
 //! ```text
-//!   Lane::Control ──▶ connection 1, one stream ─┐
-//!   Lane::Data    ──▶ connection 2, one stream ─┼──▶ the peer listener
-//!   Lane::Bulk    ──▶ connection 3, one stream ─┘
+//!   Lane::Control ──▶ connection 1 ─┐
+//!   Lane::Data    ──▶ connection 2 ─┼──▶ the peer listener
+//!   Lane::Bulk    ──▶ connection 3 ─┘
 //! ```
 //!
 //! **Invariant.** Each lane has its own connection, so that a snapshot cannot delay heartbeats.
@@ -23,21 +23,12 @@ use kvorum_consensus::{Lane, Transport, TransportError, net::transport::RefusalL
 use parking_lot::RwLock;
 use std::{
     collections::BTreeMap,
-    net::SocketAddr,
     sync::{Arc, OnceLock},
     time::Duration,
 };
-use tonic::transport::Endpoint;
 
 /// Well below an election timeout.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Keepalive ping interval of an idle connection, and the timeout for its acknowledgement.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
-/// HTTP/2 stream window, large enough to send a whole append without waiting for a window update.
-pub const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-/// HTTP/2 connection window.
-pub const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
 /// Lanes to every other node.
 pub struct TcpTransport {
@@ -65,15 +56,6 @@ impl TcpTransport {
     pub fn routes(&self) -> Arc<Routes> {
         self.dialler.routes.clone()
     }
-}
-
-pub(super) fn grpc_endpoint(address: SocketAddr) -> Result<Endpoint, tonic::transport::Error> {
-    Ok(Endpoint::from_shared(format!("http://{address}"))?
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-        .keep_alive_while_idle(true))
 }
 
 impl Transport for TcpTransport {

@@ -340,7 +340,7 @@ async fn accept_tls(tls: &NodeTls, socket: TcpStream) -> io::Result<Connection<T
             PeerIdentity::Node(node) => TlsIdentity::Node(node),
             // It has the wrong port, which the answer to its call shows.
             PeerIdentity::Joiner => TlsIdentity::None,
-            PeerIdentity::Forgotten(_) | PeerIdentity::Plaintext => return Err(refusal("it is not a member")),
+            PeerIdentity::Forgotten(_) => return Err(refusal("it is not a member")),
         };
         return Ok(connection.with_info(identity));
     }

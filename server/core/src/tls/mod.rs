@@ -6,8 +6,8 @@
 //!   tls.cert_file ▶ files ─────▶ ClientTls ──▶ client port (clients, and nodes by their ALPN protocol)
 //! ```
 //!
-//! **Invariant.** A connection ends when what admitted it is withdrawn: its cluster key or CA, its node's membership,
-//! or the permission to use plaintext. A certificate that expires after the handshake does not end it.
+//! **Invariant.** A connection ends when what admitted it is withdrawn: its cluster key, its CA or its node's
+//! membership. A certificate that expires after the handshake does not end it.
 
 mod client;
 mod credentials;

@@ -1,8 +1,5 @@
 //! Mutual TLS between nodes: dials and accepts connections, and decides which of them may stay open.
 //!
-//! A node always tries TLS first. Plaintext serves only the upgrade from a build without TLS: it needs a feature
-//! version below `TLS_VERSION` or no cluster map yet, and a loopback address or `node.insecure`.
-//!
 //! **Invariant.** A connection is admitted and registered under one lock, so a later change cannot miss it.
 
 use super::{
@@ -35,10 +32,7 @@ use tokio::{
 };
 use tokio_rustls::{Connect, StartHandshake, TlsConnector, client::TlsStream};
 
-/// The feature version from which every node speaks TLS.
-const TLS_VERSION: u32 = 4;
-
-const TLS_REQUIRED: &str = "this peer port requires TLS: nodes need a newer build, and clients use the client port";
+const TLS_REQUIRED: &str = "this is a peer port, which requires TLS and serves only nodes: use the client port";
 
 /// What a connection between nodes carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +43,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// What both ends of a lane send first. HTTP/2 starts with `P`.
+    /// What both ends of a lane send first.
     pub(crate) const LANE_PREAMBLE: [u8; 8] = *b"kvlane1\n";
 
     /// Not `h2`, so that the client port can distinguish nodes from clients before it chooses a certificate.
@@ -64,8 +58,6 @@ impl Protocol {
 /// What the handshake proved about the other end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerIdentity {
-    /// Nothing: it runs a build without TLS.
-    Plaintext,
     /// It has the cluster key and no id yet. It may only probe and join.
     Joiner,
     /// The operator's own certificates name no id.
@@ -92,10 +84,7 @@ pub enum ConnectError {
         handshake::explain(.0)
     )]
     Certificate(rustls::Error),
-    #[error(
-        "it does not speak TLS: check the address; a node of an older build is dialled only before the upgrade is \
-         finalized, and beyond loopback only with node.insecure"
-    )]
+    #[error("it does not speak TLS: check the address")]
     NoTls,
     #[error("it is not a member of the cluster")]
     NotMember,
@@ -111,7 +100,6 @@ struct Inner {
     files: Option<PeerCertificates>,
     keys: ClusterKeys,
     node: Option<NodeId>,
-    is_insecure: bool,
     warnings: Throttle,
     foreign_dials: watch::Sender<Option<Dial>>,
     state: Mutex<State>,
@@ -127,8 +115,9 @@ struct State {
 /// What admitted an open connection.
 struct Session {
     identity: PeerIdentity,
-    /// The certificate chain and the time of the handshake; `None` without TLS.
-    proof: Option<(Vec<CertificateDer<'static>>, UnixTime)>,
+    chain: Vec<CertificateDer<'static>>,
+    /// The time of the handshake, at which the chain was valid.
+    verified_at: UnixTime,
 }
 
 impl PeerTls {
@@ -136,12 +125,7 @@ impl PeerTls {
     ///
     /// # Errors
     /// A file cannot be used.
-    pub fn new(
-        files: Option<PeerCertificates>,
-        keys: ClusterKeys,
-        node: Option<NodeId>,
-        is_insecure: bool,
-    ) -> Result<Self, TlsError> {
+    pub fn new(files: Option<PeerCertificates>, keys: ClusterKeys, node: Option<NodeId>) -> Result<Self, TlsError> {
         let credentials = Arc::new(Credentials::new(Source::read(files.as_ref(), &keys)?, node)?);
         let state =
             Mutex::new(State { credentials, map: Arc::default(), sessions: Sessions::new(), is_isolated: false });
@@ -149,7 +133,6 @@ impl PeerTls {
             files,
             keys,
             node,
-            is_insecure,
             warnings: Throttle::default(),
             foreign_dials: watch::Sender::new(None),
             state,
@@ -196,8 +179,7 @@ impl PeerTls {
         if self.0.files.is_some() {
             let now_s = super::now_s();
             self.0.state.lock().sessions.revoke_if(|session| {
-                let leaf = session.proof.as_ref().and_then(|(chain, _)| chain.first());
-                leaf.is_some_and(|leaf| super::files::Subject::of(leaf).expires_s < now_s)
+                session.chain.first().is_some_and(|leaf| super::files::Subject::of(leaf).expires_s < now_s)
             });
         }
         let source = Source::read(self.0.files.as_ref(), &self.0.keys)?;
@@ -205,19 +187,17 @@ impl PeerTls {
             return Ok(());
         }
         let credentials = Arc::new(Credentials::new(source, self.0.node)?);
-        let is_rejected = |(chain, at): &(Vec<_>, _)| credentials.verifier.identify(chain, *at).is_err();
         let mut state = self.0.state.lock();
-        state.sessions.revoke_if(|session| session.proof.as_ref().is_some_and(is_rejected));
+        state.sessions.revoke_if(|session| credentials.verifier.identify(&session.chain, session.verified_at).is_err());
         state.credentials = credentials;
         tracing::info!(port = "peer", "certificates reloaded");
         Ok(())
     }
 
-    /// Ends the connections that `map` does not admit: those of removed nodes, and plaintext ones once it is finalized.
+    /// Ends the connections of the nodes that `map` has removed.
     pub fn set_map(&self, map: Arc<ClusterMap>) {
         let mut state = self.0.state.lock();
         state.sessions.revoke_if(|session| match session.identity {
-            PeerIdentity::Plaintext => map.feature_version.0 >= TLS_VERSION,
             PeerIdentity::Node(node) => node.is_some_and(|node| map.was_removed(node)),
             PeerIdentity::Joiner | PeerIdentity::Forgotten(_) => false,
         });
@@ -242,17 +222,10 @@ impl PeerTls {
     /// # Errors
     /// The connection failed or was refused.
     pub async fn accept(self, socket: TcpStream) -> io::Result<Connection<PeerInfo>> {
-        let first = handshake::first_byte(&socket).await?;
-        let remote = socket.peer_addr()?;
-        if first == TLS_FIRST_BYTE {
-            return self.accept_tls(handshake::start(socket).await?).await;
-        }
-        let protocol = if first == Protocol::LANE_PREAMBLE[0] { Protocol::Lane } else { Protocol::Grpc };
-        let Some(revocation) = self.admit_plaintext(remote) else {
+        if handshake::first_byte(&socket).await? != TLS_FIRST_BYTE {
             return Err(handshake::refuse_plaintext(socket, TLS_REQUIRED).await);
-        };
-        let info = PeerInfo { remote, identity: PeerIdentity::Plaintext, protocol };
-        Ok(Connection::new(socket, info).with_revocation(revocation))
+        }
+        self.accept_tls(handshake::start(socket).await?).await
     }
 
     pub(super) async fn accept_tls(&self, start: StartHandshake<Buffered>) -> io::Result<Connection<PeerInfo>> {
@@ -366,18 +339,7 @@ impl PeerTls {
         admits_joiner: bool,
     ) -> Result<Connection<PeerInfo>, ConnectError> {
         let connecting = self.start_tls(handshake::buffered(socket), remote, protocol);
-        let stream = match connecting.await.map_err(|error| self.explain(error)) {
-            Ok(stream) => stream,
-            // A build without TLS answers in HTTP/2, or only closes the connection.
-            Err(why @ (ConnectError::NoTls | ConnectError::Io(_))) => {
-                let revocation = self.admit_plaintext(remote).ok_or(why)?;
-                let socket = TcpStream::connect(remote).await?;
-                socket.set_nodelay(true)?;
-                let info = PeerInfo { remote, identity: PeerIdentity::Plaintext, protocol };
-                return Ok(Connection::new(socket, info).with_revocation(revocation));
-            }
-            Err(why) => return Err(why),
-        };
+        let stream = connecting.await.map_err(|error| self.explain(error))?;
         self.finish_tls(stream, remote, protocol, admits_joiner).await
     }
 
@@ -398,7 +360,7 @@ impl PeerTls {
                 connection.check_revocation()?;
                 Ok(connection)
             }
-            _ => Err(ConnectError::NotMember),
+            (PeerIdentity::Forgotten(_), _) => Err(ConnectError::NotMember),
         }
     }
 
@@ -429,42 +391,8 @@ impl PeerTls {
             PeerIdentity::Node(Some(node)) if state.map.was_removed(node) => PeerIdentity::Forgotten(node),
             identity => identity,
         };
-        let revocation = state.sessions.add(Session { identity, proof: Some((chain, now)) });
+        let revocation = state.sessions.add(Session { identity, chain, verified_at: now });
         self.enforce_isolation(&mut state);
         Ok((identity, revocation))
-    }
-
-    fn admit_plaintext(&self, remote: SocketAddr) -> Option<Arc<Revocation>> {
-        let mut state = self.0.state.lock();
-        let is_trusted_network = self.0.is_insecure || remote.ip().to_canonical().is_loopback();
-        (is_trusted_network && state.map.feature_version.0 < TLS_VERSION)
-            .then(|| state.sessions.add(Session { identity: PeerIdentity::Plaintext, proof: None }))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::cluster_key::ClusterKey;
-    use kvorum_consensus::metadata::ClusterVersion;
-    use tokio::io::AsyncReadExt as _;
-
-    fn tls(is_insecure: bool) -> PeerTls {
-        PeerTls::new(None, ClusterKey::new([1; 32]).into(), Some(NodeId(1)), is_insecure).unwrap()
-    }
-
-    #[tokio::test]
-    async fn plaintext_needs_a_trusted_network_and_ends_with_finalization() {
-        let loopback = SocketAddr::from(([127, 0, 0, 1], 1));
-        let distant = SocketAddr::from(([192, 0, 2, 1], 1));
-        let at = |version| Arc::new(ClusterMap { feature_version: ClusterVersion(version), ..ClusterMap::default() });
-        assert!(tls(false).admit_plaintext(loopback).is_some() && tls(false).admit_plaintext(distant).is_none());
-        let tls = tls(true);
-        tls.set_map(at(3));
-        let (near, _far) = tokio::io::duplex(1);
-        let mut open = Connection::new(near, ()).with_revocation(tls.admit_plaintext(distant).unwrap());
-        let (read, ()) = tokio::join!(open.read_u8(), async { tls.set_map(at(4)) });
-        assert_eq!(read.unwrap_err().kind(), io::ErrorKind::ConnectionAborted);
-        assert!(tls.admit_plaintext(loopback).is_none());
     }
 }

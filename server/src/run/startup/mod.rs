@@ -107,7 +107,7 @@ pub async fn resolve(
     let peer = without_wildcard(peer, "node.advertise_peer");
     let load = |files| ClientTls::load(files, config.tls.client_ca.clone(), client.clone()).map(Arc::new);
     let client_tls = config.tls.client.clone().map(load).transpose().map_err(Fatal::of)?;
-    let peer_tls = |node| PeerTls::new(config.tls.peer.clone(), keys.clone(), node, config.node.insecure);
+    let peer_tls = |node| PeerTls::new(config.tls.peer.clone(), keys.clone(), node);
     let joiner_tls = peer_tls(None).map_err(Fatal::of)?;
     let (role, map) = match state {
         DirectoryState::Empty if options.join.is_empty() => (bootstrap_role(config)?, None),

@@ -127,7 +127,7 @@ pub async fn connect(connector: &TlsConnector, port: u16) -> io::Result<TlsStrea
 
 /// The certificate that node `id` derives from a key file; without an id, that of a joining node.
 pub fn peer_tls(key_file: &Path, id: Option<u64>) -> PeerTls {
-    PeerTls::new(None, ClusterKeys::read(key_file).unwrap(), id.map(NodeId), false).unwrap()
+    PeerTls::new(None, ClusterKeys::read(key_file).unwrap(), id.map(NodeId)).unwrap()
 }
 
 /// A channel to a peer or client port with a node's certificate, which connects when it is used.

@@ -4,18 +4,10 @@ use super::*;
 use crate::{
     acceptor::Acceptor,
     cluster_key::ClusterKey,
-    peer::{
-        acceptor,
-        inbound::{self, FRAME_BYTES_MAX, ResponseStream},
-        tcp,
-    },
+    peer::{acceptor, tcp},
     tls::Protocol,
 };
 use futures::{FutureExt, StreamExt as _, future::join_all};
-use kvorum_api::proto::{
-    JoinReply, JoinRequest, LaneFrame,
-    peer_server::{Peer as PeerRpc, PeerServer},
-};
 use parking_lot::Mutex;
 use std::{
     future::pending,
@@ -32,41 +24,11 @@ use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
 };
-use tokio_stream::wrappers::TcpListenerStream;
-use tonic::{Request, Response, Status, Streaming};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The remote side's envelope handler.
 type Handle = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync>;
-
-struct TestPeerService {
-    /// With `None`, the lane is accepted and never read.
-    handle: Option<Handle>,
-    stop: watch::Receiver<bool>,
-}
-
-#[tonic::async_trait]
-impl PeerRpc for TestPeerService {
-    type LaneStream = futures::stream::BoxStream<'static, Result<LaneFrame, Status>>;
-
-    async fn lane(&self, request: Request<Streaming<LaneFrame>>) -> Result<Response<Self::LaneStream>, Status> {
-        let calls = request.into_inner();
-        let Some(handle) = self.handle.clone() else {
-            let unread = futures::stream::once(async move {
-                let _calls = calls;
-                pending().await
-            });
-            return Ok(Response::new(Box::pin(unread)));
-        };
-        let responses: ResponseStream = inbound::serve(calls, move |envelope| handle(envelope), self.stop.clone());
-        Ok(Response::new(Box::pin(responses)))
-    }
-
-    async fn join(&self, _: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
-        unreachable!("these tests send no join requests")
-    }
-}
 
 /// A peer on its own runtime, so that it can be killed with all its connections.
 struct RemotePeer {
@@ -76,35 +38,26 @@ struct RemotePeer {
 }
 
 impl RemotePeer {
-    /// Responds only over raw TCP, so that a test cannot pass through the gRPC fallback.
+    /// Without `handle`, the peer accepts lanes and never reads from them.
     async fn at(address: SocketAddr, handle: Option<Handle>) -> RemotePeer {
-        RemotePeer::with_protocols(address, handle, None).await
-    }
-
-    /// Without `plain`, the peer supports only gRPC without TLS.
-    async fn with_protocols(address: SocketAddr, plain: Option<Handle>, handle: Option<Handle>) -> RemotePeer {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let (stop, stopped) = watch::channel(false);
-        let service = PeerServer::new(TestPeerService { handle, stop: stopped.clone() })
-            .max_decoding_message_size(FRAME_BYTES_MAX)
-            .max_encoding_message_size(FRAME_BYTES_MAX);
-        let lanes_end = stopped.clone();
-        let shutdown = async move {
-            let mut stopped = stopped;
-            let _ = stopped.wait_for(|stop| *stop).await;
-        };
         let (bound, found) = tokio::sync::oneshot::channel();
         runtime.spawn(async move {
             let listener = TcpListener::bind(address).await.unwrap();
             bound.send(listener.local_addr().unwrap()).unwrap();
-            let server = tonic::transport::Server::builder().add_service(service);
-            let Some(plain) = plain else {
-                return server.serve_with_incoming_shutdown(TcpListenerStream::new(listener), shutdown).await.unwrap();
-            };
             let tls = tls_of(2);
             let incoming = Acceptor::new(listener, "peer", 64, 0).handshakes(move |socket| tls.clone().accept(socket));
-            let incoming = acceptor::demultiplex(incoming, tls_of(2), move |envelope| plain(envelope), lanes_end);
-            server.serve_with_incoming_shutdown(incoming, shutdown).await.unwrap();
+            if let Some(handle) = handle {
+                // The lanes are served while this stream is polled.
+                acceptor::demultiplex(incoming, tls_of(2), move |envelope| handle(envelope), stopped).count().await;
+            } else {
+                let lanes = incoming.then(|mut connection| async move {
+                    assert!(tcp::handshake(&mut connection).await);
+                    connection
+                });
+                let _unread: Vec<_> = lanes.collect().await;
+            }
         });
         RemotePeer { address: found.await.unwrap(), runtime: Some(runtime), stop }
     }
@@ -131,7 +84,7 @@ impl Drop for RemotePeer {
 }
 
 fn tls_of(node: u64) -> PeerTls {
-    PeerTls::new(None, ClusterKey::new([1; 32]).into(), Some(NodeId(node)), false).unwrap()
+    PeerTls::new(None, ClusterKey::new([1; 32]).into(), Some(NodeId(node))).unwrap()
 }
 
 fn transport_to(address: SocketAddr) -> TcpTransport {
@@ -161,14 +114,6 @@ async fn large_envelope_round_trips_on_every_lane() {
         assert_eq!(response.len(), envelope.len());
         assert!(response == envelope);
     }
-}
-
-#[tokio::test]
-async fn falls_back_to_grpc_for_grpc_only_peer() {
-    let echo: Handle = Arc::new(|envelope| async { envelope }.boxed());
-    let remote = RemotePeer::with_protocols((Ipv4Addr::LOCALHOST, 0).into(), None, Some(echo)).await;
-    let envelope = Bytes::from(vec![7; 5 << 20]);
-    assert!(send_call(&transport_to(remote.address), envelope.clone()).await.unwrap() == envelope);
 }
 
 #[tokio::test]
@@ -329,7 +274,7 @@ async fn queue_for_peer_that_does_not_read_is_bounded() {
         sleep(Duration::from_millis(1)).await;
     }
     let refused = calls.into_iter().filter_map(FutureExt::now_or_never).filter(is_unreachable).count();
-    // 64 MiB are queued here, and a few more fit into windows and socket buffers.
+    // 64 MiB are queued here, and a few more fit into the socket buffers.
     assert!((100..=137).contains(&refused), "{refused} of 200 were refused");
     // The dropped calls freed the queue.
     let again = send_call(&transport, envelope).now_or_never();
@@ -357,7 +302,6 @@ async fn reading_pauses_at_the_in_flight_limit() {
     assert!((16..=34).contains(&started), "{started} MiB are in flight");
 }
 
-/// Graceful shutdown waits for open streams, so lanes must end themselves.
 #[tokio::test]
 async fn stopping_peer_closes_its_connections() {
     let (arrived, mut arrivals) = watch::channel(false);

@@ -24,10 +24,7 @@ use super::{Fatal, Options, random_number, without_wildcard};
 use decision::{Decision, decide, own_entry, with_port};
 use futures::future::join_all;
 use kvorum_api::{NodeId, backoff::Backoff};
-use kvorum_consensus::{
-    Clock,
-    metadata::{ClusterMap, ClusterVersion},
-};
+use kvorum_consensus::{Clock, metadata::ClusterMap};
 use kvorum_server_core::{
     cluster_key::ClusterKeys,
     config::{Config, Member},
@@ -41,9 +38,8 @@ use kvorum_server_core::{
     },
     tls::PeerTls,
 };
-use kvorum_storage::cp_shard::FEATURE_VERSION;
 use listening::Listener;
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, time::Duration};
 use tokio::{
     net::TcpListener,
     sync::watch,
@@ -113,10 +109,7 @@ fn listed_keys(config: &Config, options: &Options) -> Result<ClusterKeys, Fatal>
 }
 
 fn discovery_tls(config: &Config, keys: ClusterKeys) -> Result<PeerTls, Fatal> {
-    let tls = PeerTls::new(config.tls.peer.clone(), keys, None, false).map_err(Fatal::of)?;
-    // At this feature version neither end falls back to plaintext.
-    tls.set_map(Arc::new(ClusterMap { feature_version: ClusterVersion(FEATURE_VERSION), ..ClusterMap::default() }));
-    Ok(tls)
+    PeerTls::new(config.tls.peer.clone(), keys, None).map_err(Fatal::of)
 }
 
 /// Probes until this node is an initial member or has been admitted.

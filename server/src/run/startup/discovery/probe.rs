@@ -1,7 +1,7 @@
 //! Both ends of `kv.v1.Discovery`, by which a node without an id asks another about its cluster, and a
 //! member claims the address of a lost one.
 //!
-//! **Invariant.** Probes are sent and answered only over mutual TLS, whatever `node.insecure` allows.
+//! **Invariant.** Probes are sent and answered only over mutual TLS, like everything on the peer port.
 
 use super::{
     claim::{self, Claim},
@@ -22,7 +22,7 @@ use kvorum_server_core::{
     config::Config,
     datadir::identity::Identity,
     os::open_files::OpenFiles,
-    tls::{PeerIdentity, PeerInfo, PeerTls, Protocol},
+    tls::{PeerTls, Protocol},
 };
 use std::{io, os::fd::AsFd as _, sync::Arc, time::Duration};
 use tokio::{
@@ -67,9 +67,6 @@ impl DiscoveryService {
 #[tonic::async_trait]
 impl Discovery for DiscoveryService {
     async fn probe(&self, request: Request<ProbeRequest>) -> Result<Response<ProbeReply>, Status> {
-        if request.extensions().get::<PeerInfo>().is_none_or(|info| info.identity == PeerIdentity::Plaintext) {
-            return Err(Status::unauthenticated("discovery requires TLS"));
-        }
         if let Some(claim) = request.metadata().get(claim::HEADER).and_then(|text| Claim::decode(text.to_str().ok()?)) {
             self.claims.send_replace(Some(claim));
         }
