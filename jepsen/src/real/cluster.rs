@@ -471,7 +471,7 @@ fn configurations(nodes: &[Node], key: &Path, features: &Features, leaders: &str
     let cluster = u128::from(std::process::id()) << 64 | u128::from(nodes[0].addresses.peer.port());
     let mut text = format!(
         "[storage]\njournal_segment = \"34MiB\"\nballast = \"0B\"\nlow_water = \"1MiB\"\n\n[raft]\n\
-         idle_close_after = \"{hibernate_after_ms}ms\"\n\n[balance]\nreplace_after = \"20s\"\n\n\
+         hibernate_after = \"{hibernate_after_ms}ms\"\n\n[balance]\nreplace_after = \"20s\"\n\n\
          [log]\nformat = \"text\"\n\n[cluster]\nid = \"{cluster:032x}\"\nkey_file = \"{}\"\n",
         key.display()
     );

@@ -189,17 +189,18 @@ fn documents_name_only_existing_keys_and_metrics() {
     // The columns of the PostgreSQL sink have the prefix of metrics.
     metrics.extend(["kv_run", "kv_version", "kv_deleted"]);
     let keys = documents::configuration_keys(documents::page(&sources, "docs/reference/configuration.md"));
-    let pages = sources.iter().filter(|source| source.path.ends_with(".md") && source.path != "docs/glossary.md");
+    // The upgrade steps of the changelog name keys and metrics that are gone.
+    let pages = sources.iter().filter(|source| source.path.ends_with(".md") && source.path != "CHANGELOG.md");
     assert_tidy(&pages.flat_map(|page| documents::check_names(page, &keys, &metrics)).collect::<Vec<_>>());
 }
 
 #[test]
 fn every_metric_is_documented() {
     let sources = sources();
-    let pages = ["docs/reference/metrics.md", "docs/glossary.md"].map(|path| &documents::page(&sources, path).text);
+    let page = &documents::page(&sources, "docs/reference/metrics.md").text;
     let missing = documents::exported_metrics(&sources)
         .into_iter()
-        .filter(|name| !pages.iter().any(|page| dependencies::has_word(page, name)))
+        .filter(|name| !dependencies::has_word(page, name))
         .map(|name| format!("docs/reference/metrics.md:1: {name} is missing"));
     assert_tidy(&missing.collect::<Vec<_>>());
 }

@@ -41,14 +41,6 @@ pub struct Field {
 /// Sections that are arrays of tables. Their fields cannot be set from the environment.
 pub const LISTS: &[&str] = &["cluster.nodes", "keyspaces"];
 
-/// Keys that also have an older spelling: section, name, old name.
-pub const ALIASES: &[(&str, &str, &str)] = &[
-    ("raft", "lazy_follower_delay_max", "follower_rest_max"),
-    ("raft", "cross_shard_batch_delay_max", "convoy_wait_max"),
-    ("raft", "hibernate_after", "idle_close_after"),
-    ("leaderless", "tombstone_retention", "forget_after"),
-];
-
 const fn field(
     section: &'static str,
     name: &'static str,

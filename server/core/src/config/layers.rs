@@ -8,7 +8,7 @@
 //! known name as a suggestion.
 
 use super::{
-    fields::{self, ALIASES, FIELDS, LISTS},
+    fields::{self, FIELDS, LISTS},
     sinks,
 };
 use thiserror::Error;
@@ -63,48 +63,24 @@ pub fn effective(
             why: error.message().replace('\n', ", "),
         })?,
     };
-    resolve_aliases(&mut table)?;
     check(&table)?;
-    let mut overrides = Table::new();
     for (name, text) in environment {
         let Some(path) = name.strip_prefix(ENVIRONMENT_PREFIX) else { continue };
         match path.strip_prefix("SINKS__") {
             Some(path) => sinks::override_field(&mut table, &name, path, &text)?,
-            None => override_field(&mut overrides, &name, path, &text)?,
+            None => override_field(&mut table, &name, path, &text)?,
         }
-    }
-    resolve_aliases(&mut overrides)?;
-    for (section, fields) in overrides {
-        section_mut(&mut table, &section).extend(fields.as_table().cloned().unwrap_or_default());
     }
     super::sizing::fill_budgets(&mut table, cgroup_limit)?;
     fill_defaults(&mut table);
     Ok(table)
 }
 
-/// Renames keys that are given under their old spelling.
-fn resolve_aliases(table: &mut Table) -> Result<(), ConfigError> {
-    for &(section, name, old_name) in ALIASES {
-        let Some(keys) = table.get_mut(section).and_then(Value::as_table_mut) else { continue };
-        let Some(value) = keys.remove(old_name) else { continue };
-        let invalid = |problem| ConfigError::invalid(format!("{section}.{old_name}"), problem);
-        fields::find(section, name).expect("an alias names a field").check(&value).map_err(invalid)?;
-        if keys.insert(name.to_owned(), value).is_some() {
-            return Err(invalid(format!("is the old spelling of {section}.{name}, which is also set: remove one")));
-        }
-    }
-    Ok(())
-}
-
-/// Prints the effective configuration, without the secrets of sinks. Renamed keys keep their old spelling, because
-/// programs read this output.
+/// Prints the effective configuration, without the secrets of sinks.
 pub fn print(effective: &Table) -> String {
     let mut effective = effective.clone();
     sinks::hide_secrets(&mut effective);
-    let text = toml::to_string(&effective).expect("a parsed table can be serialized");
-    ALIASES.iter().fold(text, |text, (_, name, old_name)| {
-        text.replace(&format!("\n{name} = "), &format!("\n# the old spelling of {name}\n{old_name} = "))
-    })
+    toml::to_string(&effective).expect("a parsed table can be serialized")
 }
 
 /// Checks that every name is known and every value has the right type.
@@ -161,9 +137,7 @@ fn check_section(section: &str, table: &Table) -> Result<(), ConfigError> {
 fn override_field(table: &mut Table, variable: &str, path: &str, text: &str) -> Result<(), ConfigError> {
     let settable = || FIELDS.iter().filter(|field| !LISTS.contains(&field.section) && field.section != sinks::SECTION);
     let name_of = |field: &fields::Field| format!("{}__{}", field.section, field.name).to_uppercase();
-    let alias = ALIASES.iter().find(|(section, _, old_name)| format!("{section}__{old_name}").to_uppercase() == path);
-    let aliased = alias.and_then(|(section, name, _)| fields::find(section, name));
-    let Some(field) = aliased.or_else(|| settable().find(|field| name_of(field) == path)) else {
+    let Some(field) = settable().find(|field| name_of(field) == path) else {
         let names: Vec<String> = settable().map(name_of).collect();
         let nearest = fields::nearest(path, names.iter().map(String::as_str)).unwrap_or_default();
         let nearest = format!("{ENVIRONMENT_PREFIX}{nearest}");
@@ -172,8 +146,7 @@ fn override_field(table: &mut Table, variable: &str, path: &str, text: &str) -> 
     let value = field.read(text).map_err(|problem| {
         ConfigError::invalid(format!("{} (from environment variable {variable})", field.path()), problem)
     })?;
-    let name = alias.map_or(field.name, |(_, _, old_name)| old_name);
-    section_mut(table, field.section).insert(name.to_owned(), value);
+    section_mut(table, field.section).insert(field.name.to_owned(), value);
     Ok(())
 }
 

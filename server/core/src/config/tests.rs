@@ -37,21 +37,6 @@ fn error_of(text: &str) -> String {
 }
 
 #[test]
-fn old_spellings_of_keys_are_accepted() {
-    let after = |text: &str| parse(text).unwrap().raft.hibernate_after.unwrap().as_secs();
-    assert_eq!(after("[raft]\nidle_close_after = \"3s\"\n"), 3);
-    let variable = [("KV__RAFT__IDLE_CLOSE_AFTER".to_owned(), "4s".to_owned())];
-    let config = Config::parse(Some("[raft]\nhibernate_after = \"3s\"\n"), variable).unwrap();
-    assert_eq!(config.raft.hibernate_after.unwrap().as_secs(), 4);
-    assert!(error_of("[raft]\nidle_close_after = 3\n").starts_with("raft.idle_close_after "));
-    assert!(error_of("[raft]\nidle_close_after = \"3s\"\nhibernate_after = \"4s\"\n").ends_with("remove one"));
-
-    let printed = config.to_toml();
-    assert!(printed.contains("\nidle_close_after = \"4s\"\n"), "{printed}");
-    assert_eq!(after(&printed), 4);
-}
-
-#[test]
 fn defaults_are_one_loopback_node_with_one_keyspace() {
     let config = Config::parse(None, []).unwrap();
     assert_eq!(config.cluster, None);
@@ -168,8 +153,10 @@ fn invalid_keyspaces_are_rejected() {
 #[test]
 fn inconsistent_timings_and_sizes_are_rejected() {
     assert!(error_of("[raft]\nheartbeat = \"900ms\"\n").contains("at most half of raft.election_min"));
-    assert!(error_of("[raft]\nfollower_rest_max = \"1s\"\n").contains("raft.lazy_follower_delay_max"));
-    assert!(error_of("[raft]\nconvoy_wait_max = \"1s\"\n").contains("raft.cross_shard_batch_delay_max"));
+    assert!(error_of("[raft]\nlazy_follower_delay_max = \"1s\"\n").starts_with("raft.lazy_follower_delay_max "));
+    assert!(
+        error_of("[raft]\ncross_shard_batch_delay_max = \"1s\"\n").starts_with("raft.cross_shard_batch_delay_max ")
+    );
     assert!(error_of("[raft]\nelection_max = \"1s\"\n").contains("longer than raft.election_min"));
     assert!(error_of("[limits]\nrequest_timeout_default = \"2m\"\n").contains("limits.request_timeout_max"));
     assert!(error_of("[limits]\nrequest_bytes_in_flight_max = \"1MiB\"\n").contains("the largest request"));

@@ -20,16 +20,6 @@ const GAUGE_IDLE_MAX: Duration = Duration::from_secs(10);
 const REQUESTS: &str = "kv_server_requests_total";
 const REQUEST_SECONDS: &str = "kv_server_request_seconds";
 
-/// Metrics that are also exported under an older name.
-const ALIASES: &[(&str, &str)] = &[
-    ("kv_consensus_cross_shard_batches_total", "kv_consensus_convoys_total"),
-    ("kv_consensus_pending_hints", "kv_consensus_owed_keys"),
-    ("kv_consensus_replicas_out_of_sync", "kv_consensus_replicas_apart"),
-    ("kv_consensus_shards_under_replicated", "kv_consensus_shards_short"),
-    ("kv_consensus_hash_mismatches_total", "kv_consensus_differences_total"),
-    ("kv_consensus_peers_reachable", "kv_consensus_peers_heard"),
-];
-
 /// The `op` label of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Op {
@@ -91,20 +81,6 @@ pub(crate) fn builder(gauge_idle_max: Duration) -> Result<PrometheusBuilder, Bui
     PrometheusBuilder::new()
         .idle_timeout(MetricKindMask::GAUGE, Some(gauge_idle_max))
         .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), LATENCY_BUCKETS)
-}
-
-/// Appends a copy of each renamed metric, under its old name, to a page in the Prometheus text format.
-#[must_use]
-pub fn with_aliases(mut page: String) -> String {
-    for (name, old_name) in ALIASES {
-        let is_of_metric = |line: &&str| {
-            line.trim_start_matches("# HELP ").trim_start_matches("# TYPE ").split([' ', '{']).next() == Some(name)
-        };
-        let copy: String =
-            page.lines().filter(is_of_metric).map(|line| line.replacen(name, old_name, 1) + "\n").collect();
-        page += &copy;
-    }
-    page
 }
 
 /// Per-operation request metrics. The handles are cached to keep registry lookups off the hot path.
@@ -236,17 +212,5 @@ pub(crate) fn outcome(code: Code) -> &'static str {
         Code::Unavailable => "unavailable",
         Code::DataLoss => "data_loss",
         Code::Unauthenticated => "unauthenticated",
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn renamed_metrics_are_also_exported_under_their_old_names() {
-        let page = "# TYPE kv_consensus_pending_hints gauge\nkv_consensus_pending_hints{shard=\"1\"} 7\n\nkv_other 1\n";
-        let copy = "# TYPE kv_consensus_owed_keys gauge\nkv_consensus_owed_keys{shard=\"1\"} 7\n";
-        assert_eq!(with_aliases(page.to_owned()), [page, copy].concat());
     }
 }

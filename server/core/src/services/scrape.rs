@@ -6,11 +6,7 @@ use super::{
     describe::{self, role_name},
     index, query, row_cache,
 };
-use crate::{
-    access::Resource,
-    frontend::keyspace_stats,
-    observability::{help::with_help, metrics::with_aliases},
-};
+use crate::{access::Resource, frontend::keyspace_stats, observability::help::with_help};
 use kvorum_api::ShardId;
 use kvorum_consensus::replicator::ReplicaStatus;
 use metrics::{counter, gauge};
@@ -34,7 +30,7 @@ pub fn page(context: &ServerContext, sizes: &BTreeMap<ShardId, u64>) -> String {
     row_cache::record_metrics(engine);
     let keyspaces = keyspace_stats::render(&frontend.router.table(), engine, sizes, frontend.access.now_ms());
     let bounds = bounds::render_metrics(&frontend.node);
-    with_aliases(with_help(&[context.recorder.render(), keyspaces, "\n".to_owned(), bounds].concat()))
+    with_help(&[context.recorder.render(), keyspaces, "\n".to_owned(), bounds].concat())
 }
 
 /// Copies the statistics that other components keep into the recorder.

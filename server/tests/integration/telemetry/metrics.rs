@@ -35,7 +35,9 @@ async fn every_metric_has_help_and_rules_and_dashboard_name_only_exported_ones()
         let help = format!("# HELP {} ", name.split(' ').next().unwrap());
         assert!(index > 0 && lines[index - 1].starts_with(&help), "docs/reference/metrics.md has no row for {name}");
     }
-    assert!(pages.contains("# HELP kv_consensus_differences_total replicas that differ at the same log position\n"));
+    assert!(
+        pages.contains("# HELP kv_consensus_hash_mismatches_total replicas that differ at the same log position\n")
+    );
 
     // The write reaches the leader through a follower.
     let written = "kv_keyspace_requests_total{keyspace=\"default\",kind=\"write\",outcome=\"ok\"}";
