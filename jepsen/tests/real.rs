@@ -229,7 +229,7 @@ fn one_way_partition_in_namespaces_drops_packets_and_passes() {
 fn packet_faults_are_skipped_with_proxies_and_reported() {
     let Some(_kvd) = kvd() else { return };
     let home = tempfile::tempdir().unwrap();
-    let arguments = ["run", "astray", "--seed", "1", "--seconds", "9", "--network", "proxies", "--out", "run"];
+    let arguments = ["run", "packet-faults", "--seed", "1", "--seconds", "9", "--network", "proxies", "--out", "run"];
     let output = jepsen(home.path(), &arguments);
     assert_eq!(output.status.code(), Some(4), "{}\n{}", text(&output.stdout), text(&output.stderr));
     assert!(text(&output.stderr).contains("degrade-links all skipped: proxies carry connections"), "vacuous, and why");

@@ -53,7 +53,7 @@ fn assert_exercises_crashes_hibernation_and_changelogs(reports: &[Report]) {
     let (changes, resyncs) =
         reports.iter().fold((0, 0), |sum, report| (sum.0 + report.changes, sum.1 + report.resyncs));
     assert!(changes > 100 && resyncs > 10, "{changes} changes and {resyncs} resyncs");
-    let has_files = |report: &Report| report.histories.iter().any(|(name, _)| *name == "diary.jsonl");
+    let has_files = |report: &Report| report.histories.iter().any(|(name, _)| *name == "changelog.jsonl");
     assert!(reports.iter().all(has_files));
 }
 

@@ -107,7 +107,7 @@ pub async fn run(campaign: &Campaign, print: &(dyn Fn(&str) + Sync)) -> Result<(
 /// The experiments to run. Unknown names are refused before anything runs.
 fn chosen(wanted: &[String], has_other_kvd: bool) -> Result<Vec<String>> {
     let known = || LIBRARY.iter().map(|(name, _)| *name);
-    if let Some(unknown) = wanted.iter().find(|name| !known().any(|one| one == names::resolve("experiment", name))) {
+    if let Some(unknown) = wanted.iter().find(|name| !known().any(|one| one == name.as_str())) {
         bail!("--experiments: {}", names::unknown("experiment", unknown, known()));
     }
     if !wanted.is_empty() {

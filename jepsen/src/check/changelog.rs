@@ -55,7 +55,7 @@ pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHis
     for (shard, changelog) in &changelogs {
         check_versions_increase(*shard, changelog, &mut findings);
     }
-    Ok(Report::new("diary", Coverage::of(history, checked, "change that was handed out"), findings, Vec::new()))
+    Ok(Report::new("changelog", Coverage::of(history, checked, "change that was handed out"), findings, Vec::new()))
 }
 
 fn changes(operation: &Operation) -> Result<Vec<Change>, InvalidHistory> {

@@ -119,7 +119,7 @@ pub struct UnknownModel {
 
 /// Looks up a check by name.
 pub fn find(name: &str) -> Result<&'static Check, UnknownModel> {
-    REGISTRY.iter().find(|check| check.name == crate::real::names::resolve("check", name)).ok_or_else(|| {
+    REGISTRY.iter().find(|check| check.name == name).ok_or_else(|| {
         let mut nearest = names();
         nearest
             .sort_by_key(|known| (!(known.contains(name) || name.contains(known)), strsim::levenshtein(known, name)));

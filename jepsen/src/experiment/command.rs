@@ -153,7 +153,7 @@ fn judge(request: &Request, mut data: RunData) -> Result<RunSummary> {
 
 /// Loads a built-in experiment by name, or a file together with its text.
 fn find(name: &str) -> Result<(Experiment, Option<String>)> {
-    if let Some((_, text)) = LIBRARY.iter().find(|(known, _)| *known == names::resolve("experiment", name)) {
+    if let Some((_, text)) = LIBRARY.iter().find(|(known, _)| *known == name) {
         return Ok((Experiment { name: name.to_owned(), ..Experiment::parse(text)? }, None));
     }
     let path = Path::new(name);

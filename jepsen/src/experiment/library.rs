@@ -74,17 +74,6 @@ mod tests {
     use crate::experiment::Experiment;
 
     #[test]
-    fn old_spellings_are_accepted_and_kept_in_reports() {
-        let (_, text) = LIBRARY.iter().find(|(name, _)| *name == "network-delay").unwrap();
-        let old = text.replace("degrade-links", "weather").replacen("workload: register", "workload: carts", 1);
-        let experiment = Experiment::parse(&old).unwrap();
-        assert_eq!((experiment.loads[0].name.as_str(), experiment.loads[0].kind.name), ("carts", "ap-register"));
-        let plan = &experiment.faults[0].plan;
-        assert_eq!((plan.name().as_str(), plan.kind.name), ("weather all", "degrade-links"));
-        assert_eq!(crate::check::find("diary").unwrap().name, "changelog");
-    }
-
-    #[test]
     fn every_experiment_file_is_listed_and_valid() {
         let directory = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("experiments");
         let mut files: Vec<String> = std::fs::read_dir(directory)

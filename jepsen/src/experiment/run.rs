@@ -325,9 +325,7 @@ fn shim_coverage(cluster: &Cluster, preload: &Preload) -> Option<String> {
 }
 
 fn recoveries(samples: &[Sample], attempts: &[FaultAttempt]) -> Vec<f64> {
-    let degrades_links = |fault: &FaultAttempt| {
-        fault.name.split(' ').next().is_some_and(|kind| crate::real::names::resolve("fault", kind) == "degrade-links")
-    };
+    let degrades_links = |fault: &FaultAttempt| fault.name.split(' ').next() == Some("degrade-links");
     let stopped = attempts.iter().filter(|fault| has_writes(samples, &fault.shards) && !degrades_links(fault));
     let mut recoveries: Vec<f64> =
         stopped.map(|fault| recovery_ms(samples, fault.effective_ns, &fault.shards).unwrap_or(f64::INFINITY)).collect();
@@ -389,7 +387,7 @@ impl Clients {
         for load in &experiment.loads {
             let name = match experiment.loads.len() {
                 1 => "history.jsonl".to_owned(),
-                _ => format!("history-{}.jsonl", load.name),
+                _ => format!("history-{}.jsonl", load.kind.name),
             };
             let recorder =
                 Arc::new(Recorder::create(&cluster.path().join(name), begun)?.with_interval(load.interval()));
@@ -430,7 +428,7 @@ impl Clients {
     async fn prepare(&mut self) -> Result<()> {
         for group in &mut self.groups {
             let prepared = group.workload.prepare(&mut group.first).await;
-            prepared.with_context(|| format!("{} cannot be prepared", group.load.name))?;
+            prepared.with_context(|| format!("{} cannot be prepared", group.load.kind.name))?;
         }
         Ok(())
     }
@@ -481,7 +479,7 @@ impl Clients {
         let mut failures = Vec::new();
         for group in &mut self.groups {
             if let Err(error) = group.workload.final_reads(&mut group.first).await {
-                failures.push(format!("{}: after healing: {error:#}", group.load.name));
+                failures.push(format!("{}: after healing: {error:#}", group.load.kind.name));
             }
         }
         Ok(failures)

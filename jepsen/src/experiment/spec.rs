@@ -55,8 +55,6 @@ const LENGTH_MAX: Duration = Duration::from_secs(30 * 86_400);
 #[derive(Clone)]
 pub struct Load {
     pub kind: &'static workload::WorkloadKind,
-    /// The workload's name, as the experiment spells it.
-    pub name: String,
     pub clients: u64,
     /// Operations per second of all its clients together.
     pub rate: f64,
@@ -341,7 +339,7 @@ fn entries<S, T>(key: &'static str, list: &[S], validate: impl Fn(&S) -> Result<
 }
 
 fn load(spec: &WorkloadSpec) -> Result<Load> {
-    let Some(kind) = workload::KINDS.iter().find(|kind| kind.name == names::resolve("workload", &spec.workload)) else {
+    let Some(kind) = workload::KINDS.iter().find(|kind| kind.name == spec.workload) else {
         let known = workload::KINDS.iter().map(|kind| kind.name);
         bail!(names::unknown("workload", &spec.workload, known));
     };
@@ -356,7 +354,7 @@ fn load(spec: &WorkloadSpec) -> Result<Load> {
     if !(0.001..=100_000.0).contains(&rate) {
         bail!("{}: rate: write 0.001 to 100000 operations a second", kind.name);
     }
-    Ok(Load { kind, name: spec.workload.clone(), clients, rate, is_always: spec.always })
+    Ok(Load { kind, clients, rate, is_always: spec.always })
 }
 
 fn recurring(spec: &NemesisSpec) -> Result<RecurringFault> {
@@ -418,7 +416,7 @@ mod tests {
     fn unmeasurable_claim_is_rejected() {
         let claim = "hypothesis: [{probe: recovery_max_ms, below: 9000}]\n";
         assert!(refused(claim).contains("cannot be probed: no fault stops a leader"));
-        let link_faults = "faults: [{fault: weather, delay: 5ms, every: 5s, hold: 1s}]\n";
+        let link_faults = "faults: [{fault: degrade-links, delay: 5ms, every: 5s, hold: 1s}]\n";
         assert!(refused(&format!("{link_faults}{claim}")).contains("cannot be probed"));
         assert!(refused("hypothesis: [{probe: p98_ms, below: 1}]\n").contains("did you mean p99_ms"));
         assert!(refused("hypothesis: [{probe: p99_ms}]\n").contains("below or above"));

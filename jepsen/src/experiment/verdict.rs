@@ -68,7 +68,7 @@ pub struct Evaluation {
 pub fn evaluate(experiment: &Experiment, data: &mut RunData) -> Result<Evaluation> {
     let mut checked = Vec::new();
     for WorkloadHistory { load, path, records } in &mut data.histories {
-        checked.push(run_checks(&load.name, path, std::mem::take(records), load.kind.checks)?);
+        checked.push(run_checks(load.kind.name, path, std::mem::take(records), load.kind.checks)?);
     }
     checked.push(run_checks("hashes", &data.hashes.0, std::mem::take(&mut data.hashes.1), &["hashes"])?);
     let mut reasons = Vec::new();

@@ -127,7 +127,8 @@ mod tests {
 
     #[test]
     fn vacuous_notes_are_not_violations() {
-        let stdout = "seed 7: VIOLATION\n  drawn: x\n  vacuous: no operation\n  diary: vacuous: no change\n  stuck\n";
+        let stdout =
+            "seed 7: VIOLATION\n  drawn: x\n  vacuous: no operation\n  changelog: vacuous: no change\n  stuck\n";
         assert_eq!(verdict_of(1 << 8, stdout, ""), Verdict::Violation("stuck".to_owned()));
     }
 

@@ -1,29 +1,4 @@
-//! Names of experiments, workloads, faults and checks: their old spellings, and errors for unknown ones.
-
-/// Old spellings that are still accepted: kind, old name, name.
-const ALIASES: &[(&str, &str, &str)] = &[
-    ("experiment", "astray", "packet-faults"),
-    ("experiment", "weather", "network-delay"),
-    ("experiment", "rotting-engine", "corrupt-engine"),
-    ("experiment", "rotting-journal", "corrupt-journal"),
-    ("experiment", "sessions-wander", "session-failover"),
-    ("experiment", "storm", "restart-storm"),
-    ("experiment", "mixture", "mixed-faults"),
-    ("experiment", "everything", "all-faults"),
-    ("experiment", "leaderless-storm", "leaderless-mixed-faults"),
-    ("workload", "carts", "ap-register"),
-    ("workload", "gather", "ap-set"),
-    ("workload", "likes", "ap-counter"),
-    ("workload", "roam", "ap-sessions"),
-    ("fault", "weather", "degrade-links"),
-    ("check", "diary", "changelog"),
-];
-
-/// Resolves an old spelling. Reports keep the spelling that the user chose.
-#[must_use]
-pub fn resolve<'a>(what: &str, name: &'a str) -> &'a str {
-    ALIASES.iter().find(|(kind, old, _)| *kind == what && *old == name).map_or(name, |(_, _, new)| new)
-}
+//! The error for an unknown name of an experiment, workload, fault or probe, which suggests the nearest one.
 
 /// `unknown fault "kil", did you mean kill? There are: …`.
 #[must_use]

@@ -192,7 +192,7 @@ impl World {
         let changelog_reads = changelog_reads.lock();
         let (changes, resyncs) = changelog::count(&changelog_reads);
         let mut histories = verdict::files(&history, &self.final_reads);
-        histories.push(("diary.jsonl", changelog::to_history(&changelog_reads)));
+        histories.push(("changelog.jsonl", changelog::to_history(&changelog_reads)));
         histories.append(&mut self.feed_histories);
         let unknown = history.iter().filter(|record| record.result == Completion::Unknown).count();
         let mut reached = self.trace.reached();

@@ -525,7 +525,7 @@ pub struct FaultPlan {
 impl FaultPlan {
     /// Validates a specification against its kind.
     pub fn of(spec: &NemesisSpec) -> Result<Self> {
-        let Some(kind) = KINDS.iter().find(|kind| kind.name == names::resolve("fault", &spec.fault)) else {
+        let Some(kind) = KINDS.iter().find(|kind| kind.name == spec.fault) else {
             bail!(names::unknown("fault", &spec.fault, KINDS.iter().map(|kind| kind.name)));
         };
         let target = spec.target.clone().unwrap_or_else(|| kind.targets[0].to_owned());
@@ -607,7 +607,7 @@ mod tests {
         assert!(target.contains("did you mean leader"), "{target}");
         let field = refused(r#"{"fault": "kill", "delay": "5ms", "every": "5s", "hold": "1s"}"#);
         assert!(field.contains("kill: delay is for degrade-links, slow-sync, power-loss"), "{field}");
-        let empty = refused(r#"{"fault": "weather", "every": "5s", "hold": "1s"}"#);
+        let empty = refused(r#"{"fault": "degrade-links", "every": "5s", "hold": "1s"}"#);
         assert!(empty.contains("does nothing"), "{empty}");
         let slow = refused(r#"{"fault": "slow-sync", "every": "5s", "hold": "1s"}"#);
         assert!(slow.contains("delay is missing"), "{slow}");

@@ -134,7 +134,7 @@ mod tests {
     #[test]
     fn parameters_are_parsed_validated_and_described() {
         let read = |field: &str| {
-            let spec = format!(r#"{{"fault": "weather", "every": "5s", "hold": "1s", {field}}}"#);
+            let spec = format!(r#"{{"fault": "degrade-links", "every": "5s", "hold": "1s", {field}}}"#);
             DegradeLinks::new(&serde_json::from_str(&spec).unwrap(), "all", SmallRng::seed_from_u64(1))
         };
         let faults = read(r#""delay": "40ms", "duplicate_percent": 5"#).unwrap().faults;
