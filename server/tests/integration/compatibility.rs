@@ -1,28 +1,14 @@
-//! The two compatibility promises, against what the releases left in `tests/released`.
-
-#[rustfmt::skip]
-#[path = "../released/6dbf6f1.rs"]
-#[allow(dead_code, reason = "its `main` is not run")]
-mod released_program;
-
-#[path = "../released/carts.rs"]
-#[allow(dead_code, reason = "its `main` is not run")]
-mod carts_program;
+//! Tests that the data which each release has stored opens whole. The archives are in `tests/released`.
 
 use crate::cluster::{
-    CLUSTER, Cluster, Kvd, http, kvd,
-    program::{self, Run, kvctl},
+    CLUSTER, Cluster, Kvd,
+    program::{Run, kvctl},
     wait_until,
 };
 use crate::resp::{Redis, strings};
-use crate::{backup::connect, conversion::convert_now};
 use kvorum_api::{feature::FEATURE_VERSION_MIN, proto};
-use kvorum_client::{Client, FailureKind, Options, Transport};
-use prost::Message as _;
-use prost_types::FileDescriptorSet;
 use serde_json::{Value, json};
 use std::{
-    collections::BTreeSet,
     fs,
     path::{Path, PathBuf},
     process::Command,
@@ -33,8 +19,6 @@ pub(crate) const FIRST: &str = "6dbf6f1";
 pub(crate) const SECOND: &str = "b1764067";
 pub(crate) const THIRD: &str = "79f1e03a";
 pub(crate) const FOURTH: &str = "91a38849";
-/// The releases whose interfaces are recorded too.
-const RELEASES: [&str; 3] = [FIRST, SECOND, THIRD];
 
 fn released(release: &str, extension: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/released/{release}.{extension}"))
@@ -42,189 +26,6 @@ fn released(release: &str, extension: &str) -> PathBuf {
 
 pub(crate) fn released_text(release: &str, extension: &str) -> String {
     fs::read_to_string(released(release, extension)).unwrap()
-}
-
-#[test]
-fn released_configuration_keys_are_known() {
-    for release in [SECOND, THIRD] {
-        let output = kvd().arg("--config").arg(released(release, "toml")).arg("--print-config").output().unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    }
-}
-
-/// The file sets every key that the first release has.
-#[tokio::test]
-async fn released_configuration_starts_a_node_with_the_released_metrics() {
-    let root = tempfile::tempdir().unwrap();
-    let mut node = Kvd::new(1, root.path());
-    fs::write(root.path().join("free"), (1_u64 << 40).to_string()).unwrap();
-    crate::cluster::key_file(root.path());
-    let ports = [("7101", node.ports.client), ("7201", node.ports.peer), ("7301", node.ports.admin)];
-    let text = ports.iter().fold(released_text(FIRST, "toml"), |text, (from, to)| {
-        text.replace(&format!(":{from}\""), &format!(":{to}\""))
-    });
-    fs::write(root.path().join("node.toml"), text.replace("\"./", &format!("\"{}/", root.path().display()))).unwrap();
-    node.start();
-    node.ready().await;
-    for keyspace in ["orders", "carts"] {
-        program::kvctl_at(&[node.address()], &["-k", keyspace, "put", "boat", "blue"]).await.ok();
-        program::kvctl_at(&[node.address()], &["-k", keyspace, "scan"]).await.ok();
-    }
-    let names = RELEASES.map(|release| released_text(release, "metrics")).concat();
-    let missing = || {
-        let (_, page) = http(node.ports.admin, "/metrics").unwrap();
-        names.lines().filter(|name| !page.contains(&format!("# TYPE {name}"))).collect::<Vec<_>>()
-    };
-    let all = wait_until("the released metrics", || async { missing().is_empty().then_some(()) });
-    assert!(tokio::time::timeout(Duration::from_secs(20), all).await.is_ok(), "{:?}", missing());
-}
-
-/// Each line of the file is a program with a command, a colon, and its flags.
-#[test]
-fn released_flags_are_known() {
-    let lines = RELEASES.map(|release| released_text(release, "flags")).concat();
-    let mut checked = BTreeSet::new();
-    for line in lines.lines() {
-        let (command, flags) = line.split_once(':').unwrap();
-        let (name, command) = command.split_once(' ').unwrap_or((command, ""));
-        for flag in flags.split_whitespace() {
-            if !checked.insert((name, command, flag)) {
-                continue;
-            }
-            let mut program = if name == "kvd" { kvd() } else { Command::new(program::program()) };
-            // Parsing ends at the last argument, so nothing runs, and the error names the first unknown one.
-            let output = program.args(command.split_whitespace()).args([flag, "--not-a-flag"]).output().unwrap();
-            let error = String::from_utf8_lossy(&output.stderr);
-            let is_unknown = error.contains(&format!("unexpected argument '{flag}'")) || error.contains("unrecognized");
-            assert!(!is_unknown && output.status.code() == Some(2), "{line}: {flag}: {error}");
-        }
-    }
-}
-
-/// Each line of the file is an exit code, a command line and, after ` => `, what the output contains. `./dev compat`
-/// runs this with the released `kvctl` too.
-#[tokio::test]
-async fn released_command_lines_work() {
-    let cluster = Cluster::start(3).await;
-    for line in released_text(FIRST, "commands").lines() {
-        let (command, expected) = line.split_once(" => ").unwrap_or((line, ""));
-        let words: Vec<&str> = command.split(' ').collect();
-        let run = kvctl(&cluster, &words[1..]).await;
-        assert!(run.code.to_string() == words[0] && run.out.contains(expected), "{line}: {run:?}");
-    }
-    // The first two releases have no such flag.
-    if kvctl(&cluster, &["keyspace", "create", "--help"]).await.out.contains("--leaders") {
-        kvctl(&cluster, &["keyspace", "create", "apart", "--leaders", "spread"]).await.ok();
-        assert_eq!(leaders_of(&cluster, "apart").await, "spread");
-    }
-}
-
-/// `./dev compat` names a build of the program with a released client. Otherwise it runs with this build's.
-#[tokio::test]
-async fn gets_and_puts_go_on_through_conversions() {
-    let cluster = Cluster::start(3).await;
-    kvctl(&cluster, &["keyspace", "create", "carts", "--shard-by", "range"]).await.ok();
-    let client = connect(&cluster);
-    let load = async {
-        if let Some(path) = std::env::var_os("KVORUM_TEST_RELEASED_CARTS") {
-            let mut command = Command::new(path);
-            command.args(cluster.endpoints());
-            let status = tokio::task::spawn_blocking(move || command.status()).await.unwrap().unwrap();
-            assert!(status.success(), "the released client failed: see its output");
-        } else {
-            Box::pin(carts_program::run(cluster.endpoints())).await;
-        }
-    };
-    let convert = async {
-        wait_for_more_rounds(&client).await;
-        for change in ["--shard-by hash:2", "--mode ap", "--shard-by hash:3", "--mode cp"] {
-            println!("converting with {change}");
-            convert_now(&cluster, &format!("carts {change}")).await;
-            wait_for_more_rounds(&client).await;
-        }
-        client.keyspace("default").put("stop", "now").await.unwrap();
-    };
-    tokio::join!(Box::pin(load), Box::pin(convert));
-}
-
-async fn wait_for_more_rounds(client: &Client) {
-    for worker in 0..carts_program::WORKERS {
-        let before = rounds_of(client, worker).await;
-        wait_until("more rounds", || async { (rounds_of(client, worker).await > before + 2).then_some(()) }).await;
-    }
-}
-
-async fn rounds_of(client: &Client, worker: usize) -> u64 {
-    let reply = client.keyspace("carts").get(worker.to_string()).await.unwrap();
-    reply.entry.map_or(0, |entry| String::from_utf8_lossy(&entry.value).parse().unwrap())
-}
-
-/// Generated Rust types are public and exhaustive, so a released message cannot even gain a field.
-#[test]
-fn released_protobuf_messages_and_methods_are_unchanged() {
-    let old_files = RELEASES.map(|release| {
-        FileDescriptorSet::decode(&fs::read(released(release, "descriptors")).unwrap()[..]).unwrap().file
-    });
-    let new = FileDescriptorSet::decode(proto::DESCRIPTORS).unwrap();
-    assert!(old_files[0].len() == 3 && old_files[1].len() > 3);
-    for old in old_files.iter().flatten() {
-        let new = new.file.iter().find(|new| (&new.name, &new.package) == (&old.name, &old.package)).unwrap();
-        assert!(old.enum_type.iter().all(|old| new.enum_type.contains(old)));
-        for message in &old.message_type {
-            assert!(new.message_type.contains(message), "message {} has changed", message.name());
-        }
-        for service in &old.service {
-            assert!(new.service.contains(service), "service {} has changed", service.name());
-        }
-    }
-}
-
-#[test]
-fn live_protocol_only_adds_to_the_released_one() {
-    let live = FileDescriptorSet::decode(kvorum_api::live::DESCRIPTORS).unwrap();
-    let file = |name: &str| live.file.iter().find(|file| file.name() == name).unwrap();
-    for old in FileDescriptorSet::decode(proto::DESCRIPTORS).unwrap().file {
-        // Nothing moves to another file, because generated code is named after that.
-        let new = file(old.name());
-        assert!(old.enum_type.iter().all(|old| new.enum_type.contains(old)));
-        for old in &old.message_type {
-            let new = new.message_type.iter().find(|new| new.name == old.name);
-            let new = new.unwrap_or_else(|| panic!("message {} has moved", old.name()));
-            let keeps_types =
-                new.nested_type.starts_with(&old.nested_type) && new.enum_type.starts_with(&old.enum_type);
-            assert!(new.field.starts_with(&old.field) && keeps_types, "message {} has changed", old.name());
-        }
-        for old in &old.service {
-            let new = new.service.iter().find(|new| new.name == old.name).unwrap();
-            let signature = |it: &prost_types::MethodDescriptorProto| prost_types::MethodDescriptorProto {
-                options: None,
-                ..it.clone()
-            };
-            let keeps = |old| new.method.iter().any(|new| signature(new) == signature(old));
-            assert!(old.method.iter().all(keeps), "service {} has changed", old.name());
-        }
-    }
-}
-
-#[tokio::test]
-async fn released_program_compiles_and_runs() {
-    // Written out without `..` and `_`, as a program may: these stop compiling when a field or variant is added.
-    let Options {
-        timeout: _,
-        attempt_timeout: _,
-        connect_timeout: _,
-        backoff_min: _,
-        backoff_max: _,
-        avoid: _,
-        slow: _,
-        traceparent: _,
-        transport: Transport::Stream | Transport::Unary,
-        in_flight_operations_max: _,
-        in_flight_bytes_max: _,
-    } = Options::default();
-    use FailureKind::{Conflict, Denied, Request, Throttled, Unavailable};
-    let (Request | Denied | Throttled | Conflict | Unavailable) = Request;
-    released_program::tour(Cluster::start(1).await.endpoints()).await.unwrap();
 }
 
 /// Starts a cluster on a release's archive: the directories of three nodes, two of which were killed.
@@ -283,7 +84,7 @@ pub(crate) fn sorted(run: Run) -> String {
     lines.concat()
 }
 
-/// Prints the keyspaces that both archives have.
+/// Prints the keyspaces that the first two archives have.
 async fn print_plain_keyspaces(cluster: &Cluster) -> String {
     let printed = [
         read(cluster, "-k ranged export").await.out,

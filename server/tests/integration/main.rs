@@ -15,6 +15,7 @@ mod configuration;
 mod consumer_cli;
 mod consumers;
 mod conversion;
+mod conversion_under_load;
 mod damage;
 mod defaults;
 mod demo;

@@ -178,8 +178,7 @@ fn protocols_name_a_test_for_each_rule() {
 #[test]
 fn retired_words_are_not_used() {
     let sources = sources();
-    let current = sources.iter().filter(|source| !source.path.starts_with("server/tests/released/"));
-    assert_tidy(&current.flat_map(words::check).collect::<Vec<_>>());
+    assert_tidy(&sources.iter().flat_map(words::check).collect::<Vec<_>>());
 }
 
 #[test]

@@ -46,10 +46,9 @@ impl Run {
     }
 }
 
-/// The `kvctl` next to `kvd`, built with the workspace. `./dev compat` overrides it with `KVORUM_TEST_KVCTL`.
+/// The `kvctl` next to `kvd`, built with the workspace.
 pub fn program() -> PathBuf {
-    let beside = || Path::new(env!("CARGO_BIN_EXE_kvd")).with_file_name("kvctl");
-    let path = std::env::var_os("KVORUM_TEST_KVCTL").map_or_else(beside, PathBuf::from);
+    let path = Path::new(env!("CARGO_BIN_EXE_kvd")).with_file_name("kvctl");
     assert!(path.exists(), "{} is missing: build it with `cargo build -p kvctl`", path.display());
     path
 }
