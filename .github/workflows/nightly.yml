@@ -22,7 +22,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # ./dev compat builds the releases.
+          # ./dev compat builds the last release.
           fetch-depth: 0
       # Some parts make namespaces.
       - run: sudo -E env "PATH=$PATH" ./dev nightly ${{ matrix.parts }}

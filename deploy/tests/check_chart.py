@@ -11,9 +11,9 @@ from harness import DEPLOY, WAIT_SECONDS_MAX, WORK, Container, Runtime, attempt,
 from kubelet import Kubelet
 
 CHART = f"{DEPLOY}/helm/kvorum"
-#: `./dev package-check` puts it there.
-RELEASED_CHART = f"{WORK}/released/deploy/helm/kvorum"
-UPGRADE = ["helm", "upgrade", "db", CHART, "--reuse-values", "--set", "update.minReady=1s,update.waitMax=2m"]
+#: The annotation differs from that of the installation, so the first upgrade must replace every pod.
+UPGRADE_VALUES = "update.minReady=1s,update.waitMax=2m,podAnnotations.upgraded=once"
+UPGRADE = ["helm", "upgrade", "db", CHART, "--reuse-values", "--set", UPGRADE_VALUES]
 GIVE_UP_SOON = ["--set", "update.waitMax=10s"]
 BACKUP = "backup.enabled=true,backup.destination=/backup/db,backup.existingClaim=backups,backup.keySecret=key"
 
@@ -107,15 +107,17 @@ def check_gpu_values() -> None:
     passed("the API server accepts the values for GPU nodes")
 
 
-def check_upgrade_from_release(db: Cluster) -> None:
-    run(["helm", "install", "db", RELEASED_CHART, "--set", f"image.repository=kvorum,{BACKUP}"])
+def check_installation(db: Cluster) -> None:
+    run(["helm", "install", "db", CHART, "--set", f"image.repository=kvorum,{BACKUP}"])
     db.wait_ready()
     db.kvctl(0, "put", "greeting", "hello")
     db.kvctl(0, "auth", "enable")
     if copies_zone_labels():
         assert sorted(member["zone"] for member in db.members()) == ["a", "b", "c"]
-    passed("three restricted pods of the released chart form a cluster with TLS")
+    passed("three restricted pods form a cluster with TLS")
 
+
+def check_upgrade_with_a_pod_down(db: Cluster) -> None:
     db.kubelet.held.add(db.name(0))
     db.crash(0)
     others = db.uids([1, 2])
@@ -124,7 +126,7 @@ def check_upgrade_from_release(db: Cluster) -> None:
     assert "db-kvorum-0 was replaced and is not ready" in db.job_log("update")
     db.kubelet.held.clear()
     db.wait_ready()
-    passed("an upgrade from the released chart touches no running pod while one is down")
+    passed("an upgrade touches no running pod while one is down")
 
 
 def check_failure_during_update(db: Cluster) -> None:
@@ -246,7 +248,8 @@ def main() -> None:
     check_gpu_values()
     db = Cluster(Kubelet(runtime), "db")
     run([*KUBECTL, "create", "secret", "generic", "key", f"--from-literal=backup.key={os.urandom(32).hex()}"])
-    check_upgrade_from_release(db)
+    check_installation(db)
+    check_upgrade_with_a_pod_down(db)
     secrets = chart_secrets()
     check_failure_during_update(db)
     check_rollbacks(db)

@@ -229,14 +229,10 @@ import_sample() {
 
 load_sample() { [[ -e "$local_dir/sample-is-loaded" ]] || import_sample "$KEYSPACE" sample-is-loaded; }
 
-# A cluster created by an older release gets the options only once its upgrade is finalized.
 load_sample_ap() {
   [[ ! -e "$local_dir/ap-sample-is-loaded" ]] || return 0
   local admin=(bin/kvctl --endpoints "$(endpoints)")
-  if ! "${admin[@]}" keyspace alter "$KEYSPACE" --columnar >/dev/null; then
-    warn "no columnar mirror and no keyspace $KEYSPACE_AP: do as it says above, then ./dev down and ./dev up"
-    return
-  fi
+  "${admin[@]}" keyspace alter "$KEYSPACE" --columnar >/dev/null
   "${admin[@]}" keyspace describe "$KEYSPACE_AP" >/dev/null 2>&1 ||
     "${admin[@]}" keyspace create "$KEYSPACE_AP" --mode ap --shard-by hash:4 --changes new >/dev/null
   import_sample "$KEYSPACE_AP" ap-sample-is-loaded

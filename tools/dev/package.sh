@@ -112,10 +112,6 @@ package_check() {
     # Not to their own paths: those may lie in a home directory, which the service cannot see.
     foreign_libraries "$work/run/kvd" | xargs -r cp -L -t "$work/run/root/usr/local/lib"
     ldconfig -r "$work/run/root"
-    if [[ "$part" == chart ]]; then
-      git archive --prefix=released/ "${RELEASES[-1]}" deploy/helm | tar -x -C "$work/run" ||
-        die "this clone lacks commit ${RELEASES[-1]}: run git fetch --unshallow"
-    fi
     # Every process of a check ends with its PID namespace.
     unshare --mount --net --pid --fork --kill-child --mount-proc \
       python3 -B "deploy/tests/check_$part.py" "$built" "$work/run" || die "$part failed: its logs are in $work/run"

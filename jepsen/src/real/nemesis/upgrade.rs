@@ -1,19 +1,25 @@
 //! A rolling upgrade to the `kvd` beside this program, a rollback, the upgrade again, and `finalize`.
+//!
+//! The `kvctl` beside this program must work with every mix of builds, and it finalizes the upgrade.
 
 use super::{Cluster, Nemesis, Observation, Outcome, count, details};
 use crate::real::{
     admin_client,
+    administrator::Administrator,
     cluster::{NODE_TIMEOUT, find_kvd},
     node::Readiness,
 };
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, bail};
 use futures::future::BoxFuture;
-use kvorum_api::proto::{FinalizeUpgradeRequest, UpgradeStatusRequest};
+use kvorum_api::proto::UpgradeStatusRequest;
 use std::{fs, path::Path, time::Duration};
 use tokio::time::sleep;
 
 /// How long clients work with each mix of versions.
 const MIXED_FOR: Duration = Duration::from_secs(2);
+
+/// What `kvctl` is asked with each mix of versions.
+const COMMANDS: [&str; 4] = ["cluster upgrade status", "node list", "keyspace list", "shard list"];
 
 /// The whole sequence happens when the fault starts, once in a run.
 pub struct Upgrade;
@@ -29,19 +35,20 @@ impl Nemesis for Upgrade {
             if fs::read(cluster.kvd())? == fs::read(&new)? {
                 return Ok(Outcome::Skipped("the nodes already run this kvd: name an older one with --kvd".to_owned()));
             }
-            let status = admin_client::call(cluster, NODE_TIMEOUT, async |mut admin| {
-                admin.upgrade_status(UpgradeStatusRequest {}).await
-            });
-            let before = status.await?.behaviour;
+            let administrator = Administrator::of(cluster)?.with_own_kvctl();
+            if let Some(why) = administrator.missing_kvctl() {
+                return Ok(Outcome::Skipped(why));
+            }
+            let before = feature_version(cluster).await?;
+            run_commands(&administrator).await?;
             for program in [Some(new.as_path()), None, Some(new.as_path())] {
                 for number in &nodes {
                     restart(cluster, *number, program).await?;
+                    run_commands(&administrator).await?;
                 }
             }
-            let finalized = admin_client::call(cluster, NODE_TIMEOUT, async |mut admin| {
-                admin.finalize_upgrade(FinalizeUpgradeRequest {}).await
-            });
-            let after = finalized.await.map_err(|why| anyhow!("finalize is refused: {why}"))?.behaviour;
+            administrator.kvctl("cluster upgrade finalize").await?;
+            let after = feature_version(cluster).await?;
             let versions = [("feature_version_before", count(before.into())), ("feature_version", count(after.into()))];
             Ok(Outcome::Installed(details(&nodes, versions)))
         })
@@ -50,6 +57,20 @@ impl Nemesis for Upgrade {
     fn stop<'a>(&'a mut self, _cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Observation>> {
         Box::pin(async { Ok(details(&[], []).into()) })
     }
+}
+
+async fn feature_version(cluster: &mut Cluster) -> Result<u32> {
+    let status = admin_client::call(cluster, NODE_TIMEOUT, async |mut admin| {
+        admin.upgrade_status(UpgradeStatusRequest {}).await
+    });
+    Ok(status.await?.behaviour)
+}
+
+async fn run_commands(administrator: &Administrator) -> Result<()> {
+    for command in COMMANDS {
+        administrator.kvctl(command).await?;
+    }
+    Ok(())
 }
 
 /// Stops a node in order and starts it on `program`; `None` = the one that the cluster was founded with.
