@@ -5,7 +5,7 @@
 //! core and against the same servers. The command fails if a driver reaches less than [`SHARE_MIN`] of the tool's
 //! throughput.
 //!
-//! ZooKeeper ships no load tool, and Kvorum's is this one, so neither is calibrated.
+//! Kvorum's load tool is this one, so its drivers are not calibrated.
 
 use crate::{
     case::{CaseResult, CaseSpec, preload},
@@ -110,7 +110,7 @@ fn cases(peer: System, target: &Target) -> Result<Vec<Case>> {
             let workload = Workload { value_bytes: ETCD_VALUE_BYTES, ..put };
             vec![case("put", workload, ETCD_CLIENTS, native, etcd_rate)]
         }
-        System::Kvorum | System::Zookeeper => Vec::new(),
+        System::Kvorum => Vec::new(),
     })
 }
 

@@ -1,4 +1,4 @@
-//! `kvload`: a load generator that benchmarks Kvorum clusters, alone or against etcd, Redis and ZooKeeper.
+//! `kvload`: a load generator that benchmarks Kvorum clusters, alone or against etcd and Redis.
 //!
 //! The subcommands are listed in `Command`. A benchmark case combines a workload (which operations and keys) with a
 //! load (closed or open loop), and sends it through a driver to a cluster.
@@ -37,7 +37,7 @@ use std::{path::PathBuf, process::ExitCode, time::Duration};
 use tokio::signal::unix::{SignalKind, signal};
 use workload::{Distribution, Level, Mix, Operation, Workload};
 
-/// Load generator for Kvorum, etcd, Redis and ZooKeeper.
+/// Load generator for Kvorum, etcd and Redis.
 #[derive(Parser)]
 #[command(name = "kvload", version, about)]
 struct Arguments {

@@ -5,8 +5,7 @@
 //!                      ├─ library.rs    Kvorum's client library: a framed stream, batched naturally
 //!                      ├─ http.rs       Kvorum's HTTP port
 //!                      ├─ etcd.rs       gRPC; many keys in one transaction
-//!                      ├─ redis.rs      Redis, where a put waits for a replica, and Kvorum's Redis port
-//!                      └─ zookeeper.rs  its own protocol
+//!                      └─ redis.rs      Redis, where a put waits for a replica, and Kvorum's Redis port
 //! ```
 //!
 //! **Invariant.** All drivers in a comparison request the same guarantee, or the table names the difference. Without a
@@ -19,10 +18,8 @@ mod library;
 mod redis;
 mod unary;
 mod values;
-mod zookeeper;
 
 pub use values::Values;
-pub use zookeeper::four_letter_command;
 
 use crate::{
     targets::System,
@@ -65,8 +62,6 @@ pub enum Driver {
     Etcd,
     /// Redis' own protocol; a put waits for one replica.
     Redis,
-    /// ZooKeeper's own protocol.
-    Zookeeper,
 }
 
 impl Driver {
@@ -82,7 +77,6 @@ impl Driver {
             Driver::ApResp => "ap-resp",
             Driver::Etcd => "etcd",
             Driver::Redis => "redis",
-            Driver::Zookeeper => "zookeeper",
         }
     }
 
@@ -93,7 +87,6 @@ impl Driver {
             Driver::Http | Driver::Resp | Driver::ApResp => System::Kvorum,
             Driver::Etcd => System::Etcd,
             Driver::Redis => System::Redis,
-            Driver::Zookeeper => System::Zookeeper,
         }
     }
 
@@ -102,7 +95,7 @@ impl Driver {
         match self {
             Driver::Unary | Driver::Stream | Driver::Http | Driver::Resp => Driver::Stream,
             Driver::ApUnary | Driver::ApStream | Driver::ApResp => Driver::ApStream,
-            Driver::Etcd | Driver::Redis | Driver::Zookeeper => self,
+            Driver::Etcd | Driver::Redis => self,
         }
     }
 
@@ -113,7 +106,7 @@ impl Driver {
             Driver::Stream => &[Level::Linearizable, Level::Session, Level::Bounded, Level::Local],
             Driver::ApUnary => &[Level::One, Level::Quorum, Level::All],
             Driver::ApStream => &[Level::Session, Level::Bounded, Level::One, Level::Quorum, Level::All],
-            Driver::Etcd | Driver::Zookeeper => &[Level::Linearizable, Level::Local],
+            Driver::Etcd => &[Level::Linearizable, Level::Local],
             Driver::Http | Driver::Resp | Driver::ApResp | Driver::Redis => &[],
         }
     }
@@ -176,7 +169,6 @@ pub enum Caller {
     Http(http::Http),
     Etcd(etcd::Etcd),
     Redis(redis::Redis),
-    Zookeeper(zookeeper::Zookeeper),
 }
 
 impl Target {
@@ -210,16 +202,6 @@ impl Target {
                 }
                 callers
             }
-            Driver::Zookeeper => {
-                let leader = zookeeper::leader(&self.endpoints).await?;
-                let is_local = workload.level == Some(Level::Local);
-                let mut callers = Vec::new();
-                for _ in 0..clients {
-                    let caller = zookeeper::Zookeeper::connect(&leader, values, is_local).await?;
-                    callers.push(Caller::Zookeeper(caller));
-                }
-                callers
-            }
         })
     }
 
@@ -241,7 +223,6 @@ impl Target {
             System::Kvorum => unary::first_leader(self).await,
             System::Etcd => etcd::leader(self).await,
             System::Redis => self.endpoints.first().cloned().context("no endpoint was given"),
-            System::Zookeeper => zookeeper::leader(&self.endpoints).await,
         }
     }
 
@@ -252,7 +233,6 @@ impl Target {
             Driver::Http | Driver::Resp | Driver::ApResp => unary::is_ready(self).await,
             Driver::Etcd => etcd::is_ready(self).await,
             Driver::Redis => redis::is_ready(self).await,
-            Driver::Zookeeper => zookeeper::is_ready(&self.endpoints).await,
         }
     }
 }
@@ -271,20 +251,18 @@ impl Caller {
                 Caller::Unary(unary) => unary.scan(*from, *limit).await,
                 Caller::Library(library) => library.scan(*from, *limit).await,
                 Caller::Etcd(etcd) => etcd.scan(*from, *limit).await,
-                Caller::Http(_) | Caller::Redis(_) | Caller::Zookeeper(_) => Err("no scan in key order".to_owned()),
+                Caller::Http(_) | Caller::Redis(_) => Err("no scan in key order".to_owned()),
             },
             Request::Transfer(keys) => match self {
                 Caller::Unary(unary) => unary.transfer(*keys).await,
                 Caller::Library(library) => library.transfer(*keys).await,
                 Caller::Etcd(etcd) => etcd.transfer(*keys).await,
-                Caller::Http(_) | Caller::Redis(_) | Caller::Zookeeper(_) => Err("no transactions".to_owned()),
+                Caller::Http(_) | Caller::Redis(_) => Err("no transactions".to_owned()),
             },
             Request::Swap(keys) => match self {
                 Caller::Library(library) => library.swap(*keys).await,
                 Caller::Etcd(etcd) => etcd.swap(*keys).await,
-                Caller::Unary(_) | Caller::Http(_) | Caller::Redis(_) | Caller::Zookeeper(_) => {
-                    Err("no transactions".to_owned())
-                }
+                Caller::Unary(_) | Caller::Http(_) | Caller::Redis(_) => Err("no transactions".to_owned()),
             },
             Request::Redis(write, keys) => match self {
                 Caller::Redis(redis) => {
@@ -303,9 +281,6 @@ impl Caller {
             Caller::Http(http) => http.put(keys[0]).await.map_err(|error| error_reason(&format!("{error:#}"))),
             Caller::Etcd(etcd) => etcd.put(keys).await,
             Caller::Redis(redis) => redis.put(keys).await.map_err(|error| error_reason(&format!("{error:#}"))),
-            Caller::Zookeeper(zookeeper) => {
-                zookeeper.put(keys).await.map_err(|error| error_reason(&format!("{error:#}")))
-            }
         }
     }
 
@@ -317,9 +292,6 @@ impl Caller {
             Caller::Http(http) => http.get(keys[0]).await.map_err(|error| error_reason(&format!("{error:#}")))?,
             Caller::Etcd(etcd) => etcd.get(keys).await?,
             Caller::Redis(redis) => redis.get(keys).await.map_err(|error| error_reason(&format!("{error:#}")))?,
-            Caller::Zookeeper(zookeeper) => {
-                zookeeper.get(keys).await.map_err(|error| error_reason(&format!("{error:#}")))?
-            }
         };
         if are_found { Ok(()) } else { Err("not found".to_owned()) }
     }

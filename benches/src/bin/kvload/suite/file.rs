@@ -355,7 +355,7 @@ fn check_shape(driver: Driver, workload: &Workload, stage: &Stage) -> Result<()>
     if !(1..=kvorum_api::placement::SHARDS_MAX).contains(&stage.shards) {
         bail!("{} shards: 1 to {}", stage.shards, kvorum_api::placement::SHARDS_MAX);
     }
-    if stage.has_tls && matches!(driver, Driver::Http | Driver::Zookeeper) {
+    if stage.has_tls && driver == Driver::Http {
         bail!("{} has no TLS: leave it out of this cell", driver.name());
     }
     if stage.shards > 1 && driver == Driver::Unary && workload.batch > 1 && workload.kind.includes(Operation::Put) {

@@ -240,7 +240,7 @@ pub async fn measure(
     for stage in plans.iter().map(|plan| &plan.stage).collect::<BTreeSet<_>>() {
         let here: Vec<(usize, &Plan)> = plans.iter().enumerate().filter(|(_, plan)| plan.stage == *stage).collect();
         let clusters = start(suite, stage, &here, data).await?;
-        let mut running = RunningStage { clusters, preloaded: BTreeMap::new(), compiled: BTreeSet::new() };
+        let mut running = RunningStage { clusters, preloaded: BTreeMap::new() };
         for pass in [Pass::Writes, Pass::Gets, Pass::Shares] {
             let now: Vec<(usize, Plan)> = here
                 .iter()
@@ -346,16 +346,11 @@ async fn start(
 /// The most attempts when the generator lags. Noise on a shared machine lasts a few seconds.
 const ATTEMPTS_MAX: usize = 5;
 
-/// How long ZooKeeper runs a workload before its first measurement. Before JIT compilation it runs at half speed.
-const JIT_WARM_UP: Duration = Duration::from_secs(10);
-
 /// The running clusters of a stage and the data that they hold.
 struct RunningStage {
     clusters: BTreeMap<System, Cluster>,
     /// The key count and value size preloaded into each keyspace.
     preloaded: BTreeMap<(System, String), (u64, usize)>,
-    /// Workloads for which ZooKeeper's JVM has been warmed up.
-    compiled: BTreeSet<&'static str>,
 }
 
 impl RunningStage {
@@ -376,9 +371,6 @@ impl RunningStage {
             warm_up: Duration::from_secs_f64(suite.warm_up),
             measured: Duration::from_secs_f64(suite.seconds_of(plan)),
         };
-        if system == System::Zookeeper && self.compiled.insert(plan.workload.kind.name) {
-            CaseResult::measure(&target, &CaseSpec { measured: JIT_WARM_UP, ..spec }).await?;
-        }
         let mut cell = CaseResult::measure(&target, &spec).await?;
         let mut repeated = Vec::new();
         let mut repeated_errors = 0;

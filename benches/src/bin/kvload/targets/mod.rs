@@ -14,7 +14,7 @@ pub use kvorum::{ADAPTERS_CONFIG, ap_keyspace_config, range_keyspace_config};
 pub use leaders::{keyspace_with_leaders, parse_leaders, placement_of, set_leaders};
 
 use crate::{
-    drivers::{Driver, Target, four_letter_command},
+    drivers::{Driver, Target},
     find_program,
     process_stats::metric,
 };
@@ -37,9 +37,6 @@ use tokio::time::{Instant, sleep};
 /// How long a cluster may take to elect its leaders.
 const READY_MAX: Duration = Duration::from_secs(90);
 
-/// The path of Debian's ZooKeeper jar.
-const ZOOKEEPER: &str = "/usr/share/java/zookeeper.jar";
-
 /// Preferred to `redis-server` if it is installed.
 const VALKEY: &str = "valkey-server";
 
@@ -50,7 +47,6 @@ pub enum System {
     Kvorum,
     Etcd,
     Redis,
-    Zookeeper,
 }
 
 impl System {
@@ -60,7 +56,6 @@ impl System {
             System::Kvorum => "Kvorum",
             System::Etcd => "etcd",
             System::Redis => "Redis",
-            System::Zookeeper => "ZooKeeper",
         }
     }
 
@@ -70,7 +65,6 @@ impl System {
             System::Kvorum => "cargo build --release --locked -p kvorum-server",
             System::Etcd => "apt-get install -y etcd-server",
             System::Redis => "apt-get install -y redis-server",
-            System::Zookeeper => "apt-get install -y zookeeper default-jre-headless",
         }
     }
 
@@ -81,18 +75,13 @@ impl System {
             System::Etcd => PathBuf::from("etcd"),
             System::Redis if self.version(Some(Path::new(VALKEY))).is_some() => PathBuf::from(VALKEY),
             System::Redis => PathBuf::from("redis-server"),
-            System::Zookeeper => PathBuf::from("java"),
         }
     }
 
     /// The version that the program reports; `None` if it is not installed.
     pub fn version(self, program: Option<&Path>) -> Option<String> {
         let program = program.map_or_else(|| self.program(), Path::to_owned);
-        let arguments: &[&str] = match self {
-            System::Kvorum | System::Etcd | System::Redis => &["--version"],
-            System::Zookeeper => &["-cp", ZOOKEEPER, "org.apache.zookeeper.version.VersionInfoMain"],
-        };
-        let output = Command::new(program).args(arguments).stdin(Stdio::null()).output().ok()?;
+        let output = Command::new(program).arg("--version").stdin(Stdio::null()).output().ok()?;
         let first_line = String::from_utf8_lossy(&output.stdout).lines().next()?.to_owned();
         // Take the first word that starts with a digit.
         let version =
@@ -104,7 +93,7 @@ impl System {
     /// The number of ports that `nodes` members need.
     pub fn ports(self, nodes: usize) -> usize {
         match self {
-            System::Kvorum | System::Etcd | System::Zookeeper => 3 * nodes,
+            System::Kvorum | System::Etcd => 3 * nodes,
             System::Redis => nodes,
         }
     }
@@ -123,11 +112,6 @@ impl System {
                         + metric(address, "etcd_disk_backend_commit_duration_seconds_count").await?
                 }
                 System::Redis => return Ok(None),
-                System::Zookeeper => {
-                    let reply = four_letter_command(address, "mntr").await?;
-                    let syncs = reply.lines().find_map(|line| line.strip_prefix("zk_cnt_fsynctime"));
-                    syncs.context("no zk_cnt_fsynctime")?.trim().parse()?
-                }
             };
         }
         Ok(Some(sum))

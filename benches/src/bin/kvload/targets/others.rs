@@ -1,13 +1,12 @@
-//! Starts etcd, Redis and ZooKeeper clusters, configured for the same durability as Kvorum and with defaults otherwise.
+//! Starts etcd and Redis clusters, configured for the same durability as Kvorum and with defaults otherwise.
 //!
 //! - etcd: defaults, with a backend quota of 8 GiB.
 //! - Redis: a primary and its replicas, each of which syncs every command before replying.
-//! - ZooKeeper: defaults (a sync before every reply), a 512 MiB heap and no connection limit.
 
-use super::{Cluster, ClusterOptions, System, ZOOKEEPER, local};
+use super::{Cluster, ClusterOptions, System, local};
 use crate::drivers::Driver;
 use anyhow::Result;
-use std::{fmt::Write as _, fs};
+use std::fs;
 
 impl Cluster {
     /// Starts a cluster of any system; Kvorum gets one shard.
@@ -16,7 +15,6 @@ impl Cluster {
             System::Kvorum => Cluster::kvorum(options, 1, "").await,
             System::Etcd => Cluster::etcd(options).await,
             System::Redis => Cluster::redis(options).await,
-            System::Zookeeper => Cluster::zookeeper(options).await,
         }
     }
 
@@ -87,38 +85,6 @@ impl Cluster {
             cluster.endpoints.push(format!("127.0.0.1:{port}"));
         }
         cluster.wait_until_ready(Driver::Redis).await?;
-        Ok(cluster)
-    }
-
-    async fn zookeeper(options: &ClusterOptions) -> Result<Self> {
-        let nodes = options.nodes;
-        let mut cluster = Cluster::new(System::Zookeeper, options)?;
-        let ports = options.ports(3 * nodes)?;
-        let mut servers = String::new();
-        for member in 0..nodes {
-            let follow = ports[nodes + member];
-            let elect = ports[2 * nodes + member];
-            writeln!(servers, "server.{}=127.0.0.1:{follow}:{elect}", member + 1)?;
-        }
-        for (member, port) in ports.iter().take(nodes).enumerate() {
-            let folder = cluster.directory.path().join(format!("m{member}"));
-            fs::create_dir(&folder)?;
-            fs::write(folder.join("myid"), format!("{}\n", member + 1))?;
-            let config = format!(
-                "tickTime=2000\ninitLimit=10\nsyncLimit=5\nmaxClientCnxns=0\nadmin.enableServer=false\n\
-                 4lw.commands.whitelist=srvr,mntr\ndataDir={}\nclientPort={}\nclientPortAddress=127.0.0.1\n{servers}",
-                folder.display(),
-                port,
-            );
-            let file = folder.join("zoo.cfg");
-            fs::write(&file, config)?;
-            let file = file.to_string_lossy().into_owned();
-            let main = "org.apache.zookeeper.server.quorum.QuorumPeerMain";
-            cluster.start(options, &["-Xms512m", "-Xmx512m", "-cp", ZOOKEEPER, main, &file])?;
-            cluster.endpoints.push(local(*port));
-            cluster.metrics.push(local(*port));
-        }
-        cluster.wait_until_ready(Driver::Zookeeper).await?;
         Ok(cluster)
     }
 }
