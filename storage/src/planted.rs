@@ -2,8 +2,8 @@
 //!
 //! The cargo feature `bugs` compiles all of them in, and `KVORUM_PLANTED=a,b` selects the active ones: all if it is
 //! unset, none if it is empty. To find a bug's code, search for its name. To add one, list it here and test
-//! `planted!("name")` at its site. The client library cannot import this crate, so each of its bugs is a feature of
-//! its own, which the feature `bugs` of `jepsen` turns on.
+//! `planted!("name")` at its site. The client library cannot import this crate, so it has a feature `bugs`
+//! and a macro of its own. The feature `bugs` of `jepsen` turns on both.
 //!
 //! **Invariant.** Without the feature, the condition at each site is the constant `false`. A name that is not compiled
 //! in is refused.
@@ -155,22 +155,10 @@ const CATALOGUE: &[Bug] = &[
     Bug { name: "ack-before-delivery", what: "a batch counts as acknowledged once it is handed out" },
 ];
 
-/// Released names, each with the name in the catalogue.
-const ALIASES: &[(&str, &str)] = &[
-    ("debt-forgotten", "hints-forgotten"),
-    ("owed-log-purged", "hinted-log-purged"),
-    ("floor-not-agreed", "gc-watermark-not-agreed"),
-    ("rot-is-cut", "corruption-truncated"),
-];
-
-/// The names of the active bugs: those of the variable, else those of the `bug-NAME` features, else all.
-static ACTIVE: LazyLock<Result<Vec<&'static str>, UnknownBug>> = LazyLock::new(|| {
-    const FEATURES: &str = env!("KVORUM_BUG_FEATURES");
-    match std::env::var_os(VARIABLE) {
-        Some(names) => choose(Some(&names.to_string_lossy()), COMPILED_IN),
-        None if FEATURES.is_empty() => choose(None, COMPILED_IN),
-        None => choose(Some(FEATURES), COMPILED_IN),
-    }
+/// The names of the active bugs: those of the variable, or all if it is unset.
+static ACTIVE: LazyLock<Result<Vec<&'static str>, UnknownBug>> = LazyLock::new(|| match std::env::var_os(VARIABLE) {
+    Some(names) => choose(Some(&names.to_string_lossy()), COMPILED_IN),
+    None => choose(None, COMPILED_IN),
 });
 
 /// The environment variable names a bug that is not compiled in.
@@ -225,11 +213,9 @@ pub fn is_active(name: &str) -> bool {
     }
 }
 
-/// Finds a bug by its name or an alias, with or without the prefix `bug-`.
+/// Finds a bug by its name.
 #[must_use]
 pub fn find(name: &str, bugs: &[Bug]) -> Option<Bug> {
-    let name = name.strip_prefix("bug-").unwrap_or(name);
-    let name = ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name, |(_, listed)| listed);
     bugs.iter().copied().find(|bug| bug.name == name)
 }
 
@@ -268,11 +254,8 @@ mod tests {
     }
 
     #[test]
-    fn released_names_still_select_their_bugs() {
-        assert_eq!(choose(Some("bug-tie-left-open, stale-swap"), AVAILABLE).unwrap(), ["tie-left-open", "stale-swap"]);
-        let released = "debt-forgotten,bug-owed-log-purged,floor-not-agreed,rot-is-cut";
-        let listed = ["hints-forgotten", "hinted-log-purged", "gc-watermark-not-agreed", "corruption-truncated"];
-        assert_eq!(choose(Some(released), CATALOGUE).unwrap(), listed);
+    fn listed_names_select_their_bugs() {
+        assert_eq!(choose(Some("tie-left-open, stale-swap"), AVAILABLE).unwrap(), ["tie-left-open", "stale-swap"]);
     }
 
     #[test]

@@ -20,10 +20,10 @@
 //!
 //! Apart from its backends, this module uses only tokio's time and tasks, so a simulation can run it.
 
-/// Whether a planted bug acts: constant `false` unless its feature is on. `KVORUM_PLANTED` chooses among those.
+/// Whether a planted bug acts: constant `false` without the feature `bugs`. `KVORUM_PLANTED` chooses the bugs.
 macro_rules! planted {
     ($bug:literal) => {
-        cfg!(feature = $bug) && std::env::var("KVORUM_PLANTED").map_or(true, |names| names.contains(&$bug[4..]))
+        cfg!(feature = "bugs") && std::env::var("KVORUM_PLANTED").map_or(true, |names| names.contains($bug))
     };
 }
 

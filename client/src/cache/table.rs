@@ -164,7 +164,7 @@ impl Table {
         };
         let now = self.time_of(now);
         let staleness = Duration::from_nanos(now.saturating_sub(progress.max(entry.filled_at)));
-        let staleness = if planted!("bug-cache-ignores-bound") { staleness.min(bound / 2) } else { staleness };
+        let staleness = if planted!("cache-ignores-bound") { staleness.min(bound / 2) } else { staleness };
         if staleness >= bound || now >= entry.expires_at {
             return None;
         }
@@ -369,7 +369,7 @@ impl Fill {
         let entry = table.entry_of(record, &self);
         let mut state = table.lock();
         let is_current = state.floor_of(&self).is_some_and(|floor| floor.admits(record.version));
-        if !(is_current || planted!("bug-stale-fill-kept")) || state.buffer.get(&key).is_some() {
+        if !(is_current || planted!("stale-fill-kept")) || state.buffer.get(&key).is_some() {
             state.stats.dropped_fills += 1;
             return false;
         }

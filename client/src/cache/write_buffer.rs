@@ -240,7 +240,7 @@ impl WriteBuffer {
     /// The outcome of a flush, once its writes have ended.
     pub(super) fn flush_outcome(&self, point: &FlushPoint) -> Option<Result<(), CacheError>> {
         let is_flushing = self.unfinished.first_key_value().is_some_and(|(oldest, _)| *oldest <= point.number);
-        if self.last_number < point.number || is_flushing && !planted!("bug-flush-returns-early") {
+        if self.last_number < point.number || is_flushing && !planted!("flush-returns-early") {
             return None;
         }
         let count = self.failures - point.collected;

@@ -137,7 +137,7 @@ mod tests {
         let available = &[Bug { name: "tie-left-open", what: "" }, Bug { name: "stale-swap", what: "" }];
         let refused = select_bugs(&["worse".to_owned()], available).unwrap_err().to_string();
         assert!(refused.contains("\"worse\"") && refused.contains("tie-left-open, stale-swap"), "{refused}");
-        let found = select_bugs(&["bug-stale-swap".to_owned()], available).unwrap();
+        let found = select_bugs(&["stale-swap".to_owned()], available).unwrap();
         assert_eq!(found.iter().map(|bug| bug.name).collect::<Vec<_>>(), ["stale-swap"]);
         assert_eq!(select_bugs(&[], available).unwrap().len(), 2);
     }
