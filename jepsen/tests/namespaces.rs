@@ -165,12 +165,11 @@ async fn two_networks_are_independent() {
     assert!(can_connect(&second).await && !can_connect(&first).await);
 }
 
-/// A stand-in for `kvd` that creates a cluster key, accepts any configuration and never becomes ready.
+/// A stand-in for `kvd` that creates a cluster key and never becomes ready.
 fn idle_kvd(directory: &Path) -> String {
     let path = directory.join("kvd-that-idles");
     let script = r#"#!/bin/sh
 [ "$1" = --new-cluster-key ] && exec touch "$2"
-[ "$3" = --print-config ] && exit
 exec sleep 600
 "#;
     fs::write(&path, script).unwrap();

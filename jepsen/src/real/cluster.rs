@@ -139,7 +139,7 @@ impl Cluster {
             node.preload(preload)?;
             node.settings = features.settings.iter().filter(|setting| setting.node == node.number).cloned().collect();
         }
-        let leaders = if features.has_spread_leaders { spread_setting(&kvd, directory.path())? } else { "" };
+        let leaders = if features.has_spread_leaders { "leaders = \"spread\"\n" } else { "" };
         let bootstrapping = if features.is_grown { 1 } else { initial_members as usize };
         let (initial_config, join_config) = configurations(&nodes[..bootstrapping], &key, &features, leaders);
         let seeds: Vec<SocketAddr> = nodes[..bootstrapping].iter().map(|node| node.addresses.peer).collect();
@@ -450,16 +450,6 @@ impl Cluster {
         }
         Ok(admin_client::until_settled(self, ADMIN_TIMEOUT).await?)
     }
-}
-
-/// The line of `[[keyspaces]]` that spreads leaders. Empty for an earlier release, which refuses it and spreads anyway.
-fn spread_setting(kvd: &Path, directory: &Path) -> Result<&'static str> {
-    const SETTING: &str = "leaders = \"spread\"\n";
-    let probe = directory.join("probe.toml");
-    fs::write(&probe, format!("[[keyspaces]]\nname = \"probe\"\n{SETTING}"))?;
-    let output = Command::new(kvd).arg("--config").arg(&probe).arg("--print-config").output()?;
-    fs::remove_file(&probe)?;
-    Ok(if output.status.success() { SETTING } else { "" })
 }
 
 /// The configuration without `[node]`, for initial members and for joining nodes. It uses small files, and

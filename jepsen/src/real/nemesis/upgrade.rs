@@ -48,6 +48,8 @@ impl Nemesis for Upgrade {
                 }
             }
             administrator.kvctl("cluster upgrade finalize").await?;
+            // Clients work at the new version too, and meanwhile every node learns it.
+            sleep(MIXED_FOR).await;
             let after = feature_version(cluster).await?;
             let versions = [("feature_version_before", count(before.into())), ("feature_version", count(after.into()))];
             Ok(Outcome::Installed(details(&nodes, versions)))
@@ -59,7 +61,7 @@ impl Nemesis for Upgrade {
     }
 }
 
-async fn feature_version(cluster: &mut Cluster) -> Result<u32> {
+async fn feature_version(cluster: &Cluster) -> Result<u32> {
     let status = admin_client::call(cluster, NODE_TIMEOUT, async |mut admin| {
         admin.upgrade_status(UpgradeStatusRequest {}).await
     });
