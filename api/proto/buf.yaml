@@ -1,4 +1,4 @@
-# The rules of `buf lint`. Each exception is for released names, which generated code and calls depend on.
+# The rules of `buf lint`. Each exception is for names that generated code and calls depend on.
 version: v2
 lint:
   use:
@@ -8,7 +8,7 @@ lint:
     - PACKAGE_DIRECTORY_MATCH
     # A service's name is a part of every call's path.
     - SERVICE_SUFFIX
-    # Responses are named `Reply`, and related methods share messages. New methods match the released ones.
+    # Responses are named `Reply`, and related methods share messages. New methods follow that style.
     - RPC_REQUEST_RESPONSE_UNIQUE
     - RPC_REQUEST_STANDARD_NAME
     - RPC_RESPONSE_STANDARD_NAME

@@ -21,9 +21,6 @@ pub enum Support {
     NotInThisBuild,
 }
 
-/// Alias of [`Support`], kept for compatibility.
-pub use Support as Offer;
-
 /// One row of the matrix: a feature and its support in each mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Capability {

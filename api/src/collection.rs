@@ -1,8 +1,7 @@
 //! The description of a stored hash, set, sorted set, list or stream, and how it travels with an entry.
 //!
 //! A collection's entry has JSON as its value: all elements if it is small, otherwise a summary. In a reply, its
-//! `values` hold one encoded [`Descriptor`]. A server sends such an entry only to a caller that sets [`HEADER`], and
-//! a stream only to one that also sets [`STREAMS_HEADER`].
+//! `values` hold one encoded [`Descriptor`].
 //!
 //! ```text
 //!   descriptor │ 0 │ 1 │ kind │ count (8) │ and if it is paged: generation (8) │ page bytes (8) │ root … │
@@ -12,16 +11,10 @@ use crate::{frame, proto};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use std::fmt;
 
-/// The gRPC metadata key with which a caller accepts collections in replies. Its value is `1`.
-pub const HEADER: &str = "kv-collections";
-
-/// The gRPC metadata key with which a caller that sets [`HEADER`] also accepts streams. Its value is `1`.
-pub const STREAMS_HEADER: &str = "kv-streams";
-
 /// No JSON starts with a zero, so a descriptor never equals its entry's value, as a lone sibling does.
 const PREFIX: [u8; 2] = [0, 1];
 
-/// The type of a collection that is not a stream.
+/// The type of a collection. The numbers are stored on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Kind {
@@ -29,11 +22,12 @@ pub enum Kind {
     Set = 2,
     SortedSet = 3,
     List = 4,
+    Stream = 5,
 }
 
 impl Kind {
     /// Every kind.
-    pub const ALL: [Kind; 4] = [Kind::Hash, Kind::Set, Kind::SortedSet, Kind::List];
+    pub const ALL: [Kind; 5] = [Kind::Hash, Kind::Set, Kind::SortedSet, Kind::List, Kind::Stream];
 
     /// The name that Redis's `TYPE` gives it.
     #[must_use]
@@ -43,6 +37,7 @@ impl Kind {
             Kind::Set => "set",
             Kind::SortedSet => "zset",
             Kind::List => "list",
+            Kind::Stream => "stream",
         }
     }
 
@@ -54,61 +49,6 @@ impl Kind {
 }
 
 impl fmt::Display for Kind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
-    }
-}
-
-/// The type of any collection. [`Kind`] is released, so it cannot gain streams. The numbers are stored on disk.
-#[doc(hidden)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[repr(u8)]
-pub enum StoredKind {
-    Hash = 1,
-    Set = 2,
-    SortedSet = 3,
-    List = 4,
-    Stream = 5,
-}
-
-impl StoredKind {
-    pub const ALL: [StoredKind; 5] = [Self::Hash, Self::Set, Self::SortedSet, Self::List, Self::Stream];
-
-    /// To a program that knows no streams, a stream is a list that is too large to show.
-    #[must_use]
-    pub fn released(self) -> Kind {
-        match self {
-            StoredKind::Hash => Kind::Hash,
-            StoredKind::Set => Kind::Set,
-            StoredKind::SortedSet => Kind::SortedSet,
-            StoredKind::List | StoredKind::Stream => Kind::List,
-        }
-    }
-
-    /// The name that Redis's `TYPE` gives it.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        if self == StoredKind::Stream { "stream" } else { self.released().name() }
-    }
-
-    #[must_use]
-    pub fn from_name(name: &str) -> Option<StoredKind> {
-        StoredKind::ALL.into_iter().find(|kind| kind.name() == name)
-    }
-}
-
-impl From<Kind> for StoredKind {
-    fn from(kind: Kind) -> StoredKind {
-        match kind {
-            Kind::Hash => StoredKind::Hash,
-            Kind::Set => StoredKind::Set,
-            Kind::SortedSet => StoredKind::SortedSet,
-            Kind::List => StoredKind::List,
-        }
-    }
-}
-
-impl fmt::Display for StoredKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }
@@ -156,7 +96,7 @@ impl PageEdits {
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Descriptor {
-    pub kind: StoredKind,
+    pub kind: Kind,
     /// The number of elements. Only a stream can have none.
     pub count: u64,
     /// `None` if the value holds every element.
@@ -166,7 +106,7 @@ pub struct Descriptor {
 impl Descriptor {
     #[must_use]
     pub fn is_stream(&self) -> bool {
-        self.kind == StoredKind::Stream
+        self.kind == Kind::Stream
     }
 
     /// Whether it is a later state of the stream `earlier`, to which no entry has been added.
@@ -207,7 +147,7 @@ impl Descriptor {
         }
         bytes.advance(PREFIX.len());
         let number = bytes.try_get_u8().ok()?;
-        let kind = StoredKind::ALL.into_iter().find(|kind| *kind as u8 == number)?;
+        let kind = Kind::ALL.into_iter().find(|kind| *kind as u8 == number)?;
         let count = bytes.try_get_u64().ok()?;
         if bytes.is_empty() {
             return Some(Descriptor { kind, count, paging: None });
@@ -248,22 +188,18 @@ impl proto::Entry {
     }
 }
 
-/// Added to the kind of a backup page that has a stream. The released `BackupPageFlag` cannot gain a value.
-#[doc(hidden)]
-pub const BACKUP_PAGE_STREAMS: i32 = 128;
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn paged() -> Descriptor {
         let paging = Paging { generation: 2, page_bytes: 3, root: Bytes::from_static(b"root") };
-        Descriptor { kind: StoredKind::List, count: 1, paging: Some(paging) }
+        Descriptor { kind: Kind::List, count: 1, paging: Some(paging) }
     }
 
     #[test]
     fn descriptors_have_golden_bytes() {
-        let small = Descriptor { kind: StoredKind::Hash, count: 7, paging: None };
+        let small = Descriptor { kind: Kind::Hash, count: 7, paging: None };
         let small_bytes = b"\0\x01\x01\0\0\0\0\0\0\0\x07";
         let paged_bytes = b"\0\x01\x04\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x03root";
         for (descriptor, bytes) in [(small, &small_bytes[..]), (paged(), &paged_bytes[..])] {

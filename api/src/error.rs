@@ -9,11 +9,8 @@
 //! **Invariant.** `Effect::None` guarantees that the write did not and will not happen. Any doubt makes it `Unknown`.
 
 mod admin;
-mod named;
 
 pub use admin::AdminError;
-#[doc(hidden)]
-pub use named::NamedRefusal;
 
 use crate::{
     ids::{NodeId, ShardId},
@@ -56,6 +53,7 @@ pub struct LeaderHint {
 
 /// A request that was rejected before execution.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
 pub enum Refused {
     /// A malformed request; `field` names the invalid part.
     #[error("{field}: {problem}")]
@@ -121,10 +119,40 @@ pub enum Refused {
         /// The limit.
         max_ms: u64,
     },
+    /// A write needs room in a shard of a bounded keyspace that has too little to evict.
+    #[error(
+        "out_of_memory: the write does not fit in the share of shard {shard} of its keyspace's max_bytes, and its \
+         eviction policy frees too little: delete rows, or use `kvctl keyspace alter` to raise --max-bytes or to \
+         change --eviction (safe keeps locks and queues, volatile-lru and volatile-ttl keep keys without a TTL, \
+         allkeys-lru none)"
+    )]
+    OutOfMemory {
+        /// The shard.
+        shard: ShardId,
+    },
+    /// A shard's changelog is full of changes that a consumer with the policy `refuse` has not acknowledged.
+    #[error(
+        "backlog_full: shard {shard} holds storage.change_bytes_max of changes that a consumer has not acknowledged, \
+         and that consumer is set to refuse writes: try again once it has caught up; `kvctl consumer list` shows which"
+    )]
+    BacklogFull {
+        /// The shard.
+        shard: ShardId,
+    },
+    /// A write to a read-only keyspace.
+    #[error("read_only: the keyspace is read-only: allow writes with `kvctl keyspace alter NAME --read-only=false`")]
+    ReadOnly,
+    /// An operation does not apply to what the key holds.
+    #[error("wrong_type: {problem}")]
+    WrongType {
+        /// What the key holds, and what to do instead.
+        problem: String,
+    },
 }
 
 /// Why a write was not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
 pub enum WriteError {
     /// Rejected before execution.
     #[error(transparent)]
@@ -249,9 +277,21 @@ pub enum WriteError {
         /// Whether it had been proposed.
         effect: Effect,
     },
+    /// The shard is closed for a conversion, or was replaced by one.
+    #[error("shard {shard} stopped on this node: its keyspace is paused for a conversion: try again")]
+    Paused {
+        /// The shard.
+        shard: ShardId,
+    },
 }
 
 impl WriteError {
+    /// Whether it is [`WriteError::Paused`].
+    #[must_use]
+    pub fn is_paused(&self) -> bool {
+        matches!(self, WriteError::Paused { .. })
+    }
+
     /// Whether the write may have happened.
     #[must_use]
     pub fn effect(&self) -> Effect {
@@ -263,6 +303,7 @@ impl WriteError {
             | WriteError::DiskFull { .. }
             | WriteError::ClockSuspect { .. }
             | WriteError::StaleEpoch { .. }
+            | WriteError::Paused { .. }
             | WriteError::Installing { .. } => Effect::None,
             WriteError::Poisoned { effect, .. }
             | WriteError::DeadlineExceeded { effect, .. }
@@ -284,6 +325,7 @@ impl WriteError {
             WriteError::NotLeader { .. }
             | WriteError::ClockSuspect { .. }
             | WriteError::StaleEpoch { .. }
+            | WriteError::Paused { .. }
             | WriteError::Installing { .. } => Retry::Elsewhere,
             WriteError::NoQuorum { .. } | WriteError::TooFewReplicas { .. } => Retry::Later(Duration::from_millis(100)),
             WriteError::DiskFull { .. } => Retry::Later(Duration::from_secs(1)),
@@ -300,6 +342,7 @@ impl WriteError {
 
 /// Why a read failed. Reads have no effect.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
 pub enum ReadError {
     /// Rejected before execution.
     #[error(transparent)]
@@ -398,9 +441,21 @@ pub enum ReadError {
         /// Why.
         why: String,
     },
+    /// The shard is closed for a conversion, or was replaced by one.
+    #[error("shard {shard} stopped on this node: its keyspace is paused for a conversion: try again")]
+    Paused {
+        /// The shard.
+        shard: ShardId,
+    },
 }
 
 impl ReadError {
+    /// Whether it is [`ReadError::Paused`].
+    #[must_use]
+    pub fn is_paused(&self) -> bool {
+        matches!(self, ReadError::Paused { .. })
+    }
+
     /// What the caller should do next.
     #[must_use]
     pub fn retry(&self) -> Retry {
@@ -413,6 +468,7 @@ impl ReadError {
             | ReadError::Installing { .. }
             | ReadError::ClockSuspect { .. }
             | ReadError::Storage { .. }
+            | ReadError::Paused { .. }
             | ReadError::Stopped { .. } => Retry::Elsewhere,
             ReadError::NoQuorum { .. } | ReadError::SessionNotCovered { .. } | ReadError::DeadlineExceeded { .. } => {
                 Retry::Later(Duration::from_millis(100))
@@ -431,7 +487,12 @@ impl Refused {
             | Refused::KeyEmpty
             | Refused::UnknownKeyspace { .. }
             | Refused::LevelNotOffered { .. }
-            | Refused::StampAhead { .. } => Retry::Never,
+            | Refused::StampAhead { .. }
+            | Refused::OutOfMemory { .. }
+            | Refused::ReadOnly
+            | Refused::WrongType { .. } => Retry::Never,
+            // The consumer frees room as it catches up.
+            Refused::BacklogFull { .. } => Retry::Later(Duration::from_secs(1)),
             Refused::Overloaded { .. } => Retry::Later(Duration::from_millis(50)),
             Refused::Draining => Retry::Elsewhere,
         }
@@ -485,6 +546,19 @@ mod tests {
         let version = Version::default();
         let after = WriteError::NotAcknowledged { shard, ack, durable: 1, replicas: 3, version, why: "x".into() };
         assert_eq!((after.effect(), after.retry()), (Effect::Unknown, Retry::Never));
+    }
+
+    /// A forwarding node passes the message of another node on, so both builds of a rolling upgrade use these texts.
+    #[test]
+    fn refusals_and_pauses_have_golden_messages() {
+        let shard = ShardId(7);
+        assert!(Refused::OutOfMemory { shard }.to_string().starts_with("out_of_memory: the write does not fit"));
+        assert!(Refused::BacklogFull { shard }.to_string().starts_with("backlog_full: shard 7 holds"));
+        assert!(Refused::ReadOnly.to_string().starts_with("read_only: the keyspace is read-only"));
+        assert_eq!(Refused::WrongType { problem: "p".to_owned() }.to_string(), "wrong_type: p");
+        let paused = "shard 7 stopped on this node: its keyspace is paused for a conversion: try again";
+        assert_eq!(WriteError::Paused { shard }.to_string(), paused);
+        assert_eq!(ReadError::Paused { shard }.to_string(), paused);
     }
 
     #[test]

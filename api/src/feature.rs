@@ -14,10 +14,6 @@ use thiserror::Error;
 /// version once all its nodes support it. Only the versions above it need `kvctl cluster upgrade finalize`.
 pub const FEATURE_VERSION_MIN: u32 = 6;
 
-/// The gRPC header, set to `1`, with which a client accepts `auto` as the default for the leaders of a new keyspace.
-/// Released clients leave `spread` out of their requests, so without the header an absent setting means `spread`.
-pub const AUTO_LEADERS_HEADER: &str = "kv-auto-leaders";
-
 /// Declares [`Feature`] from one table of variant, first feature version, and name in messages.
 macro_rules! features {
     ($($(#[$doc:meta])* $variant:ident = $version:literal, $name:literal;)*) => {

@@ -6,9 +6,6 @@
 //!
 //! This crate does no I/O and needs no runtime.
 
-pub mod version_vector;
-/// Alias of [`version_vector`], kept for compatibility.
-pub use version_vector as vector;
 #[doc(hidden)]
 pub mod backoff;
 #[doc(hidden)]
@@ -41,6 +38,7 @@ pub mod token;
 #[doc(hidden)]
 pub mod units;
 pub mod version;
+pub mod version_vector;
 mod watch;
 mod write_order;
 pub mod zone;
@@ -60,9 +58,9 @@ pub use placement::{PlacementRange, Sharding, prefix_end};
 pub use receipt::Receipt;
 pub use row_cache::RowCachePolicy;
 pub use snapshot::{ReadAt, SnapshotId};
-pub use token::{Seen, SessionToken, ShardPosition};
+pub use token::{SessionToken, ShardPosition};
 pub use version::{LogPosition, Stamp, Version};
-pub use version_vector::{Dot, Vector, VersionVector};
+pub use version_vector::{Dot, VersionVector};
 pub use watch::{KeyFilter, WatchPosition};
 pub use write_order::WriteOrder;
 
@@ -70,34 +68,14 @@ pub use write_order::WriteOrder;
 /// new ones.
 pub const IN_DOUBT_HEADER: &str = "kv-in-doubt";
 
-/// The released protocol, whose types gain no fields. Used only by the server's gRPC layer and the client.
+/// The messages and services of the `.proto` files. A message may gain fields, so end a struct literal with
+/// `..Default::default()`.
 #[allow(missing_docs, clippy::all, clippy::pedantic, reason = "generated code")]
-#[allow(rustdoc::broken_intra_doc_links, reason = "the released comments are not written in Markdown")]
+#[allow(rustdoc::broken_intra_doc_links, reason = "the comments of the protocol are not written in Markdown")]
 pub mod proto {
     tonic::include_proto!("kv.v1");
-
-    /// The desired settings of a keyspace.
-    pub use KeyspaceWish as KeyspaceSpec;
-
-    /// The compiled descriptors, for gRPC reflection.
-    pub const DESCRIPTORS: &[u8] = include_bytes!("../released.descriptors");
-}
-
-/// The protocol of `api/proto`: [`proto`], with other types in place of those that have grown. Not public API.
-#[doc(hidden)]
-#[allow(missing_docs, clippy::all, clippy::pedantic, reason = "generated code")]
-pub mod live {
-    // cargo-semver-checks reads rustdoc, and takes a trait that also has a hidden path for sealed.
-    #[cfg(not(doc))]
-    pub use crate::proto::*;
-
-    include!(concat!(env!("OUT_DIR"), "/live/kv.v1.rs"));
+    include!(concat!(env!("OUT_DIR"), "/servers/kv.v1.rs"));
 
     /// The compiled descriptors, for HTTP and gRPC reflection.
-    pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/live/descriptors.bin"));
-
-    /// Converts between the released and the live type of one message. The released one drops the new fields.
-    pub fn convert<To: prost::Message + Default>(from: &impl prost::Message) -> To {
-        To::decode(&from.encode_to_vec()[..]).expect("both types have the same bytes")
-    }
+    pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 }

@@ -1,4 +1,4 @@
-//! What a grant allows: the actions of the protocol's `Action` enum, and those that came after its release.
+//! What a grant allows: the actions of the protocol's `Action` enum, with their names.
 
 use crate::proto::Grant;
 use bytes::Bytes;
@@ -74,6 +74,6 @@ mod tests {
     #[test]
     fn numbers_are_those_of_the_protocol() {
         let actions: Vec<Action> = Permission::ALL.iter().map(|permission| permission.on("", "").action()).collect();
-        assert_eq!(actions, [Action::Read, Action::Write, Action::Admin, Action::Unspecified]);
+        assert_eq!(actions, [Action::Read, Action::Write, Action::Admin, Action::Monitor]);
     }
 }

@@ -74,10 +74,4 @@ impl Receipt {
             && (*durable_replicas, *at_risk) == (other.durable_replicas, other.at_risk)
             && *seen == other.seen
     }
-
-    /// Alias of [`Self::eq_ignoring_version`].
-    #[deprecated(note = "use `eq_ignoring_version`")]
-    pub fn repeats(&self, other: &Receipt) -> bool {
-        self.eq_ignoring_version(other)
-    }
 }

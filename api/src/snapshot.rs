@@ -183,24 +183,24 @@ impl From<SnapshotId> for ReadAt {
     }
 }
 
-impl From<&ReadAt> for proto::ReadAt {
+impl From<&ReadAt> for proto::PointInTime {
     fn from(at: &ReadAt) -> Self {
-        use proto::read_at::Kind;
+        use proto::point_in_time::Kind;
         let kind = match at {
             ReadAt::Snapshot(id) => Kind::Snapshot(id.to_string()),
             ReadAt::UnixMs(ms) => Kind::TimeMs(*ms),
             ReadAt::Ago(age) => Kind::AgoMs(age.as_millis().try_into().unwrap_or(u64::MAX)),
             ReadAt::NewSnapshot => Kind::NewSnapshot(true),
         };
-        proto::ReadAt { kind: Some(kind) }
+        proto::PointInTime { kind: Some(kind) }
     }
 }
 
-impl TryFrom<&proto::ReadAt> for ReadAt {
+impl TryFrom<&proto::PointInTime> for ReadAt {
     type Error = ReadAtError;
 
-    fn try_from(at: &proto::ReadAt) -> Result<Self, ReadAtError> {
-        use proto::read_at::Kind;
+    fn try_from(at: &proto::PointInTime) -> Result<Self, ReadAtError> {
+        use proto::point_in_time::Kind;
         match &at.kind {
             Some(Kind::Snapshot(id)) => Ok(ReadAt::Snapshot(id.parse()?)),
             Some(Kind::TimeMs(ms)) => Ok(ReadAt::UnixMs(*ms)),
@@ -273,7 +273,7 @@ mod tests {
         ) {
             let keyspaces = keyspaces.into_iter().map(KeyspaceId).collect();
             let at = ReadAt::from(SnapshotId::new(ClusterId([1; 16]), Stamp(stamp), hold, keyspaces));
-            prop_assert_eq!(ReadAt::try_from(&proto::ReadAt::from(&at)), Ok(at));
+            prop_assert_eq!(ReadAt::try_from(&proto::PointInTime::from(&at)), Ok(at));
         }
     }
 }

@@ -52,9 +52,6 @@ fn version_floor_entry(shard: ShardId) -> ShardId {
 #[error("session token: {0}")]
 pub struct TokenDecodeError(pub String);
 
-/// Alias of [`TokenDecodeError`], kept for compatibility.
-pub use TokenDecodeError as TokenUnreadable;
-
 /// A session's position in one CP shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ShardPosition {
@@ -64,9 +61,6 @@ pub struct ShardPosition {
     pub position: LogPosition,
 }
 
-/// Alias of [`ShardPosition`], kept for compatibility.
-pub use ShardPosition as Seen;
-
 /// A session's version vector for one AP shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShardVector {
@@ -75,9 +69,6 @@ pub struct ShardVector {
     /// The writes seen.
     pub writes: VersionVector,
 }
-
-/// Alias of [`ShardVector`], kept for compatibility.
-pub use ShardVector as SeenWrites;
 
 /// What a session has seen of one keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

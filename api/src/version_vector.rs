@@ -37,9 +37,6 @@ pub struct VersionVector {
     dots: Arc<Dots>,
 }
 
-/// Alias of [`VersionVector`], kept for compatibility.
-pub use VersionVector as Vector;
-
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Dots {
     /// Per node: all dots of process runs before this start count are included.
@@ -99,22 +96,10 @@ impl VersionVector {
         dots.runs.retain(|actor, _| actor.node != node || actor.start >= start_count);
     }
 
-    /// Alias of [`Self::retire_actors_before`].
-    #[deprecated(note = "use `retire_actors_before`")]
-    pub fn end_before(&mut self, node: NodeId, start_count: StartCount) {
-        self.retire_actors_before(node, start_count)
-    }
-
     /// Whether the actor is retired, so that all its dots are included.
     #[must_use]
     pub fn is_retired(&self, actor: Actor) -> bool {
         self.dots.retired.get(&actor.node).is_some_and(|start_count| actor.start < *start_count)
-    }
-
-    /// Alias of [`Self::is_retired`].
-    #[deprecated(note = "use `is_retired`")]
-    pub fn has_ended(&self, actor: Actor) -> bool {
-        self.is_retired(actor)
     }
 
     /// A vector of only the retired actors of one node.
@@ -124,23 +109,11 @@ impl VersionVector {
         VersionVector::of(retired, BTreeMap::new())
     }
 
-    /// Alias of [`Self::retired_of`].
-    #[deprecated(note = "use `retired_of`")]
-    pub fn ended_of(&self, node: NodeId) -> VersionVector {
-        self.retired_of(node)
-    }
-
     /// The number of tracked actors other than each node's latest.
     #[must_use]
     pub fn stale_actor_count(&self) -> usize {
         let actors: Vec<Actor> = self.actors().collect();
         actors.windows(2).filter(|pair| pair[0].node == pair[1].node).count()
-    }
-
-    /// Alias of [`Self::stale_actor_count`].
-    #[deprecated(note = "use `stale_actor_count`")]
-    pub fn former_lives(&self) -> usize {
-        self.stale_actor_count()
     }
 
     /// Adds all dots of `other`.
@@ -182,12 +155,6 @@ impl VersionVector {
     #[must_use]
     pub fn contiguous_max(&self, actor: Actor) -> u64 {
         self.dots.runs.get(&actor).and_then(|runs| runs.first()).filter(|run| run.0 == 1).map_or(0, |run| run.1)
-    }
-
-    /// Alias of [`Self::contiguous_max`].
-    #[deprecated(note = "use `contiguous_max`")]
-    pub fn whole_to(&self, actor: Actor) -> u64 {
-        self.contiguous_max(actor)
     }
 
     /// Removes an actor's dots above `last`.

@@ -3,8 +3,7 @@
 /// Binary metadata: the caller's zone. A node of another zone refuses its `local_quorum` reads and writes.
 pub const ZONE: &str = "kvorum-zone-bin";
 
-/// Metadata with the value `1`, beside the level `quorum`: count only the replicas in the caller's zone. An older node
-/// ignores it, so the caller checks that the receipt has [`LOCAL_QUORUM_LEVEL`].
+/// Metadata with the value `1`, beside the level `quorum`: count only the replicas in the caller's zone.
 pub const LOCAL_QUORUM: &str = "kvorum-local-quorum";
 
 /// The name of that read level.

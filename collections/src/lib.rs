@@ -20,7 +20,7 @@ mod tree;
 
 pub use collection::Collection;
 pub use kinds::{End, Hash, List, Set, SortedSet};
-pub use kvorum_api::collection::{Descriptor, PageEdits, PageId, Paging, StoredKind as Kind};
+pub use kvorum_api::collection::{Descriptor, Kind, PageEdits, PageId, Paging};
 pub use stream::{
     Consumer, Group, GroupInfo, PendingEntry, Stream, StreamEntry, StreamHeader, StreamId, StreamRecord, Trim,
 };

@@ -4,7 +4,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
 use kvorum_api::{
     Actor, NodeId, ShardId, Stamp, StartCount, Version,
-    collection::{Descriptor, StoredKind as Kind},
+    collection::{Descriptor, Kind},
     consumer::{CollectionSummary, Event, Image},
 };
 use serde_json::Value;

@@ -70,8 +70,8 @@ impl Fence {
     pub fn write_error(self, shard: ShardId) -> Option<WriteError> {
         match self.level() {
             FenceLevel::Open => None,
-            FenceLevel::ReadOnly => Some(Refused::read_only().into()),
-            FenceLevel::Closed => Some(WriteError::paused(shard)),
+            FenceLevel::ReadOnly => Some(Refused::ReadOnly.into()),
+            FenceLevel::Closed => Some(WriteError::Paused { shard }),
         }
     }
 }

@@ -3,7 +3,7 @@
 use super::{BatchToken, named_enum};
 use crate::{
     Refused, ShardId, Version,
-    collection::{self, Descriptor, StoredKind},
+    collection::{Descriptor, Kind},
     limits::{CONSUMER_BATCH_EVENTS_MAX, CONSUMER_LEASE_MS_MAX, CONSUMER_WAIT_MS_MAX},
 };
 use bytes::Bytes;
@@ -109,37 +109,25 @@ impl Image {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CollectionSummary {
-    /// Its type, unless it [is a stream](Self::is_stream).
-    pub kind: collection::Kind,
+    /// Its type.
+    pub kind: Kind,
     /// The number of its elements.
     pub count: u64,
     /// Whether it is so large that the value is a summary instead of its elements.
     pub is_summary: bool,
-    pub(super) stored_kind: StoredKind,
 }
 
 impl CollectionSummary {
-    /// Whether it is a stream. Its `kind` is then `List`, and its value always a summary.
+    /// Whether it is a stream. Its value is then always a summary.
     #[must_use]
     pub fn is_stream(&self) -> bool {
-        self.stored_kind == StoredKind::Stream
-    }
-
-    /// The name that Redis's `TYPE` gives it, also for a stream.
-    #[must_use]
-    pub fn type_name(&self) -> &'static str {
-        if self.is_stream() { self.stored_kind.name() } else { self.kind.name() }
+        self.kind == Kind::Stream
     }
 }
 
 impl From<&Descriptor> for CollectionSummary {
     fn from(descriptor: &Descriptor) -> Self {
-        CollectionSummary {
-            kind: descriptor.kind.released(),
-            stored_kind: descriptor.kind,
-            count: descriptor.count,
-            is_summary: descriptor.paging.is_some(),
-        }
+        CollectionSummary { kind: descriptor.kind, count: descriptor.count, is_summary: descriptor.paging.is_some() }
     }
 }
 

@@ -48,7 +48,7 @@ fn add_image<M: SerializeMap>(map: &mut M, value: &str, collection: &str, image:
 impl Serialize for CollectionSummary {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(Some(3))?;
-        map.serialize_entry("type", self.type_name())?;
+        map.serialize_entry("type", self.kind.name())?;
         map.serialize_entry("count", &self.count)?;
         map.serialize_entry("summary", &self.is_summary)?;
         map.end()

@@ -4,7 +4,7 @@ use super::{
     Batch, CollectionSummary, ConsumerId, ConsumerSpec, ConsumerState, ConsumerStatus, Event, FetchOptions, Image,
     ShardStatus, SinkKind, Start, UnknownName,
 };
-use crate::{Actor, NodeId, Refused, ShardId, Stamp, StartCount, Version, collection, live, proto};
+use crate::{Actor, NodeId, Refused, ShardId, Stamp, StartCount, Version, collection, proto};
 use std::{str::FromStr, sync::Arc, time::Duration};
 
 fn parse<T: FromStr<Err = UnknownName>>(field: &'static str, name: &str) -> Result<T, Refused> {
@@ -101,6 +101,8 @@ impl From<ConsumerStatus> for proto::ConsumerStatus {
             message: status.message().to_owned(),
             lag_changes: status.lag_changes(),
             lag_ms: status.lag_ms(),
+            dead_letters: status.dead_letters,
+            dead_letters_unknown: status.are_dead_letters_unknown,
             spec: Some(status.spec.into()),
             shards: status.shards.into_iter().map(Into::into).collect(),
         }
@@ -120,30 +122,8 @@ impl TryFrom<proto::ConsumerStatus> for ConsumerStatus {
             is_paused: status.paused,
             is_keyspace_dropped: status.state == ConsumerState::KeyspaceDropped.as_str(),
             shards: status.shards.into_iter().map(Into::into).collect(),
-            ..ConsumerStatus::default()
-        })
-    }
-}
-
-impl From<ConsumerStatus> for live::ConsumerStatus {
-    fn from(status: ConsumerStatus) -> Self {
-        live::ConsumerStatus {
-            dead_letters: status.dead_letters,
-            dead_letters_unknown: status.are_dead_letters_unknown,
-            ..live::convert(&proto::ConsumerStatus::from(status))
-        }
-    }
-}
-
-impl TryFrom<live::ConsumerStatus> for ConsumerStatus {
-    type Error = Refused;
-
-    fn try_from(status: live::ConsumerStatus) -> Result<Self, Refused> {
-        let released: proto::ConsumerStatus = live::convert(&status);
-        Ok(ConsumerStatus {
             dead_letters: status.dead_letters,
             are_dead_letters_unknown: status.dead_letters_unknown,
-            ..ConsumerStatus::try_from(released)?
         })
     }
 }
@@ -163,11 +143,11 @@ impl From<Image> for proto::ConsumerImage {
 impl From<proto::ConsumerImage> for Image {
     fn from(image: proto::ConsumerImage) -> Self {
         let collection = image.collection.and_then(|collection| {
-            let kind = collection::Kind::from_name(&collection.kind)?;
-            // A released client takes an unknown kind for a string, so only its summary names a stream.
+            // A node of 0.1.1 gives a stream the kind `list`, so that only its summary names it.
             let is_stream = collection.summary && image.value.starts_with(br#"{"$collection":"stream""#);
-            let stored_kind = if is_stream { collection::StoredKind::Stream } else { kind.into() };
-            Some(CollectionSummary { kind, stored_kind, count: collection.count, is_summary: collection.summary })
+            let kind =
+                if is_stream { collection::Kind::Stream } else { collection::Kind::from_name(&collection.kind)? };
+            Some(CollectionSummary { kind, count: collection.count, is_summary: collection.summary })
         });
         let version = version_from_proto(image.version);
         Image { value: image.value, version, expires_ms: image.expires_ms, collection }

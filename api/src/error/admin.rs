@@ -6,6 +6,7 @@ use thiserror::Error;
 
 /// Why a change to the cluster, such as to a keyspace or node, failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
 pub enum AdminError {
     /// Rejected before execution.
     #[error(transparent)]

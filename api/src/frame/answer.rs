@@ -53,9 +53,6 @@ pub struct Response {
     pub outcome: Outcome,
 }
 
-/// Alias of [`Response`], kept for compatibility.
-pub use Response as Answer;
-
 /// The outcome of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
@@ -91,9 +88,6 @@ pub struct WireReceipt {
     /// The receipt. Its node and stamp are sent once, in the frame header.
     pub receipt: Receipt,
 }
-
-/// Alias of [`WireReceipt`], kept for compatibility.
-pub use WireReceipt as Delivered;
 
 /// The entry stored under the requested key.
 #[derive(Clone, Debug, PartialEq, Eq)]

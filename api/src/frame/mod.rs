@@ -25,11 +25,9 @@ mod request;
 mod tests;
 mod write;
 
-pub use answer::{
-    Answer, Delivered, Entry, Failure, OperationResult, OperationStatus, Outcome, Previous, Response, WireReceipt,
-};
-pub use reply::{Reply, ReplyFormat, ReplyWriter, ResponseFrame};
-pub use request::{Body, Call, Condition, Operation, Request, RequestIdSuffix, RequestParts};
+pub use answer::{Entry, Failure, OperationResult, OperationStatus, Outcome, Previous, Response, WireReceipt};
+pub use reply::{ReplyFormat, ReplyWriter, ResponseFrame};
+pub use request::{Body, Call, Condition, Operation, Request, RequestIdSuffix};
 
 use thiserror::Error;
 
@@ -53,9 +51,6 @@ pub const BYTES_MAX: usize = 4 << 20;
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("frame: {0}")]
 pub struct FrameDecodeError(pub String);
-
-/// Alias of [`FrameDecodeError`], kept for compatibility.
-pub use FrameDecodeError as FrameUnreadable;
 
 fn decode_error<T>(why: impl Into<String>) -> Result<T, FrameDecodeError> {
     Err(FrameDecodeError(why.into()))

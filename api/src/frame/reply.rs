@@ -22,9 +22,6 @@ pub struct ResponseFrame {
     pub answers: Vec<Response>,
 }
 
-/// Alias of [`ResponseFrame`], kept for compatibility.
-pub use ResponseFrame as Reply;
-
 /// The format version of a response frame. The numbers are on the wire and append-only.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
@@ -69,22 +66,10 @@ impl ReplyFormat {
         }
     }
 
-    /// Alias of [`Self::negotiate`].
-    #[deprecated(note = "use `negotiate`")]
-    pub fn read_by(header: Option<&str>) -> Self {
-        Self::negotiate(header)
-    }
-
     /// The [`REPLIES`](super::REPLIES) header value that a client of this build sends.
     #[must_use]
     pub fn header_value() -> String {
         (NEWEST as u8).to_string()
-    }
-
-    /// Alias of [`Self::header_value`].
-    #[deprecated(note = "use `header_value`")]
-    pub fn said() -> String {
-        Self::header_value()
     }
 }
 

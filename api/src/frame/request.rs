@@ -106,9 +106,6 @@ pub struct RequestIdSuffix {
     pub first_sent: Stamp,
 }
 
-/// Alias of [`RequestIdSuffix`], kept for compatibility.
-pub use RequestIdSuffix as RequestParts;
-
 /// What must hold for a change to be applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Condition {

@@ -1,4 +1,4 @@
-//! Carries a watch in version order in the messages of `ShardWatch`, which are released and gain no fields.
+//! Carries a watch in version order in the messages of `ShardWatch`.
 
 use super::{CommitOrder, OrderedPosition, ShardCommit};
 use crate::{Actor, NodeId, Stamp, StartCount, Version, proto};

@@ -132,7 +132,7 @@ impl ReplicaCore {
     /// Refuses a read of a closed replica. Call it after the read too, which may have seen a write that arrived too
     /// late to be copied.
     pub(super) fn check_open(&self) -> Result<(), ReadError> {
-        if self.fence().is_closed() { Err(ReadError::paused(self.shard_id())) } else { Ok(()) }
+        if self.fence().is_closed() { Err(ReadError::Paused { shard: self.shard_id() }) } else { Ok(()) }
     }
 
     /// The shard's other replicas, including joining and leaving ones.

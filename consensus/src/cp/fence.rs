@@ -11,7 +11,7 @@ use kvorum_storage::{CpShard, planted};
 #[inline]
 pub(crate) fn check_readable(shard: &CpShard) -> Result<(), ReadError> {
     if shard.fence().is_closed() && !planted!("closed-shard-serves-reads") {
-        return Err(ReadError::paused(shard.spec().shard));
+        return Err(ReadError::Paused { shard: shard.spec().shard });
     }
     Ok(())
 }

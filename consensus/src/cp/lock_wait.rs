@@ -373,7 +373,7 @@ pub(crate) async fn reserve(
     }
     if group.shard().fence().is_closed() {
         queue.reservations.release(id);
-        return Err(WriteError::paused(group.core.shard_id()));
+        return Err(WriteError::Paused { shard: group.core.shard_id() });
     }
     drop(place);
     // The keys of plain writes are not tracked. A command that changes nothing follows them through the log, or a

@@ -93,7 +93,7 @@ pub(crate) fn refuse_outcome(group: &Group, outcome: &Outcome) -> WriteError {
             let why = "a key of the write is outside this shard's range".to_owned();
             return WriteError::StaleEpoch { shard, epoch: *epoch, why };
         }
-        Outcome::OutOfMemory => return Refused::out_of_memory(shard).into(),
+        Outcome::OutOfMemory => return Refused::OutOfMemory { shard }.into(),
         Outcome::Fenced(fence) => return fence.write_error(shard).expect("an open fence refuses nothing"),
         Outcome::Written { .. } | Outcome::Txn(_) => "it was used for another kind of request",
         Outcome::Maintained { .. } | Outcome::Configured | Outcome::ConfigureRefused { .. } | Outcome::Locked(_) => {

@@ -288,7 +288,8 @@ tagged!(AdminError as Meta {
     5 => Unavailable { effect, why },
 } put(writer) {
     Self::Invalid { field, problem } => put_tagged(writer, 1, &(field.to_string(), problem.clone())),
-    Self::Refused(refused) => put_tagged(writer, 1, &("request".to_owned(), refused.to_string())),
+    // A refusal, or any other error without a tag of its own, travels as an invalid request.
+    other => put_tagged(writer, 1, &("request".to_owned(), other.to_string())),
 } get(reader) {
     1 => invalid(reader)?,
 });

@@ -68,7 +68,7 @@ pub(super) async fn recall(
     let Some(shards) = Shards::even_if_dropped(&map, keyspace) else { return Ok(None) };
     let home = shards.holding(first.key());
     if is_converted(&map, keyspace) {
-        return Err(WriteError::paused(home));
+        return Err(WriteError::Paused { shard: home });
     }
     let key = shards.sharding.key(first.key());
     let recall = Recall { coordinator, map: &map, deadline };

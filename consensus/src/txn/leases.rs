@@ -134,7 +134,9 @@ impl Leases {
         // Eviction or a default time to live would take a lock's keys from its holder.
         let map = self.coordinator.router.map();
         if map.keyspaces.get(&self.keyspace).is_some_and(|row| row.options.bound.is_set()) {
-            return Err(Refused::lease_in_bounded_keyspace().into());
+            let problem = "a keyspace with max_bytes or a default time to live has no leases, and so no native locks: \
+                           keep them in another keyspace";
+            return Err(Refused::Malformed { field: "lease", problem: problem.to_owned() }.into());
         }
         // The stamp is unique on this node, and the node's id changes only bits that stay the same for centuries.
         let Version { stamp, actor } = self.coordinator.new_id().0;

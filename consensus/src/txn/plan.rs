@@ -284,7 +284,7 @@ pub(super) fn plan_error(
         if is_converted(map, keyspace)
             && let Some(first) = map.shards_of(keyspace).first()
         {
-            return WriteError::paused(first.shard).into();
+            return WriteError::Paused { shard: first.shard }.into();
         }
     }
     refused.into()
@@ -403,13 +403,13 @@ pub(super) fn check_failure(failure: &Failure, shard: ShardId) -> Result<(), Txn
     match failure.cause {
         Cause::Condition | Cause::NotANumber | Cause::Overflow => Ok(()),
         Cause::NoLease => Err(TxnError::NoLease),
-        Cause::OutOfMemory => Err(Refused::out_of_memory(shard).into()),
+        Cause::OutOfMemory => Err(Refused::OutOfMemory { shard }.into()),
         Cause::WrongType => {
             let problem = format!(
                 "operation {} needs a plain value, and its key holds a collection: use another key, or delete this one",
                 failure.at
             );
-            Err(Refused::wrong_type(problem).into())
+            Err(Refused::WrongType { problem }.into())
         }
         Cause::TooManyBytes => exceeded("what was read so far", "txn_bytes_max", TXN_BYTES_MAX, "read fewer values"),
         Cause::TooManyRows => exceeded(

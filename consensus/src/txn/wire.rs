@@ -12,9 +12,7 @@ use super::{
     snapshot_wire::{SnapshotAnswer, SnapshotCall},
 };
 use bytes::Bytes;
-use kvorum_api::{
-    Effect, LogPosition, ReadError, Refused, ShardId, Stamp, WriteError, error::NamedRefusal, limits::TXN_SHARDS_MAX,
-};
+use kvorum_api::{Effect, LogPosition, ReadError, Refused, ShardId, Stamp, WriteError, limits::TXN_SHARDS_MAX};
 use kvorum_storage::{
     RequestId, StorageError,
     backup::BackupCommand,
@@ -183,10 +181,8 @@ impl From<WriteError> for ShardError {
             WriteError::NotLeader { leader, .. } => ShardError::NotLeader(leader.map(|hint| hint.node.0)),
             WriteError::DiskFull { why } => ShardError::DiskFull(why),
             WriteError::RequestIdExpired { why } => ShardError::RequestIdExpired(why),
-            WriteError::Refused(refused) if refused.named() == Some(NamedRefusal::BacklogFull) => {
-                ShardError::BacklogFull
-            }
-            WriteError::Refused(refused) if refused.named() == Some(NamedRefusal::ReadOnly) => ShardError::ReadOnly,
+            WriteError::Refused(Refused::BacklogFull { .. }) => ShardError::BacklogFull,
+            WriteError::Refused(Refused::ReadOnly) => ShardError::ReadOnly,
             error if error.is_paused() => ShardError::Paused,
             error if error.effect() == Effect::None => ShardError::Unavailable(error.to_string()),
             error => ShardError::Unknown(error.to_string()),
@@ -227,10 +223,10 @@ impl ShardError {
                 return TxnError::Unavailable { why, effect: Effect::None };
             }
             ShardError::DiskFull(why) => return WriteError::DiskFull { why }.into(),
-            ShardError::BacklogFull => return Refused::backlog_full(shard).into(),
+            ShardError::BacklogFull => return Refused::BacklogFull { shard }.into(),
             ShardError::RequestIdExpired(why) => return WriteError::RequestIdExpired { why }.into(),
-            ShardError::Paused => return WriteError::paused(shard).into(),
-            ShardError::ReadOnly => return Refused::read_only().into(),
+            ShardError::Paused => return WriteError::Paused { shard }.into(),
+            ShardError::ReadOnly => return Refused::ReadOnly.into(),
             ShardError::Dropped => {
                 let problem = format!("the keyspace of shard {shard} was dropped during the transaction");
                 return Refused::Malformed { field: "keyspace", problem }.into();
@@ -302,7 +298,7 @@ mod tests {
         assert_eq!(decode_answer(encode_answer(error.clone())).unwrap(), error);
         let split = Err(ShardError::Split(ShardId(4), ShardId(5)));
         assert_eq!(encode_answer(split), [1, 1, 7, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, 5][..]);
-        let full = ShardError::from(WriteError::from(Refused::backlog_full(ShardId(4))));
+        let full = ShardError::from(WriteError::from(Refused::BacklogFull { shard: ShardId(4) }));
         assert!(full.is_final());
         assert_eq!(encode_answer(Err(full)), [1, 1, 8][..]);
     }
@@ -323,7 +319,7 @@ mod tests {
         assert_eq!(encode_call(ShardId(2), Duration::from_millis(3), &call), bytes);
         assert_eq!(decode_call(bytes).unwrap().2, call);
         assert_eq!(encode_answer(Ok(Answer::Recalled("x".into()))), [1, 0, 6, 0, 0, 0, 1, b'x'][..]);
-        assert_eq!(encode_answer(Err(WriteError::paused(ShardId(2)).into())), [1, 1, 9][..]);
-        assert_eq!(encode_answer(Err(WriteError::from(Refused::read_only()).into())), [1, 1, 10][..]);
+        assert_eq!(encode_answer(Err(WriteError::Paused { shard: ShardId(2) }.into())), [1, 1, 9][..]);
+        assert_eq!(encode_answer(Err(WriteError::from(Refused::ReadOnly).into())), [1, 1, 10][..]);
     }
 }

@@ -6,12 +6,11 @@ use super::{
 };
 use crate::support::{Setup, TestCluster, WAIT_TIMEOUT, context, put, wait_until};
 use kvorum_api::{
-    ShardId, WriteError,
+    Refused, ShardId, WriteError,
     consumer::{
         BacklogPolicy, Batch, ConsumerError, ConsumerId, ConsumerSpec, ConsumerState, Event, FetchOptions, ShardStatus,
         SinkKind, Start,
     },
-    error::NamedRefusal,
 };
 use kvorum_consensus::{
     Node, Replicator as _,
@@ -257,7 +256,7 @@ async fn full_backlog_refuses_writes_until_it_is_acknowledged() {
     sleep(2 * SECOND).await;
     let leader = cluster.wait_for_leader(shard).await;
     let is_full = |error: &WriteError| match error {
-        WriteError::Refused(refused) => refused.named() == Some(NamedRefusal::BacklogFull),
+        WriteError::Refused(refused) => matches!(refused, Refused::BacklogFull { .. }),
         _ => false,
     };
     let refused = cluster.put(leader, shard, "b", "1").await.unwrap_err();
@@ -297,7 +296,7 @@ async fn full_backlog_hides_no_outcome() {
 
     let refused = transact(3).await.unwrap_err();
     let TxnError::Write(WriteError::Refused(refusal)) = &refused else { panic!("{refused}") };
-    assert_eq!(refusal.named(), Some(NamedRefusal::BacklogFull));
+    assert!(matches!(refusal, Refused::BacklogFull { .. }), "{refusal}");
     let again = transact(2).await.unwrap();
     assert_eq!((again.repeated, again.version), (true, first.version));
     let leader = cluster.wait_for_leader(low).await;

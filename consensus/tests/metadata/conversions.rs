@@ -9,7 +9,7 @@ use crate::support::{Setup, TestCluster, WAIT_TIMEOUT, context, increment, put, 
 use bytes::Bytes;
 use kvorum_api::{
     Effect, KeyspaceId, MergeRule, Mode, ShardId, WriteAck, WriteError,
-    collection::{Descriptor, PageEdits, PageId, Paging, StoredKind},
+    collection::{Descriptor, Kind, PageEdits, PageId, Paging},
 };
 use kvorum_consensus::{
     Node, RequestContext,
@@ -138,7 +138,7 @@ impl Fixture {
         let key = Bytes::from("stream");
         let page_bytes = edits.added.iter().map(|(_, page)| page.len() as u64).sum();
         let paging = Paging { generation, page_bytes, root: vec![0; 16].into() };
-        let descriptor = Arc::new(Descriptor { kind: StoredKind::Stream, count: 1, paging: Some(paging) });
+        let descriptor = Arc::new(Descriptor { kind: Kind::Stream, count: 1, paging: Some(paging) });
         let edits = Arc::new(edits);
         let put =
             CollectionPut { key, value: "{}".into(), descriptor, edits, ttl_ms: None, condition: Condition::Always };

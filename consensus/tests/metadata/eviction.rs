@@ -6,7 +6,7 @@ use super::{
 };
 use crate::support::{TestCluster, WAIT_TIMEOUT, context, put, wait_until};
 use futures::future::{join, join_all};
-use kvorum_api::{EvictionPolicy, ReadLevel, ShardId, WriteError, error::NamedRefusal};
+use kvorum_api::{EvictionPolicy, ReadLevel, Refused, ShardId, WriteError};
 use kvorum_consensus::{Replicator as _, metadata::MetadataCommand};
 use kvorum_storage::{Condition, Operation, Outcome, WriteCommand};
 use std::time::Duration;
@@ -62,7 +62,7 @@ async fn write(cluster: &TestCluster, command: WriteCommand) -> bool {
                     assert!(matches!(written.outcome, Outcome::Written { applied: true, .. }), "{key}");
                     return true;
                 }
-                Err(WriteError::Refused(why)) if why.named() == Some(NamedRefusal::OutOfMemory) => return false,
+                Err(WriteError::Refused(Refused::OutOfMemory { .. })) => return false,
                 Err(_) => {}
             }
         }

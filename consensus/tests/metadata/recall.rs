@@ -259,7 +259,7 @@ async fn read_only_participant_hides_no_outcome() {
     let again = fixture.transact(Some(transaction), actions()).await;
     assert_eq!((again.repeated, again.version, &again.results), (true, first.version, &first.results));
     assert_eq!(write(sent).await.unwrap().receipt.version, written.receipt.version);
-    assert_eq!(write(unsent).await.err(), Some(WriteError::from(Refused::read_only())));
+    assert_eq!(write(unsent).await.err(), Some(WriteError::from(Refused::ReadOnly)));
 }
 
 #[tokio::test(start_paused = true)]

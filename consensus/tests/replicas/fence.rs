@@ -57,6 +57,6 @@ async fn hibernated_shard_becomes_read_only() {
     cluster.wait_hibernated(SHARD).await;
     set_fence(&cluster, 1, FenceLevel::ReadOnly).await;
     let leader = cluster.wait_for_leader(SHARD).await;
-    assert_eq!(cluster.put(leader, SHARD, "k", "lost").await.err(), Some(WriteError::from(Refused::read_only())));
+    assert_eq!(cluster.put(leader, SHARD, "k", "lost").await.err(), Some(WriteError::from(Refused::ReadOnly)));
     assert_eq!(cluster.get(leader, SHARD, "k", ReadLevel::Linearizable).await.unwrap().as_deref(), Some("v"));
 }

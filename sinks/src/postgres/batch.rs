@@ -169,7 +169,7 @@ mod tests {
     use super::*;
     use kvorum_api::{
         Stamp, Version,
-        collection::{Descriptor, Paging, StoredKind},
+        collection::{Descriptor, Kind, Paging},
     };
 
     fn event(key: &'static str, stamp: u64, value: Option<&'static str>) -> Event {
@@ -182,11 +182,11 @@ mod tests {
 
     #[test]
     fn only_a_stream_is_written_as_its_summary() {
-        for kind in StoredKind::ALL {
+        for kind in Kind::ALL {
             let paging = Some(Paging { generation: 1, page_bytes: 0, root: Bytes::new() });
             let mut image = Image::new(Bytes::new(), Version::default());
             image.collection = Some((&Descriptor { kind, count: 1, paging }).into());
-            assert_eq!(lacks_elements(&image), kind != StoredKind::Stream);
+            assert_eq!(lacks_elements(&image), kind != Kind::Stream);
         }
     }
 

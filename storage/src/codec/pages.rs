@@ -96,7 +96,7 @@ mod tests {
     };
     use kvorum_api::{
         ShardId, Stamp, Version,
-        collection::{Paging, StoredKind as Kind},
+        collection::{Kind, Paging},
     };
     use std::fmt::Debug;
 

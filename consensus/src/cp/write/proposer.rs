@@ -37,7 +37,7 @@ use futures::{
     future::{BoxFuture, OptionFuture},
     stream::FuturesUnordered,
 };
-use kvorum_api::{Effect, Refused, WriteError, error::NamedRefusal};
+use kvorum_api::{Effect, Refused, WriteError};
 use kvorum_storage::{
     Operation, Outcome, RequestId,
     command::{Command, Proposal},
@@ -209,8 +209,7 @@ impl Proposer {
             _ => return None,
         };
         match self.rejection(command)? {
-            WriteError::DiskFull { .. } => Some(request),
-            WriteError::Refused(refused) if refused.named() == Some(NamedRefusal::BacklogFull) => Some(request),
+            WriteError::DiskFull { .. } | WriteError::Refused(Refused::BacklogFull { .. }) => Some(request),
             _ => None,
         }
     }
@@ -263,7 +262,7 @@ impl Proposer {
         match self.core.role() {
             RaftRole::Leader { .. } => {
                 if self.core.store.shard.refusing_consumer().is_some() && is_refused_when_full(command) {
-                    return Some(Refused::backlog_full(shard).into());
+                    return Some(Refused::BacklogFull { shard }.into());
                 }
                 None
             }

@@ -29,7 +29,7 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{
     PlacementRange, ShardId, Stamp, Version,
-    collection::{Descriptor, StoredKind as Kind},
+    collection::{Descriptor, Kind},
 };
 use std::{sync::Arc, time::Duration};
 

@@ -8,7 +8,7 @@ use crate::{
     keys, planted,
 };
 use bytes::Bytes;
-use kvorum_api::{LogPosition, ShardId, collection::StoredKind as Kind};
+use kvorum_api::{LogPosition, ShardId, collection::Kind};
 
 /// What indexes see of a row.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -26,7 +26,7 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{
     PlacementRange, Stamp,
-    collection::{Descriptor, PageEdits, PageId, Paging, StoredKind as Kind},
+    collection::{Descriptor, Kind, PageEdits, PageId, Paging},
 };
 use std::{collections::BTreeSet, sync::Arc};
 
