@@ -19,6 +19,8 @@ mod password;
 mod policy;
 mod quota;
 mod rego;
+#[cfg(any(test, feature = "rego"))]
+mod renamed_calls;
 mod restore;
 pub mod rows;
 pub mod token;

@@ -24,6 +24,7 @@ impl Rego {
     pub(super) fn load(path: &Path) -> Result<Self, PolicyError> {
         let failed = |why: String| PolicyError { path: path.to_owned(), why };
         let text = std::fs::read_to_string(path).map_err(|error| failed(error.to_string()))?;
+        super::renamed_calls::check(&text).map_err(|error| failed(error.to_string()))?;
         let mut engine = regorus::Engine::new();
         let compiled = engine
             .add_policy(path.display().to_string(), text)
@@ -59,5 +60,28 @@ impl Rego {
 
     pub(super) fn denies(&self, _: &str, _: &str, _: Need<'_>) -> bool {
         match *self {}
+    }
+}
+
+#[cfg(all(test, feature = "rego"))]
+mod tests {
+    use super::*;
+
+    fn load(rules: &str) -> Result<Rego, PolicyError> {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), format!("package kvorum\n{rules}\n")).unwrap();
+        Rego::load(file.path())
+    }
+
+    #[test]
+    fn policy_for_earlier_call_names_does_not_load() {
+        let refusal = |rules: &str| load(rules).err().unwrap().to_string();
+        assert!(refusal(r#"deny if input.call == "Admin/DropKeyspace""#).contains("Keyspaces/Drop"));
+        let by_service = r#"deny if startswith(input.call, "Admin/")"#;
+        assert!(refusal(by_service).contains("call_names"));
+
+        let declared = load(&format!("call_names := \"0.2\"\n{by_service}")).unwrap();
+        assert!(declared.denies("anna", "Admin/ListNodes", Need::MONITOR));
+        assert!(!declared.denies("anna", "Diagnostics/Sample", Need::MONITOR));
     }
 }
