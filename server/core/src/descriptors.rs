@@ -1,11 +1,11 @@
 //! The descriptors of the protocol, for code that handles any of its messages.
 
-use kvorum_api::live;
+use kvorum_api::proto;
 use prost_reflect::{DescriptorPool, MethodDescriptor};
 use std::sync::LazyLock;
 
 static POOL: LazyLock<DescriptorPool> =
-    LazyLock::new(|| DescriptorPool::decode(live::DESCRIPTORS).expect("the build made them"));
+    LazyLock::new(|| DescriptorPool::decode(proto::DESCRIPTORS).expect("the build made them"));
 
 /// The method of a call such as `Kv/Put`.
 pub fn method(call: &str) -> Option<MethodDescriptor> {

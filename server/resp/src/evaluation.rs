@@ -12,7 +12,7 @@ use super::{
 use bytes::Bytes;
 use kvorum_api::{
     Expiry, Version,
-    collection::{Descriptor, StoredKind as Kind},
+    collection::{Descriptor, Kind},
     frame::{Condition, Entry},
 };
 use kvorum_collections::Collection;

@@ -165,7 +165,7 @@ pub async fn serve_clients(
     );
     let reflection = || {
         tonic_reflection::server::Builder::configure()
-            .register_encoded_file_descriptor_set(kvorum_api::live::DESCRIPTORS)
+            .register_encoded_file_descriptor_set(kvorum_api::proto::DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
     let acceptor =

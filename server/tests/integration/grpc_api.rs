@@ -495,11 +495,10 @@ async fn capability_table_matches_server_behavior() {
     assert_eq!(kv.batch(batch).await.is_ok(), cp("atomic batches within a shard"));
     for (mode, mode_name) in [(Mode::Cp, "cp"), (Mode::Ap, "ap")] {
         let spec = Some(proto::KeyspaceSpec { mode: mode_name.to_owned(), ..proto::KeyspaceSpec::default() });
-        let created =
-            admin.create_keyspace(proto::CreateKeyspaceRequest { name: format!("of-{mode_name}"), wish: spec }).await;
+        let created = node.keyspaces().create(calls::keyspace_change(&format!("of-{mode_name}"), spec)).await;
         assert_eq!(created.is_ok(), served("keyspaces of this mode", mode), "{created:?}");
     }
     let spec = Some(proto::KeyspaceSpec { leases: Some(true), ..proto::KeyspaceSpec::default() });
-    let leased = admin.create_keyspace(proto::CreateKeyspaceRequest { name: "leased".to_owned(), wish: spec }).await;
+    let leased = node.keyspaces().create(calls::keyspace_change("leased", spec)).await;
     assert_eq!(leased.is_ok(), cp("lease reads"));
 }

@@ -29,8 +29,8 @@ async fn joined_nodes_hold_replicas_and_restart_without_flags() {
         })
         .await;
     }
-    let request = proto::CreateKeyspaceRequest { name: "orders".into(), wish: calls::hash(10) };
-    let created = cluster.node(5).admin().create_keyspace(request).await.unwrap().into_inner();
+    let request = calls::spread_keyspace("orders", calls::hash(10));
+    let created = cluster.node(5).keyspaces().create(request).await.unwrap().into_inner();
     for node in [4, 5] {
         let held =
             created.shards.iter().filter(|shard| shard.replicas.iter().any(|replica| replica.node == node)).count();

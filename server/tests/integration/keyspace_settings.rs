@@ -9,18 +9,22 @@ use crate::{
     },
     compatibility::read_with,
 };
-use kvorum_api::live::{self, keyspaces_client::KeyspacesClient};
+use kvorum_api::proto::{self, keyspaces_client::KeyspacesClient};
 use std::time::Duration;
 use tonic::{Request, Status};
 
-fn settings(name: &str, max_bytes: u64) -> live::ChangeKeyspaceRequest {
-    live::ChangeKeyspaceRequest {
+fn settings(name: &str, max_bytes: u64) -> proto::ChangeKeyspaceRequest {
+    proto::ChangeKeyspaceRequest {
         name: name.to_owned(),
-        spec: Some(live::KeyspaceWish { shard_by: "hash:2".to_owned(), ..Default::default() }),
-        options: Some(live::KeyspaceOptions { row_cache: Some("off".to_owned()), ..Default::default() }),
-        placement: Some(live::PlacementOptions { split: Some("manual".to_owned()), ..Default::default() }),
-        history: Some(live::HistoryOptions { keep_ms: Some(60_000), bytes_max: None }),
-        bound: Some(live::BoundOptions { max_bytes: Some(max_bytes), default_ttl_ms: Some(3_600_000), eviction: None }),
+        spec: Some(proto::KeyspaceSpec { shard_by: "hash:2".to_owned(), ..Default::default() }),
+        options: Some(proto::KeyspaceOptions { row_cache: Some("off".to_owned()), ..Default::default() }),
+        placement: Some(proto::Placement { split: Some("manual".to_owned()), ..Default::default() }),
+        history: Some(proto::HistoryOptions { keep_ms: Some(60_000), bytes_max: None }),
+        bound: Some(proto::BoundOptions {
+            max_bytes: Some(max_bytes),
+            default_ttl_ms: Some(3_600_000),
+            eviction: None,
+        }),
         protect: Some(true),
     }
 }
@@ -35,8 +39,8 @@ fn request<T>(cluster: &Cluster, message: T) -> Request<T> {
     request
 }
 
-async fn describe(cluster: &Cluster, name: &str) -> Result<live::KeyspaceDescription, Status> {
-    let list = request(cluster, live::ListKeyspacesRequest { names: vec![name.to_owned()] });
+async fn describe(cluster: &Cluster, name: &str) -> Result<proto::KeyspaceDescription, Status> {
+    let list = request(cluster, proto::ListKeyspacesRequest { names: vec![name.to_owned()] });
     Ok(KeyspacesClient::new(cluster.nodes[0].channel()).list(list).await?.into_inner().keyspaces.remove(0))
 }
 
@@ -61,12 +65,12 @@ async fn assert_all_settings_or_none(cluster: &Cluster) {
         let entry = node.kv().get(request(cluster, get_from(&name, "k"))).await.unwrap().into_inner().entry;
         assert!(entry.unwrap().expires_ms.is_some(), "the first write has the default time to live");
 
-        let history = Some(live::HistoryOptions { keep_ms: Some(u64::MAX), bytes_max: None });
-        let alter = live::ChangeKeyspaceRequest { name, history, protect: Some(false), ..Default::default() };
+        let history = Some(proto::HistoryOptions { keep_ms: Some(u64::MAX), bytes_max: None });
+        let alter = proto::ChangeKeyspaceRequest { name, history, protect: Some(false), ..Default::default() };
         assert_eq!(refusal(keyspaces.alter(request(cluster, alter.clone())).await).reason, "INVALID");
-        let list = request(cluster, live::ListKeyspacesRequest { names: vec![alter.name.clone()] });
+        let list = request(cluster, proto::ListKeyspacesRequest { names: vec![alter.name.clone()] });
         assert_eq!(keyspaces.list(list).await.unwrap().into_inner().keyspaces[0].protected, Some(true));
-        let unprotect = live::ChangeKeyspaceRequest { history: None, ..alter };
+        let unprotect = proto::ChangeKeyspaceRequest { history: None, ..alter };
         assert_eq!(keyspaces.alter(request(cluster, unprotect)).await.unwrap().into_inner().protected, Some(false));
     }
 }

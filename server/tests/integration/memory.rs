@@ -186,14 +186,13 @@ async fn unfinished_requests_are_refused_and_then_closed() {
 async fn requests_of_too_many_elements_are_refused_before_decoding() {
     let cluster = start().await;
     let node = &cluster.nodes[0];
-    // Each has 512 KiB of empty operations. The second nests them in a transaction.
+    // Each has 512 KiB of empty operations. The second has as many empty columns in a nested message.
     let batch = [b"\0\0\x08\0\0".to_vec(), b"\x1a\0".repeat(1 << 18)].concat();
-    let nested = [b"\0\0\x08\0\x04\x0a\x80\x80\x20".to_vec(), b"\x0a\0".repeat(1 << 18)].concat();
+    let nested = [b"\0\0\x08\0\x04\x0a\x80\x80\x20".to_vec(), b"\x6a\0".repeat(1 << 18)].concat();
     let ids = kvorum_api::proto::ListOperatorsRequest { ids: vec![1; 2 << 20], ..Default::default() };
     let ids = prost::Message::encode_to_vec(&ids);
     let packed = [&[0][..], &(ids.len() as u32).to_be_bytes(), &ids].concat();
-    for (path, message) in [("Kv/Batch", batch), ("SnapshotReads/TransactAt", nested), ("Admin/ListOperators", packed)]
-    {
+    for (path, message) in [("Kv/Batch", batch), ("Sql/Select", nested), ("Admin/ListOperators", packed)] {
         let url = format!("http://127.0.0.1/kv.v1.{path}");
         let request = Request::post(url).header("content-type", "application/grpc");
         let request = request.body(Body::new(axum::body::Body::from(message))).unwrap();

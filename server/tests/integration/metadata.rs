@@ -38,13 +38,13 @@ async fn create(
     name: &str,
     spec: Option<proto::KeyspaceSpec>,
 ) -> proto::KeyspaceDescription {
-    let request = proto::CreateKeyspaceRequest { name: name.into(), wish: spec };
-    cluster.node(node).admin().create_keyspace(request).await.unwrap().into_inner()
+    let request = calls::spread_keyspace(name, spec);
+    cluster.node(node).keyspaces().create(request).await.unwrap().into_inner()
 }
 
 async fn keyspaces(cluster: &mut Cluster, node: u64) -> Option<proto::ListKeyspacesReply> {
     let request = proto::ListKeyspacesRequest::default();
-    cluster.node(node).admin().list_keyspaces(request).await.ok().map(tonic::Response::into_inner)
+    cluster.node(node).keyspaces().list(request).await.ok().map(tonic::Response::into_inner)
 }
 
 /// Tries these nodes until one accepts the write.
@@ -140,8 +140,8 @@ async fn data_is_served_and_changes_fail_without_metadata_quorum() {
         assert_eq!(value.as_deref(), Some(&b"v"[..]), "{key}");
         wait_until("a write", || put_at(&cluster, &[3, 4, 5], "orders", key)).await;
     }
-    let request = proto::CreateKeyspaceRequest { name: "carts".into(), wish: None };
-    let refused = timeout(CALL_TIMEOUT, cluster.node(4).admin().create_keyspace(request)).await.unwrap();
+    let request = calls::spread_keyspace("carts", None);
+    let refused = timeout(CALL_TIMEOUT, cluster.node(4).keyspaces().create(request)).await.unwrap();
     let error = ErrorDetails::of(&refused.expect_err("the metadata has no majority"));
     assert_eq!((error.reason.as_str(), error.effect()), ("METADATA_UNAVAILABLE", "none"), "{error:?}");
     assert!(
@@ -151,8 +151,8 @@ async fn data_is_served_and_changes_fail_without_metadata_quorum() {
     cluster.node(1).start();
     cluster.node(1).ready().await;
     wait_until("a change", || async {
-        let request = proto::CreateKeyspaceRequest { name: "carts".into(), wish: None };
-        match cluster.nodes[4].admin().create_keyspace(request).await {
+        let request = calls::spread_keyspace("carts", None);
+        match cluster.nodes[4].keyspaces().create(request).await {
             Ok(_) => Some(()),
             Err(status) => (ErrorDetails::of(&status).reason == "EXISTS").then_some(()),
         }
@@ -203,12 +203,12 @@ async fn node_catches_up_after_missing_five_hundred_map_changes() {
         for number in 0..8 {
             let read_level = ["local", "linearizable"][number % 2].to_owned();
             let spec = Some(proto::KeyspaceSpec { read_level, ..proto::KeyspaceSpec::default() });
-            let request = proto::AlterKeyspaceRequest { name: "orders".into(), wish: spec };
-            cluster.node(1).admin().alter_keyspace(request).await.unwrap();
+            let request = calls::keyspace_change("orders", spec);
+            cluster.node(1).keyspaces().alter(request).await.unwrap();
         }
         if round % 10 != 0 {
-            let request = proto::DropKeyspaceRequest { name: format!("one-{round}") };
-            cluster.node(2).admin().drop_keyspace(request).await.unwrap();
+            let request = proto::DropWithRequest { name: format!("one-{round}"), ..Default::default() };
+            cluster.node(2).keyspaces().drop(request).await.unwrap();
         }
     }
     cluster.node(3).start();
@@ -216,12 +216,12 @@ async fn node_catches_up_after_missing_five_hundred_map_changes() {
     let expected = keyspaces(&mut cluster, 1).await.unwrap();
     assert_eq!(expected.keyspaces.len(), 7, "default, orders, and five that were not dropped");
     let specs = |reply: proto::ListKeyspacesReply| {
-        reply.keyspaces.into_iter().map(|one| (one.id, one.name, one.wish, one.shards.len())).collect::<Vec<_>>()
+        reply.keyspaces.into_iter().map(|one| (one.id, one.name, one.spec, one.shards.len())).collect::<Vec<_>>()
     };
     let expected = specs(expected);
     wait_until("the same map", || async {
         let request = proto::ListKeyspacesRequest::default();
-        let reply = cluster.nodes[2].admin().list_keyspaces(request).await.ok()?.into_inner();
+        let reply = cluster.nodes[2].keyspaces().list(request).await.ok()?.into_inner();
         (specs(reply) == expected).then_some(())
     })
     .await;
@@ -243,7 +243,7 @@ async fn new_keyspace_is_known_on_every_node_immediately() {
                 let handshake = other.kv().handshake(request).await.unwrap().into_inner();
                 assert_eq!(handshake.keyspaces.iter().map(|one| &one.name).collect::<Vec<_>>(), [&name]);
                 let request = proto::ListKeyspacesRequest { names: vec![name] };
-                assert_eq!(another.admin().list_keyspaces(request).await.unwrap().into_inner().keyspaces.len(), 1);
+                assert_eq!(another.keyspaces().list(request).await.unwrap().into_inner().keyspaces.len(), 1);
             }
             _ => {
                 // The read may fail for another reason: the shard's leader may be elsewhere or not elected yet.
@@ -320,7 +320,7 @@ async fn keyspace_dropped_under_load_fails_writers_and_leaves_nothing() {
 
 async fn drop_now(node: &crate::cluster::Kvd, name: &str) -> Result<(), tonic::Status> {
     let request = proto::DropWithRequest { name: name.to_owned(), now: true, force: false };
-    proto::drops_client::DropsClient::new(node.channel()).drop_with(request).await.map(drop)
+    node.keyspaces().drop(request).await.map(drop)
 }
 
 /// A node that was down during a drop erases the keyspace's data when it returns, whether or not its cached map still

@@ -9,7 +9,7 @@ use crate::cluster::{
     program::{Run, kvctl, kvctl_json},
     wait_until,
 };
-use kvorum_api::proto::{self, query_client::QueryClient};
+use kvorum_api::proto::{self, sql_client::SqlClient};
 use kvorum_client::{
     Client, Options,
     query::{Aggregated, Distribution, Value},
@@ -213,10 +213,11 @@ async fn acknowledged_writes_are_in_the_next_answer_and_a_missing_shard_is_an_er
     for node in &fixture.cluster.nodes {
         let header = Some(proto::RequestHeader { keyspace: "single".to_owned(), ..Default::default() });
         let request = proto::AggregateRequest { header, aggregates: "sum(n)".to_owned(), ..Default::default() };
-        let mut replies = QueryClient::new(node.channel()).aggregate(request).await.unwrap().into_inner();
+        let request = proto::SelectRequest { query: Some(request), ..Default::default() };
+        let mut replies = SqlClient::new(node.channel()).select(request).await.unwrap().into_inner();
         let mut rows = vec![];
         while let Some(reply) = replies.message().await.unwrap() {
-            rows.extend(reply.rows);
+            rows.extend(reply.result.unwrap_or_default().rows);
         }
         assert_eq!(rows[0].values[0].kind, Some(proto::query_value::Kind::Integer(465)));
     }

@@ -1,7 +1,7 @@
 //! Row selection on real nodes: access paths, `*`, parameters, logical types, and the rows of locks.
 
 use crate::{cluster::wait_until, query::Fixture};
-use kvorum_api::proto::{self, query_client::QueryClient, query_value::Kind};
+use kvorum_api::proto::{self, query_value::Kind, sql_client::SqlClient};
 use kvorum_client::{
     ReadAt,
     query::{Aggregated, Distribution, Parameter, Value},
@@ -247,23 +247,25 @@ async fn check_types_and_warnings(fixture: &Fixture) {
     assert_eq!(run.out, "total,day,first,n\n12.75,2024-01-31,09:30:00,4\n");
     assert!(run.err.contains(&format!("warning: {}", answer.warnings[0])) && run.err.contains("many"), "{run:?}");
 
-    // A released client has neither the types nor the warnings' own field.
+    // A plain gRPC client gets the same values, types and warnings.
     let header = Some(proto::RequestHeader { keyspace: "shop".to_owned(), ..Default::default() });
     let request =
         proto::AggregateRequest { header, statement: statement.into(), schema: SCHEMA.into(), ..Default::default() };
-    let mut replies =
-        QueryClient::new(fixture.cluster.nodes[0].channel()).aggregate(request).await.unwrap().into_inner();
-    let mut reply = proto::AggregateReply::default();
-    while reply.summary.is_none() {
+    let request = proto::SelectRequest { query: Some(request), ..Default::default() };
+    let mut replies = SqlClient::new(fixture.cluster.nodes[0].channel()).select(request).await.unwrap().into_inner();
+    let mut reply = proto::SelectReply::default();
+    while reply.result.as_ref().is_none_or(|result| result.summary.is_none()) {
         reply = replies.message().await.unwrap().unwrap();
     }
-    let values: Vec<Kind> = reply.rows.remove(0).values.into_iter().filter_map(|value| value.kind).collect();
+    let mut result = reply.result.unwrap();
+    let values: Vec<Kind> = result.rows.remove(0).values.into_iter().filter_map(|value| value.kind).collect();
     assert_eq!(
         values,
-        [Kind::Number(12.75), Kind::TimestampMicros(day), Kind::Text("09:30:00".into()), Kind::Integer(4)]
+        [Kind::Text("12.75".into()), Kind::TimestampMicros(day), Kind::Integer(34_200_000_000), Kind::Integer(4)]
     );
-    let summary = reply.summary.unwrap();
-    assert!(summary.mismatches[0].column == "n" && summary.shards[0].source_reason.contains("many"), "{summary:?}");
+    assert_eq!(reply.column_types, answer.column_types);
+    let summary = result.summary.unwrap();
+    assert!(summary.mismatches[0].column == "n" && reply.warnings[0].message.contains("many"), "{summary:?}");
 }
 
 async fn check_lock_rows(fixture: &Fixture) {

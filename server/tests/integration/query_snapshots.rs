@@ -8,7 +8,7 @@ use crate::{
 use futures::TryStreamExt as _;
 use kvorum_api::{
     ReadAt, ReadLevel,
-    proto::{self, query_client::QueryClient, query_value::Kind},
+    proto::{self, query_value::Kind, sql_client::SqlClient},
 };
 use kvorum_client::{
     Client,
@@ -55,13 +55,14 @@ fn sums(answer: &Aggregated) -> [i64; 2] {
     [0, 1].map(|column| answer.rows[0][column].as_i64().unwrap())
 }
 
-/// The total by the released `Query.Aggregate`.
-async fn released_total(cluster: &Cluster) -> Option<Kind> {
+/// The total as a plain gRPC client reads it.
+async fn plain_total(cluster: &Cluster) -> Option<Kind> {
     let aggregates = "sum(_value)".to_owned();
     let request = proto::AggregateRequest { header: calls::header_of("data"), aggregates, ..Default::default() };
-    let replies = QueryClient::new(cluster.nodes[0].channel()).aggregate(request).await.unwrap().into_inner();
-    let replies: Vec<proto::AggregateReply> = replies.try_collect().await.unwrap();
-    replies.into_iter().flat_map(|reply| reply.rows).next().unwrap().values.remove(0).kind
+    let request = proto::SelectRequest { query: Some(request), ..Default::default() };
+    let replies = SqlClient::new(cluster.nodes[0].channel()).select(request).await.unwrap().into_inner();
+    let replies: Vec<proto::SelectReply> = replies.try_collect().await.unwrap();
+    replies.into_iter().flat_map(|reply| reply.result.unwrap_or_default().rows).next().unwrap().values.remove(0).kind
 }
 
 async fn filtered_total(client: &Client, at: ReadAt) -> i64 {
@@ -103,13 +104,13 @@ async fn check_totals(cluster: &Cluster, client: &Client, source: &str) {
             assert_eq!(flight::sum(node(1), &tickets).await.unwrap(), (TOTAL, Vec::new()));
         };
         let by_command = async { assert_eq!(flight::sum(node(2), &[balances()]).await.unwrap(), (TOTAL, Vec::new())) };
-        let released = async { assert_eq!(released_total(cluster).await, Some(Kind::Integer(TOTAL))) };
+        let plain = async { assert_eq!(plain_total(cluster).await, Some(Kind::Integer(TOTAL))) };
         let filtered = async { assert_eq!(filtered_total(client, ReadAt::NewSnapshot).await, TOTAL) };
         tokio::join!(
             Box::pin(aggregate),
             Box::pin(by_tickets),
             Box::pin(by_command),
-            Box::pin(released),
+            Box::pin(plain),
             Box::pin(filtered)
         );
         if seen.len() >= 3 && has_used_snapshot {

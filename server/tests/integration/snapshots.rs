@@ -10,8 +10,7 @@ use futures::{TryStreamExt as _, future::join_all};
 use kvorum_api::{
     ClusterId, ReadAt, SnapshotId,
     proto::{
-        self, history_client::HistoryClient, snapshot_reads_client::SnapshotReadsClient,
-        snapshots_client::SnapshotsClient, txn_operation::Kind,
+        self, snapshots_client::SnapshotsClient, sql_client::SqlClient, txn_client::TxnClient, txn_operation::Kind,
     },
 };
 use kvorum_client::{Client, Options, Put, admin::KeyspaceSpec, forward::SKIP_LEASED};
@@ -53,31 +52,31 @@ async fn create(node: &Kvd, request: proto::CreateSnapshotRequest) -> Result<pro
     Ok(SnapshotsClient::new(node.channel()).create_snapshot(request).await?.into_inner())
 }
 
-fn at(text: &str) -> Option<proto::ReadAt> {
+fn at(text: &str) -> Option<proto::PointInTime> {
     Some((&text.parse::<ReadAt>().unwrap()).into())
 }
 
-fn at_time(unix_ms: u64) -> Option<proto::ReadAt> {
+fn at_time(unix_ms: u64) -> Option<proto::PointInTime> {
     Some((&ReadAt::UnixMs(unix_ms)).into())
 }
 
-fn scan_of(keyspace: &str, at: Option<proto::ReadAt>) -> proto::ScanAtRequest {
-    proto::ScanAtRequest { scan: Some(proto::ScanRequest { header: calls::header_of(keyspace), ..calls::scan() }), at }
+fn scan_of(keyspace: &str, at: Option<proto::PointInTime>) -> proto::ScanRequest {
+    proto::ScanRequest { header: calls::header_of(keyspace), at, ..calls::scan() }
 }
 
-fn get_of(keyspace: &str, key: &str, at: Option<proto::ReadAt>) -> proto::GetAtRequest {
-    proto::GetAtRequest { get: Some(calls::get_from(keyspace, key)), at }
+fn get_of(keyspace: &str, key: &str, at: Option<proto::PointInTime>) -> proto::GetRequest {
+    proto::GetRequest { at, ..calls::get_from(keyspace, key) }
 }
 
-async fn get(node: &Kvd, request: proto::GetAtRequest) -> Result<Option<proto::Entry>, Status> {
-    Ok(SnapshotReadsClient::new(node.channel()).get_at(request).await?.into_inner().get.unwrap().entry)
+async fn get(node: &Kvd, request: proto::GetRequest) -> Result<Option<proto::Entry>, Status> {
+    Ok(node.kv().get(request).await?.into_inner().entry)
 }
 
-async fn scan(node: &Kvd, request: impl tonic::IntoRequest<proto::ScanAtRequest>) -> Result<Vec<proto::Entry>, Status> {
-    let stream = SnapshotReadsClient::new(node.channel()).scan_at(request).await?.into_inner();
+async fn scan(node: &Kvd, request: impl tonic::IntoRequest<proto::ScanRequest>) -> Result<Vec<proto::Entry>, Status> {
+    let stream = node.kv().scan(request).await?.into_inner();
     let replies: Vec<_> = stream.try_collect().await?;
     assert!(replies[0].scope.as_ref().unwrap().across_shards);
-    Ok(replies.into_iter().flat_map(|reply| reply.scan.unwrap().entries).collect())
+    Ok(replies.into_iter().flat_map(|reply| reply.entries).collect())
 }
 
 fn transaction_of(keyspaces: &[&str], kind: Kind) -> proto::TransactRequest {
@@ -89,10 +88,10 @@ fn transaction_of(keyspaces: &[&str], kind: Kind) -> proto::TransactRequest {
 async fn transact(
     node: &Kvd,
     transaction: proto::TransactRequest,
-    at: Option<proto::ReadAt>,
-) -> Result<proto::TransactAtReply, Status> {
-    let request = proto::TransactAtRequest { transact: Some(transaction), at };
-    Ok(SnapshotReadsClient::new(node.channel()).transact_at(request).await?.into_inner())
+    at: Option<proto::PointInTime>,
+) -> Result<proto::TransactReply, Status> {
+    let request = proto::TransactRequest { at, ..transaction };
+    Ok(TxnClient::new(node.channel()).transact(request).await?.into_inner())
 }
 
 fn total<'a>(entries: impl IntoIterator<Item = &'a proto::Entry>) -> i64 {
@@ -128,7 +127,7 @@ async fn snapshot_is_whole_and_the_same_on_every_node_across_a_kill_and_a_move()
             let node = &cluster.nodes[round % 3];
             let scans = transaction_of(&["near", "far"], Kind::Scan(proto::TxnScan::default()));
             let reply = transact(node, scans, at("now")).await.unwrap();
-            assert_eq!(total(reply.transact.unwrap().results.iter().flat_map(|result| &result.entries)), 0);
+            assert_eq!(total(reply.results.iter().flat_map(|result| &result.entries)), 0);
             assert_eq!(total(&accounts(node, &reply.scope.unwrap().snapshot).await), 0);
             round += 1;
         }
@@ -187,13 +186,12 @@ async fn scan_goes_on_after_its_replica_is_killed(
     }
     let snapshot = create(entry, snapshot_of(&["far"])).await.unwrap().id;
     let expected = scan(entry, scan_of("far", at(&snapshot))).await.unwrap();
-    let mut reads = SnapshotReadsClient::new(entry.channel());
-    let stream = reads.scan_at(scan_of("far", at(&snapshot))).await.unwrap().into_inner();
+    let stream = entry.kv().scan(scan_of("far", at(&snapshot))).await.unwrap().into_inner();
     client.keyspace("far").delete(expected.last().unwrap().key.clone()).await.unwrap();
     cluster.node(holder).kill();
     while_down(&cluster.nodes[holder as usize % 3]).await;
     cluster.node(holder).start();
-    let pages: Vec<_> = stream.map_ok(|reply| reply.scan.unwrap()).try_collect().await.unwrap();
+    let pages: Vec<_> = stream.try_collect().await.unwrap();
     assert!(pages.iter().filter(|page| page.receipt.is_some()).count() > 1, "the shard was opened again");
     assert!(pages.iter().flat_map(|page| &page.entries).eq(&expected));
     cluster.node(holder).ready().await;
@@ -203,7 +201,7 @@ async fn scan_goes_on_after_its_replica_is_killed(
 async fn versions(node: &Kvd, keyspace: &str, key: &str, before: u64) -> proto::KeyHistoryReply {
     let request =
         proto::KeyHistoryRequest { header: calls::header_of(keyspace), key: key.to_owned().into(), limit: 1, before };
-    HistoryClient::new(node.channel()).key_history(request).await.unwrap().into_inner()
+    SnapshotsClient::new(node.channel()).key_history(request).await.unwrap().into_inner()
 }
 
 #[track_caller]
@@ -215,17 +213,14 @@ fn assert_refused<T: std::fmt::Debug>(result: Result<T, Status>, reason: &str, t
 }
 
 async fn configure(node: &Kvd, keyspace: &str, keep_ms: u64, bytes_max: u64) -> Result<(), Status> {
-    let request = proto::ConfigureHistoryRequest {
-        keyspace: keyspace.to_owned(),
-        keep_ms: Some(keep_ms),
-        bytes_max: Some(bytes_max),
-    };
-    HistoryClient::new(node.channel()).configure_history(request).await.map(drop)
+    let history = Some(proto::HistoryOptions { keep_ms: Some(keep_ms), bytes_max: Some(bytes_max) });
+    let request = proto::ChangeKeyspaceRequest { history, ..calls::keyspace_change(keyspace, None) };
+    node.keyspaces().alter(request).await.map(drop)
 }
 
 async fn describe(node: &Kvd, keyspace: &str) -> proto::HistoryDescription {
     let request = proto::DescribeHistoryRequest { keyspace: keyspace.to_owned(), settings_only: false };
-    HistoryClient::new(node.channel()).describe_history(request).await.unwrap().into_inner()
+    node.keyspaces().describe_history(request).await.unwrap().into_inner()
 }
 
 /// A millisecond that has every write so far, and no later one.
@@ -333,8 +328,7 @@ async fn what_a_moment_cannot_honour_is_refused(node: &Kvd, client: &Client) {
     assert_refused(create(node, snapshot_of(&["carts"])).await, "MALFORMED", "AP keyspace");
     assert_refused(scan(node, scan_of("carts", at("-1s"))).await, "MALFORMED", "AP keyspace");
     assert_refused(configure(node, "carts", HOUR_MS, 0).await, "INVALID", "AP keyspace");
-    assert_refused(get(node, get_of("shop", "k", None)).await, "MALFORMED", "at: is missing");
-    let local = proto::GetAtRequest { get: Some(calls::get_at("k", proto::read_level::Kind::Local)), at: at("now") };
+    let local = proto::GetRequest { at: at("now"), ..calls::get_at("k", proto::read_level::Kind::Local) };
     assert_refused(get(node, local).await, "LEVEL_NOT_OFFERED", "leave it out");
 
     let read = transaction_of(&["shop"], Kind::Get(proto::TxnGet { key: "k".into() }));
@@ -352,7 +346,6 @@ async fn what_a_moment_cannot_honour_is_refused(node: &Kvd, client: &Client) {
 
 #[tokio::test]
 async fn at_is_a_field_of_every_read_and_the_reply_confirms_it() {
-    use kvorum_api::live::{self, kv_client::KvClient, sql_client::SqlClient, txn_client::TxnClient};
     let (cluster, client) = start(1).await;
     let node = &cluster.nodes[0];
     create_keyspace(&client, "shop", 2, 1).await;
@@ -360,14 +353,14 @@ async fn at_is_a_field_of_every_read_and_the_reply_confirms_it() {
     let id = create(node, snapshot_of(&["shop"])).await.unwrap().id;
     client.keyspace("shop").put("k", "new").await.unwrap();
     let header = calls::header_of("shop");
-    let mut kv = KvClient::new(node.channel());
+    let mut kv = node.kv();
     for (at, value) in [(at(&id), "old"), (None, "new")] {
         let snapshot = at.as_ref().map(|_| id.clone());
-        let get = live::GetRequest { header: header.clone(), key: "k".into(), level: None, at: at.clone() };
+        let get = proto::GetRequest { header: header.clone(), key: "k".into(), level: None, at: at.clone() };
         let got = kv.get(get).await.unwrap().into_inner();
         assert_eq!((got.entry.unwrap().value, got.scope.map(|it| it.snapshot)), (value.into(), snapshot.clone()));
 
-        let scan = live::ScanRequest { header: header.clone(), at: at.clone(), ..Default::default() };
+        let scan = proto::ScanRequest { header: header.clone(), at: at.clone(), ..Default::default() };
         let mut pages = kv.scan(scan).await.unwrap().into_inner();
         let mut first = pages.message().await.unwrap().unwrap();
         while let Some(page) = pages.message().await.unwrap() {
@@ -380,15 +373,15 @@ async fn at_is_a_field_of_every_read_and_the_reply_confirms_it() {
 
         let kind = Some(proto::txn_operation::Kind::Get(proto::TxnGet { key: "k".into() }));
         let operations = vec![proto::TxnOperation { keyspace: "shop".to_owned(), kind, lease: 0 }];
-        let transact = live::TransactRequest { operations, at, ..Default::default() };
+        let transact = proto::TransactRequest { operations, at, ..Default::default() };
         let read = TxnClient::new(node.channel()).transact(transact).await.unwrap().into_inner();
         assert_eq!(read.results[0].entry.as_ref().unwrap().value, value);
         assert_eq!(read.scope.map(|it| it.snapshot), snapshot);
     }
 
     // Where a scan is a part of another request, that one has the field.
-    let scan = Some(live::ScanRequest { header, at: at(&id), ..Default::default() });
-    let filter = Some(live::FilterRequest { scan, ..Default::default() });
-    let nested = live::FilterRowsRequest { filter, ..Default::default() };
+    let scan = Some(proto::ScanRequest { header, at: at(&id), ..Default::default() });
+    let filter = Some(proto::FilterRequest { scan, ..Default::default() });
+    let nested = proto::FilterRowsRequest { filter, ..Default::default() };
     assert_eq!(calls::refusal(SqlClient::new(node.channel()).filter_rows(nested).await).reason, "MALFORMED");
 }

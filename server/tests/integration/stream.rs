@@ -189,15 +189,15 @@ fn hashed(shards: u32) -> Option<proto::KeyspaceSpec> {
 }
 
 async fn create(node: &Kvd, name: &str, spec: Option<proto::KeyspaceSpec>) -> proto::KeyspaceDescription {
-    let request = proto::CreateKeyspaceRequest { name: name.to_owned(), wish: spec };
-    admin(node).await.create_keyspace(request).await.unwrap().into_inner()
+    let request = calls::spread_keyspace(name, spec);
+    node.keyspaces().create(request).await.unwrap().into_inner()
 }
 
 /// Waits until a node reports a leader for every shard of a keyspace, and returns the shards.
 async fn wait_for_leaders(node: &Kvd, name: &str) -> Vec<proto::ShardDescription> {
     wait_until("a leader of every shard", || async {
         let request = proto::ListKeyspacesRequest { names: vec![name.to_owned()] };
-        let reply = admin(node).await.list_keyspaces(request).await.ok()?.into_inner();
+        let reply = node.keyspaces().list(request).await.ok()?.into_inner();
         let shards = reply.keyspaces.into_iter().next()?.shards;
         shards.iter().all(|shard| shard.leader.is_some_and(|leader| leader > 0)).then_some(shards)
     })
@@ -236,7 +236,7 @@ async fn call_any_node(cluster: &Cluster, request: &Request) -> BTreeMap<u64, Ou
 async fn sharded_keyspace_lifecycle_works_through_any_node() {
     let cluster = Cluster::start(3).await;
     let created = create(&cluster.nodes[1], "orders", hashed(8)).await;
-    assert_eq!((created.shards.len(), created.wish.as_ref().unwrap().shard_by.as_str()), (8, "hash"));
+    assert_eq!((created.shards.len(), created.spec.as_ref().unwrap().shard_by.as_str()), (8, "hash"));
     let shards = wait_for_leaders(&cluster.nodes[0], "orders").await;
     let mut expected: Vec<String> = (0..200).map(|number| format!("order-{number}")).collect();
     let puts = expected.iter().zip(0..).map(|(key, id)| write(id, put(key, key))).collect();
@@ -265,15 +265,15 @@ async fn sharded_keyspace_lifecycle_works_through_any_node() {
     assert_eq!((error.reason.as_str(), error.metadata["field"].as_str()), ("MALFORMED", "full_scan"));
 
     let spec = Some(proto::KeyspaceSpec { value_bytes_max: 5, ..proto::KeyspaceSpec::default() });
-    let alter = proto::AlterKeyspaceRequest { name: "orders".into(), wish: spec };
-    let altered = admin(&cluster.nodes[2]).await.alter_keyspace(alter).await.unwrap().into_inner();
-    assert_eq!(altered.wish.unwrap().value_bytes_max, 5);
+    let alter = calls::keyspace_change("orders", spec);
+    let altered = cluster.nodes[2].keyspaces().alter(alter).await.unwrap().into_inner();
+    assert_eq!(altered.spec.unwrap().value_bytes_max, 5);
     let large = request_frame("orders", vec![write(1, put("order-1", "too large"))]);
     let refused = Stream::open(&cluster.nodes[2]).await.call(&large).await;
     assert_eq!(failure(&refused[&1]).metadata["limit"], "value_bytes_max", "the new limit holds at once");
 
-    let dropped = proto::DropKeyspaceRequest { name: "orders".into() };
-    admin(&cluster.nodes[0]).await.drop_keyspace(dropped).await.unwrap();
+    let dropped = proto::DropWithRequest { name: "orders".into(), ..Default::default() };
+    cluster.nodes[0].keyspaces().drop(dropped).await.unwrap();
     assert_unknown(&cluster.nodes[0], "orders").await;
 }
 
@@ -304,7 +304,7 @@ async fn node_that_missed_a_create_never_denies_the_keyspace() {
     assert_eq!(failure(&refused[&1]).reason, "METADATA_UNAVAILABLE");
     let unary = refusal(alone.kv().put(calls::put_in("orders", "k", "v")).await);
     let list = proto::ListKeyspacesRequest { names: vec!["orders".to_owned()] };
-    let listed = refusal(alone.admin().list_keyspaces(list).await);
+    let listed = refusal(alone.keyspaces().list(list).await);
     for error in [unary, listed] {
         assert_eq!((error.reason.as_str(), error.effect()), ("METADATA_UNAVAILABLE", "none"), "{error:?}");
         assert!(error.metadata["retry"] == "elsewhere" && error.message.contains("orders"), "{error:?}");
@@ -329,8 +329,8 @@ async fn invalid_keyspace_spec_is_rejected_with_the_field() {
     let cluster = Cluster::start(1).await;
     let node = &cluster.nodes[0];
     let create_error = async |name: &str, spec: proto::KeyspaceSpec| {
-        let request = proto::CreateKeyspaceRequest { name: name.to_owned(), wish: Some(spec) };
-        refusal(admin(node).await.create_keyspace(request).await)
+        let request = calls::keyspace_change(name, Some(spec));
+        refusal(node.keyspaces().create(request).await)
     };
     let spec = proto::KeyspaceSpec::default;
     let range = || proto::KeyspaceSpec { shard_by: "range".into(), ..spec() };
@@ -350,7 +350,7 @@ async fn invalid_keyspace_spec_is_rejected_with_the_field() {
     }
     create(node, "orders", None).await;
     assert_eq!(create_error("orders", spec()).await.reason, "EXISTS");
-    let dropped = admin(node).await.drop_keyspace(proto::DropKeyspaceRequest { name: "carts".into() }).await;
+    let dropped = node.keyspaces().drop(proto::DropWithRequest { name: "carts".into(), ..Default::default() }).await;
     assert_eq!(refusal(dropped).reason, "NOT_FOUND");
 }
 
@@ -385,8 +385,8 @@ async fn session_token_works_across_nodes_but_not_keyspaces() {
     }
     let written = call_any_node(&cluster, &request_frame("orders", vec![write(1, put("k", "last"))])).await;
     let Outcome::Written { delivered: wire_receipt, .. } = &written[&1] else { panic!("{:?}", written[&1]) };
-    let dropped = proto::DropKeyspaceRequest { name: "orders".into() };
-    admin(&cluster.nodes[0]).await.drop_keyspace(dropped).await.unwrap();
+    let dropped = proto::DropWithRequest { name: "orders".into(), ..Default::default() };
+    cluster.nodes[0].keyspaces().drop(dropped).await.unwrap();
     create(&cluster.nodes[0], "orders", hashed(2)).await;
     let session_token = wire_receipt.session_token().encode();
     assert_eq!(SessionToken::decode(&session_token).unwrap().keyspace, wire_receipt.keyspace);
@@ -411,7 +411,7 @@ async fn leader_transfer_succeeds_and_invalid_targets_are_rejected() {
 
     wait_until("the shard to be ready", || async {
         let request = proto::ListKeyspacesRequest { names: vec!["orders".to_owned()] };
-        let reply = admin(node(leader)).await.list_keyspaces(request).await.ok()?.into_inner();
+        let reply = node(leader).keyspaces().list(request).await.ok()?.into_inner();
         (reply.keyspaces[0].shards[0].state == "ready").then_some(())
     })
     .await;

@@ -3,7 +3,7 @@
 use crate::cluster::{Cluster, FAST_ELECTIONS, WAIT_TIMEOUT, program::kvctl};
 use bytes::Bytes;
 use futures::{StreamExt as _, future::join_all};
-use kvorum_api::proto::{self, transaction_watch_client::TransactionWatchClient};
+use kvorum_api::proto::{self, watch_client::WatchClient};
 use kvorum_client::{
     Client, Options, Version,
     watch::{Change, ChangeKind, Cursor, Event, Start, Transaction, TransactionStream, WatchError},
@@ -216,8 +216,8 @@ async fn every_interface_marks_the_ends_and_bad_input_is_refused() {
 
 async fn large_transaction_takes_several_replies(cluster: &Cluster, client: &Client) {
     let watch = proto::WatchRequest { keyspace: "k".into(), key: "big".into(), prefix: true, ..Default::default() };
-    let request = proto::WatchTransactionsRequest { watch: Some(watch), resolved_every_ms: Some(0) };
-    let mut service = TransactionWatchClient::new(cluster.nodes[0].channel());
+    let request = proto::TransactionsRequest { watch: Some(watch), resolved_every_ms: Some(0) };
+    let mut service = WatchClient::new(cluster.nodes[0].channel());
     let mut replies = service.watch_transactions(request).await.unwrap().into_inner();
     assert!(!replies.message().await.unwrap().unwrap().watch.unwrap().cursor.is_empty());
     let value = vec![b'x'; 300_000];

@@ -6,14 +6,14 @@ use super::proto::FlightDescriptor;
 use bytes::Bytes;
 use kvorum_analytics::result::DocumentType;
 use kvorum_api::{
-    ReadAt, Refused, live, prefix_end,
+    ReadAt, Refused, prefix_end,
     proto::{self, read_level::Kind, shard_query_request::Job},
     snapshot::time_text,
     units,
     zone::LOCAL_QUORUM_LEVEL,
 };
 use kvorum_server_core::{
-    frontend::{Locality, ReadOptions},
+    frontend::Locality,
     services::query::{NO_AGGREGATES, isolation::Scope},
 };
 use serde::{
@@ -64,12 +64,9 @@ pub struct Read {
     /// Whether arrays and objects are lists and structs instead of JSON text. A ticket has their types instead.
     #[serde(skip_serializing)]
     pub nested: bool,
-    /// Whether a raw read accepts collections, and has columns that describe them.
+    /// Whether a raw read has the columns `collection` and `count`, and so can show a large collection.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub collections: bool,
-    /// As `collections`, and with streams.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub streams: bool,
     /// In a ticket, a snapshot id.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
@@ -111,7 +108,7 @@ pub struct TicketBindings {
     now_micros: i64,
     /// The id, field and type of each.
     indexes: Vec<(u64, String, String)>,
-    /// As in [`live::QueryBindings`].
+    /// As in [`proto::QueryBindings`].
     #[serde(default)]
     is_version_6: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -119,7 +116,7 @@ pub struct TicketBindings {
 }
 
 impl TicketBindings {
-    pub fn of(bindings: &live::QueryBindings) -> TicketBindings {
+    pub fn of(bindings: &proto::QueryBindings) -> TicketBindings {
         let indexes = bindings.indexes.iter().map(|it| (it.index, it.field.clone(), it.r#type.clone())).collect();
         TicketBindings {
             now_micros: bindings.now_micros,
@@ -132,10 +129,10 @@ impl TicketBindings {
 
 impl Ticket {
     /// What the shard plans the filter with.
-    pub fn query_bindings(&self) -> live::QueryBindings {
+    pub fn query_bindings(&self) -> proto::QueryBindings {
         let TicketBindings { now_micros, indexes, is_version_6, quorum_zone } = self.bindings.clone();
         let indexes = indexes.into_iter().map(|(index, field, r#type)| proto::IndexedField { index, field, r#type });
-        live::QueryBindings {
+        proto::QueryBindings {
             parameters: self.read.parameters(),
             now_micros,
             indexes: indexes.collect(),
@@ -227,12 +224,6 @@ pub fn scope_json(scope: Scope) -> serde_json::Value {
 }
 
 impl Read {
-    /// Adds what the request's metadata accepts.
-    pub fn opt_in(&mut self, options: ReadOptions) {
-        self.collections |= self.raw && options.accepts_collections;
-        self.streams |= self.raw && options.accepts_all();
-    }
-
     /// The moment that the caller asked for.
     pub fn moment(&self) -> Result<Option<ReadAt>, Refused> {
         let at = self.at.as_deref().map(str::parse::<ReadAt>).transpose();

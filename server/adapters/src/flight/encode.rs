@@ -23,7 +23,7 @@ use kvorum_analytics::{
 };
 use kvorum_api::{Refused, proto};
 use kvorum_server_core::{
-    frontend::{ReadOptions, convert::from_proto},
+    frontend::convert::from_proto,
     services::query::{
         QueryFailure,
         coordinator::Notices,
@@ -56,8 +56,8 @@ pub struct Layout {
     pub plan: Arc<Plan>,
     outputs: Vec<Output>,
     schema: SchemaRef,
-    /// What a raw read accepts.
-    options: ReadOptions,
+    /// Whether a raw read has the columns that describe collections.
+    has_collections: bool,
 }
 
 struct Output {
@@ -164,15 +164,10 @@ impl Layout {
         };
         let outputs: Option<Vec<Output>> = columns.iter().map(output).collect();
         let outputs = outputs.filter(|outputs| outputs.is_empty() == read.raw).ok_or_else(invalid)?;
-        let options = ReadOptions::from_flags(read.collections, read.streams);
-        let fields = if read.raw {
-            raw_fields(options.accepts_collections)
-        } else {
-            outputs.iter().map(Output::field).collect()
-        };
+        let fields = if read.raw { raw_fields(read.collections) } else { outputs.iter().map(Output::field).collect() };
         let plan = Arc::new(plan.with_typed_selection());
         let schema = Arc::new(arrow_schema::Schema::new(fields));
-        Ok(Layout { plan, outputs, schema, options })
+        Ok(Layout { plan, outputs, schema, has_collections: read.collections })
     }
 
     /// The schema as `GetFlightInfo` and `GetSchema` return it.
@@ -239,9 +234,18 @@ impl Layout {
     /// The batch of a page of a raw read.
     ///
     /// # Errors
-    /// It has a collection, and the read does not accept those.
+    /// It has a collection without a whole value, and the read lacks the columns that would show that.
     pub fn raw_message(&self, entries: &[proto::Entry]) -> Result<FlightData, Refused> {
-        self.options.check_entries(entries)?;
+        if !self.has_collections
+            && let Some(large) = entries.iter().find(|entry| entry_kind(entry).is_summary())
+        {
+            let problem = format!(
+                "key \"{}\" holds a stream or a large collection, which has no value: add \"collections\": true \
+                 (Python: collections=True) to read it as null, with its type and count",
+                shown(&large.key.escape_ascii().to_string())
+            );
+            return Err(Refused::WrongType { problem });
+        }
         let values = entries.iter().map(|it| if entry_kind(it).is_summary() { None } else { Some(&it.value[..]) });
         let versions = entries.iter().map(|it| from_proto::version(&it.version.unwrap_or_default()).to_string());
         let expiries = entries.iter().map(|entry| entry.expires_ms.map(u64::cast_signed));
@@ -251,7 +255,7 @@ impl Layout {
             Arc::new(StringArray::from_iter_values(versions)),
             Arc::new(expiries.collect::<TimestampMillisecondArray>().with_timezone(UTC)),
         ];
-        if self.options.accepts_collections {
+        if self.has_collections {
             let kinds = entries.iter().map(|entry| Some(entry.descriptor()?.kind.name()));
             let counts = entries.iter().map(|entry| Some(entry.descriptor()?.count.cast_signed()));
             arrays.push(Arc::new(kinds.collect::<StringArray>()));

@@ -108,8 +108,7 @@ impl FlightService {
         scheme: &'static str,
     ) -> Result<Replies<FlightInfo>, Error> {
         let (metadata, extensions, descriptor) = request.into_parts();
-        let mut read: Read = command::parse(&descriptor)?;
-        read.opt_in(rpc::read_options(&metadata));
+        let read: Read = command::parse(&descriptor)?;
         let scan = read.scan()?;
         let caller = self.caller(&extensions);
         let timeout = rpc::timeout(&metadata)?;
@@ -135,11 +134,7 @@ impl FlightService {
             return Ok(self.execution(&request)?.run(command, Purpose::Rows));
         }
         let (metadata, extensions, ticket) = request.into_parts();
-        let mut request = GetRequest::parse(&ticket.bytes)?;
-        // The columns of a shard's ticket are those that were planned.
-        if let GetRequest::Whole(read) = &mut request {
-            read.opt_in(rpc::read_options(&metadata));
-        }
+        let request = GetRequest::parse(&ticket.bytes)?;
         let scan = request.read().scan()?;
         let caller = self.caller(&extensions);
         let timeout = rpc::timeout(&metadata)?;

@@ -20,8 +20,7 @@ use kvorum_analytics::{
 };
 use kvorum_api::{
     ReadAt, ReadLevel, Refused, Retry, SnapshotId,
-    live::QueryBindings,
-    proto::{QueryDistribution, ShardQueryRequest},
+    proto::{QueryBindings, QueryDistribution, ShardQueryRequest},
 };
 use kvorum_consensus::snapshot::{KeepAlive, OpenRequest};
 use kvorum_server_core::{

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kvorum_api::{
     KeyspaceId, PlacementRange, SessionToken, Sharding, Stamp, WriteAck,
     frame::{Body, Call, Condition, Operation, Outcome, Request, RequestIdSuffix},
-    live::{self as proto, read_level::Kind},
+    proto::{self, read_level::Kind},
 };
 use kvorum_server_core::frontend::{
     testing::maps::{add, add_leaderless, map},

@@ -2,7 +2,7 @@
 
 use super::{Replies, Reply, call::NodeCall};
 use futures::{StreamExt as _, TryStreamExt as _};
-use kvorum_api::live as proto;
+use kvorum_api::proto;
 use kvorum_server_core::{
     error::Error,
     services::{admin::AdminCall, auth, backup},

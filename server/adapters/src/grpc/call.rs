@@ -1,11 +1,11 @@
 //! What a handler gets beside its message: the caller, the call's metadata, and the parts of the node that it needs.
 
 use crate::rpc;
-use kvorum_api::{IN_DOUBT_HEADER, feature::AUTO_LEADERS_HEADER};
+use kvorum_api::IN_DOUBT_HEADER;
 use kvorum_server_core::{
     access::Caller,
     error::Error,
-    frontend::{Frontend, Locality, ReadOptions, RequestHeader},
+    frontend::{Frontend, Locality, RequestHeader},
     observability::metrics::Op,
     services::{ServerContext, admin::AdminCall, txn::TxnCall},
 };
@@ -27,10 +27,6 @@ impl Call {
 
     pub fn timeout(&self) -> Result<Option<Duration>, Error> {
         rpc::timeout(&self.metadata)
-    }
-
-    pub fn read_options(&self) -> ReadOptions {
-        rpc::read_options(&self.metadata)
     }
 
     pub fn locality(&self) -> Result<Locality, Error> {
@@ -62,12 +58,7 @@ pub struct NodeCall {
 
 impl NodeCall {
     pub fn admin(&self) -> Result<AdminCall, Error> {
-        Ok(AdminCall {
-            context: self.context.clone(),
-            caller: self.call.caller.clone(),
-            timeout: self.call.timeout()?,
-            accepts_auto_leaders: self.call.metadata.get(AUTO_LEADERS_HEADER).is_some_and(|it| it.as_bytes() == b"1"),
-        })
+        Ok(AdminCall { context: self.context.clone(), caller: self.call.caller.clone(), timeout: self.call.timeout()? })
     }
 }
 

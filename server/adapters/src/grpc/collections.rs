@@ -1,7 +1,7 @@
 //! The `kv.v1.Collections` service.
 
 use super::call::Call;
-use kvorum_api::{Refused, Stamp, collection::StoredKind as Kind, frame::Condition, proto};
+use kvorum_api::{Refused, Stamp, collection::Kind, frame::Condition, proto};
 use kvorum_collections::Element;
 use kvorum_server_core::{
     error::Error,
@@ -15,13 +15,7 @@ use kvorum_server_core::{
 
 pub async fn read(call: &Call, request: proto::ReadCollectionRequest) -> Result<proto::ReadCollectionReply, Error> {
     let request = call.parsed(Op::Txn, read_request(request))?;
-    let key = request.key.clone();
-    let reply = Box::pin(collections::read(&call.txn()?, request)).await?;
-    let is_stream = reply.collection.as_ref().is_some_and(|stored| stored.r#type == Kind::Stream.name());
-    if is_stream && !call.read_options().accepts_all() {
-        return Err(Refused::stream_not_accepted(&key).into());
-    }
-    Ok(reply)
+    Box::pin(collections::read(&call.txn()?, request)).await
 }
 
 pub async fn write(

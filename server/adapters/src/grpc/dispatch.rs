@@ -8,6 +8,7 @@ use super::{
     call::{Call, NodeCall},
     element_limit,
     methods::METHODS,
+    rolling_upgrade,
 };
 use crate::rpc::{self, AccessLayer, Judge, REQUEST_BYTES_MAX};
 use bytes::{Buf as _, BufMut as _, Bytes};
@@ -27,27 +28,10 @@ use tower::service_fn;
 
 /// A method of `kv.v1`.
 pub struct Method {
-    /// As `Kv/Get`.
+    /// As `Kv/Get`. It is also the name of the call in the audit log and in Rego policies.
     pub path: &'static str,
-    /// Its deprecated path, if it has moved.
-    pub released_path: Option<&'static str>,
     pub judge: Judge,
     pub handler: Handler,
-}
-
-impl Method {
-    pub const fn released_as(self, path: &'static str) -> Self {
-        Method { released_path: Some(path), ..self }
-    }
-
-    pub fn paths(&self) -> impl Iterator<Item = &'static str> + use<> {
-        [self.path].into_iter().chain(self.released_path)
-    }
-
-    /// Its name in the audit log and in Rego policies. A move keeps it, or the new path would get past a policy.
-    fn name(&self) -> &'static str {
-        self.released_path.unwrap_or(self.path)
-    }
 }
 
 pub enum Handler {
@@ -57,11 +41,17 @@ pub enum Handler {
     Duplex(fn(Arc<ServerContext>, http::Request<Body>) -> BoxFuture<'static, http::Response<Body>>),
 }
 
+/// Every method of the client port, with the path at which it is served.
+fn served() -> impl Iterator<Item = (&'static str, &'static Method)> {
+    let current = METHODS.iter().map(|method| (method.path, method));
+    current.chain(rolling_upgrade::METHODS.iter().map(|(path, method)| (*path, method)))
+}
+
 /// Authenticates the calls of the client port, and judges them by `METHODS`.
 pub fn access_layer(context: &ServerContext) -> AccessLayer {
     let find_method = |path: &str| {
-        let method = METHODS.iter().find(|method| method.path == path || method.released_path == Some(path))?;
-        Some((method.name(), method.judge))
+        let (_, method) = served().find(|(served_at, _)| *served_at == path)?;
+        Some((method.path, method.judge))
     };
     AccessLayer { access: context.frontend.access.clone(), find_method }
 }
@@ -69,14 +59,12 @@ pub fn access_layer(context: &ServerContext) -> AccessLayer {
 /// All services. They expect [`access_layer`] in front of them.
 pub fn routes(context: &Arc<ServerContext>) -> Routes {
     let mut router = Routes::default().into_axum_router();
-    for method in METHODS {
+    for (path, method) in served() {
         let context = context.clone();
         let service = service_fn(move |request: axum::extract::Request| {
             serve(context.clone(), method, request.map(Body::new)).map(Ok::<_, Infallible>)
         });
-        for path in method.paths() {
-            router = router.route_service(&format!("/kv.v1.{path}"), service.clone());
-        }
+        router = router.route_service(&format!("/kv.v1.{path}"), service);
     }
     router.into()
 }

@@ -65,7 +65,7 @@ fn limit_errors_carry_limit_name_and_retry_delay() {
     assert_eq!((metadata["retry"].as_str(), metadata["retry_after_ms"].as_str()), ("later", "50"));
 }
 
-/// One value of each variant. These enums are released, so they gain no more.
+/// One value of each variant. The enums are not exhaustive, so only these lists show one that lacks a reason.
 fn every_refused() -> Vec<Refused> {
     vec![
         Refused::Malformed { field: "f", problem: "p".into() },
@@ -76,11 +76,10 @@ fn every_refused() -> Vec<Refused> {
         Refused::Overloaded { limit: "l", max: 1 },
         Refused::Draining,
         Refused::StampAhead { ahead_ms: 2, max_ms: 1 },
-        Refused::out_of_memory(ShardId(1)),
-        Refused::backlog_full(ShardId(1)),
-        Refused::read_only(),
-        Refused::wrong_type("p"),
-        Refused::collection_not_accepted(b"k", kvorum_api::collection::Kind::List),
+        Refused::OutOfMemory { shard: ShardId(1) },
+        Refused::BacklogFull { shard: ShardId(1) },
+        Refused::ReadOnly,
+        Refused::WrongType { problem: "p".to_owned() },
     ]
 }
 
@@ -98,6 +97,7 @@ fn every_write_error() -> Vec<WriteError> {
         WriteError::ClockSuspect { why: why() },
         WriteError::RequestIdExpired { why: why() },
         WriteError::Installing { shard },
+        WriteError::Paused { shard },
         WriteError::StaleEpoch { shard, epoch: 1, why: why() },
         WriteError::LeadershipLost { shard, why: why() },
     ];
@@ -119,6 +119,7 @@ fn every_read_error() -> Vec<ReadError> {
         ReadError::NotLeader { shard, leader: None },
         ReadError::NoQuorum { shard, why: why() },
         ReadError::Installing { shard },
+        ReadError::Paused { shard },
         ReadError::DeadlineExceeded { shard, deadline: bound },
         ReadError::ClockSuspect { why: why() },
         ReadError::StaleEpoch { shard, epoch: 1, why: why() },

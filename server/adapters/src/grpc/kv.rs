@@ -8,7 +8,7 @@ use super::{
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, future::BoxFuture};
 use kvorum_api::{
-    ReadAt, live,
+    ReadAt,
     proto::{self, operation::Kind},
 };
 use kvorum_client::forward::SKIP_LEASED;
@@ -26,7 +26,7 @@ use kvorum_server_core::{
 };
 use prost::Message as _;
 use tokio::time::Instant;
-use tonic::{Response, metadata::MetadataValue};
+use tonic::Response;
 
 pub async fn handshake(call: &Call, request: proto::HandshakeRequest) -> Result<proto::HandshakeReply, Error> {
     let started = Instant::now();
@@ -35,23 +35,15 @@ pub async fn handshake(call: &Call, request: proto::HandshakeRequest) -> Result<
     reply
 }
 
-pub async fn get(call: &Call, request: live::GetRequest) -> Result<live::GetReply, Error> {
+pub async fn get(call: &Call, request: proto::GetRequest) -> Result<proto::GetReply, Error> {
     let (request, at) = call.parsed(Op::Get, get_request(call, request))?;
-    let (reply, scope) = match at {
-        None => (call.frontend.get(&call.caller, request).await?, None),
-        Some(at) => {
-            call.caller.include_call("SnapshotReads/GetAt");
-            let reply = Box::pin(point_read::get(&call.frontend, &call.caller, request, &at)).await?;
-            (reply.get.unwrap_or_default(), reply.scope)
-        }
-    };
-    call.read_options().check_entries(&reply.entry)?;
-    let proto::GetReply { receipt, entry, context } = reply;
-    Ok(live::GetReply { receipt, entry, context, scope })
+    let Some(at) = at else { return call.frontend.get(&call.caller, request).await };
+    call.caller.include_call("Kv/Get.at");
+    Box::pin(point_read::get(&call.frontend, &call.caller, request, &at)).await
 }
 
-fn get_request(call: &Call, request: live::GetRequest) -> Result<(GetRequest, Option<ReadAt>), Error> {
-    let live::GetRequest { header, key, level, at } = request;
+fn get_request(call: &Call, request: proto::GetRequest) -> Result<(GetRequest, Option<ReadAt>), Error> {
+    let proto::GetRequest { header, key, level, at } = request;
     let mut header = from_proto::read_header(header)?;
     call.complete(&mut header)?;
     Ok((GetRequest { header, key, level: from_proto::read_level(level)? }, read_at(at.as_ref())?))
@@ -86,9 +78,7 @@ fn batch_of(
 
 async fn write(call: &Call, op: Op, request: proto::BatchRequest) -> Result<proto::WriteReply, Error> {
     let request = call.parsed(op, write_request(call, op, request))?;
-    let mut reply = call.frontend.write(&call.caller, request).await?;
-    call.read_options().screen_write(&mut reply);
-    Ok(reply)
+    call.frontend.write(&call.caller, request).await
 }
 
 fn write_request(call: &Call, op: Op, request: proto::BatchRequest) -> Result<WriteRequest, Error> {
@@ -104,7 +94,7 @@ pub fn encoded_scan(node: NodeCall, message: Bytes) -> BoxFuture<'static, Reply<
     Box::pin(async move {
         let response = scan(&node.call, decode(message)?).await?;
         let frontend = node.call.frontend;
-        let encode = move |page: live::ScanReply| {
+        let encode = move |page: proto::ScanReply| {
             let frontend = frontend.clone();
             async move {
                 let bytes = frontend.process_page(page.entries.len(), move || page.encode_to_vec()).await;
@@ -115,32 +105,20 @@ pub fn encoded_scan(node: NodeCall, message: Bytes) -> BoxFuture<'static, Reply<
     })
 }
 
-pub async fn scan(call: &Call, request: live::ScanRequest) -> Reply<Replies<live::ScanReply>> {
+pub async fn scan(call: &Call, request: proto::ScanRequest) -> Reply<Replies<proto::ScanReply>> {
     let (request, at) = call.parsed(Op::Scan, scan_request(call, request))?;
-    let options = call.read_options();
     if at.is_some() {
-        call.caller.include_call("SnapshotReads/ScanAt");
+        call.caller.include_call("Kv/Scan.at");
     }
     let (pages, moment) = scan::open_at(&call.frontend, &call.caller, request, at.as_ref()).await?;
     let mut scope = moment.map(|moment| moment.scope());
-    let replies = pages.map(move |page| -> Result<live::ScanReply, Error> {
-        let proto::ScanReply { receipt, entries } = page?;
-        options.check_entries(&entries)?;
-        Ok(live::ScanReply { receipt, entries, scope: scope.take() })
-    });
-    let mut response = Response::new(replies.err_into().boxed());
-    if options.skips_leased {
-        // An older node would not leave them out.
-        response.metadata_mut().insert(SKIP_LEASED, MetadataValue::from_static("1"));
-    }
-    Ok(response)
+    let replies = pages.map_ok(move |page| proto::ScanReply { scope: scope.take(), ..page });
+    Ok(Response::new(replies.err_into().boxed()))
 }
 
-fn scan_request(call: &Call, request: live::ScanRequest) -> Result<(ScanRequest, Option<ReadAt>), Error> {
-    let live::ScanRequest { header, start, end, limit, level, keys_only, reverse, full_scan, shard, after, at } =
-        request;
-    let request = proto::ScanRequest { header, start, end, limit, level, keys_only, reverse, full_scan, shard, after };
-    let skips_leased = call.read_options().skips_leased;
+fn scan_request(call: &Call, mut request: proto::ScanRequest) -> Result<(ScanRequest, Option<ReadAt>), Error> {
+    let at = request.at.take();
+    let skips_leased = call.metadata.contains_key(SKIP_LEASED);
     let mut request = ScanRequest { skips_leased, ..from_proto::scan(request)? };
     call.complete(&mut request.header)?;
     Ok((request, read_at(at.as_ref())?))
@@ -148,9 +126,7 @@ fn scan_request(call: &Call, request: live::ScanRequest) -> Result<(ScanRequest,
 
 pub async fn key_history(call: &Call, request: proto::KeyHistoryRequest) -> Result<proto::KeyHistoryReply, Error> {
     let request = call.parsed(Op::Get, versions_request(call, request))?;
-    let reply = point_read::versions(&call.frontend, &call.caller, request).await?;
-    call.read_options().check_entries(reply.versions.iter().filter_map(|it| it.entry.as_ref()))?;
-    Ok(reply)
+    point_read::versions(&call.frontend, &call.caller, request).await
 }
 
 fn versions_request(call: &Call, request: proto::KeyHistoryRequest) -> Result<VersionsRequest, Error> {

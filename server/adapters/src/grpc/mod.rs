@@ -8,7 +8,6 @@ mod ap_tests;
 mod backup;
 mod call;
 mod collections;
-mod deprecated;
 mod dispatch;
 mod element_limit;
 #[cfg(test)]
@@ -18,6 +17,7 @@ mod methods;
 #[cfg(test)]
 mod pause_tests;
 mod query;
+mod rolling_upgrade;
 mod shard_watch;
 mod stream;
 mod transaction_watch;

@@ -8,7 +8,7 @@ use super::{
 use kvorum_api::{
     KeyspaceId, PlacementRange, SessionToken, ShardId, Sharding, Stamp, WriteError,
     frame::{Body, CALLS_MAX, Call, Outcome, Request, RequestIdSuffix},
-    live::{self as proto, read_level::Kind},
+    proto::{self, read_level::Kind},
 };
 use kvorum_consensus::metadata::{ClusterMap, Conversion};
 use kvorum_server_core::frontend::testing::{
@@ -57,7 +57,7 @@ fn before_swap(level: FenceLevel) -> Fixture {
     target.name = "carts".to_owned();
     target.options.convert.converts = None;
     let fixture = Fixture::with_stale_routes(converting(level), swapped, "");
-    fixture.shard(1).errors.lock().extend(vec![WriteError::paused(ShardId(1)); 2]);
+    fixture.shard(1).errors.lock().extend(vec![WriteError::Paused { shard: ShardId(1) }; 2]);
     fixture
 }
 
@@ -104,7 +104,7 @@ async fn unary_calls_go_on_in_the_new_keyspace() {
 #[tokio::test(start_paused = true)]
 async fn write_waits_for_a_replica_that_reopens_after_the_map() {
     let fixture = Fixture::new(converting(FenceLevel::Open), "");
-    fixture.shard(1).errors.lock().extend(vec![WriteError::paused(ShardId(1)); 3]);
+    fixture.shard(1).errors.lock().extend(vec![WriteError::Paused { shard: ShardId(1) }; 3]);
     let written = kv::put(&call(&fixture), put("carts", "", proto::Put::default())).await.unwrap();
     assert_eq!(written.receipt.unwrap().shard, 1);
     assert!(fixture.frontend.router.table().keyspace("converting-1").is_err());
@@ -135,7 +135,7 @@ async fn endless_pause_fails_requests_without_effect_and_delays_no_other_keyspac
 #[tokio::test(start_paused = true)]
 async fn framed_write_is_repeated_while_only_its_shard_is_closed() {
     let fixture = Fixture::new(converting(FenceLevel::Open), "");
-    fixture.shard(1).errors.lock().extend(vec![WriteError::paused(ShardId(1)); 3]);
+    fixture.shard(1).errors.lock().extend(vec![WriteError::Paused { shard: ShardId(1) }; 3]);
     let mut client = stream::open(&fixture);
     client.send(stream::request_frame("carts", vec![put_with_id(1), put_with_id(2)])).await;
     let (responses, _) = client.responses(2).await;

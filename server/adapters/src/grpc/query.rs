@@ -2,12 +2,12 @@
 
 use super::{Replies, Reply, call::NodeCall};
 use futures::{StreamExt as _, stream};
-use kvorum_api::{live, proto};
+use kvorum_api::proto;
 use kvorum_server_core::{
     error::Error,
-    frontend::{ReadOptions, convert::malformed},
+    frontend::convert::malformed,
     services::{
-        query::{self, Form, QueryOptions},
+        query::{self, QueryOptions},
         snapshot::read_at,
     },
 };
@@ -19,50 +19,29 @@ use tonic::{Response, Status};
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 
 pub async fn select(node: &NodeCall, request: proto::SelectRequest) -> Reply<Replies<proto::SelectReply>> {
-    select_in(Form::Logical, node, request)
-}
-
-pub fn select_in(form: Form, node: &NodeCall, request: proto::SelectRequest) -> Reply<Replies<proto::SelectReply>> {
     let proto::SelectRequest { query, at, parameters } = request;
     let locality = node.call.locality()?;
-    let options = QueryOptions { timeout: node.call.timeout()?, at: read_at(at.as_ref())?, parameters, form, locality };
+    let options = QueryOptions { timeout: node.call.timeout()?, at: read_at(at.as_ref())?, parameters, locality };
     with_keepalives(node.context.queries.aggregate(&node.call.caller, query.unwrap_or_default(), options)?)
 }
 
-pub async fn filter(node: &NodeCall, request: live::FilterRowsRequest) -> Reply<Replies<proto::FilterRowsReply>> {
-    filter_in(Form::Logical, node, request)
-}
-
-pub fn filter_in(
-    form: Form,
-    node: &NodeCall,
-    request: live::FilterRowsRequest,
-) -> Reply<Replies<proto::FilterRowsReply>> {
-    let live::FilterRowsRequest { filter, at, parameters } = request;
+pub async fn filter(node: &NodeCall, request: proto::FilterRowsRequest) -> Reply<Replies<proto::FilterRowsReply>> {
+    let proto::FilterRowsRequest { filter, at, parameters } = request;
     let filter = filter.unwrap_or_default();
     refuse_nested_at(&filter)?;
     let locality = node.call.locality()?;
-    let options = QueryOptions { timeout: node.call.timeout()?, at: read_at(at.as_ref())?, parameters, form, locality };
-    let replies = node.context.queries.filter(&node.call.caller, live::convert(&filter), options)?;
-    let read_options = node.call.read_options();
-    with_keepalives(replies.map(move |reply| screen_rows(reply?, read_options)).boxed())
+    let options = QueryOptions { timeout: node.call.timeout()?, at: read_at(at.as_ref())?, parameters, locality };
+    with_keepalives(node.context.queries.filter(&node.call.caller, filter, options)?)
 }
 
-fn refuse_nested_at(filter: &live::FilterRequest) -> Result<(), Error> {
+fn refuse_nested_at(filter: &proto::FilterRequest) -> Result<(), Error> {
     if filter.scan.as_ref().is_some_and(|scan| scan.at.is_some()) {
         return Err(malformed("at", "is set in the scan: name the moment in the outermost message instead").into());
     }
     Ok(())
 }
 
-fn screen_rows(reply: proto::FilterRowsReply, options: ReadOptions) -> Result<proto::FilterRowsReply, Error> {
-    if let Some(filter) = &reply.filter {
-        options.check_entries(&filter.entries)?;
-    }
-    Ok(reply)
-}
-
-pub async fn run_shard(node: &NodeCall, request: live::ShardTaskRequest) -> Reply<Replies<proto::ShardTaskReply>> {
+pub async fn run_shard(node: &NodeCall, request: proto::ShardTaskRequest) -> Reply<Replies<proto::ShardTaskReply>> {
     if let Some(filter) = request.query.as_ref().and_then(|query| query.rows.as_ref()) {
         refuse_nested_at(filter)?;
     }

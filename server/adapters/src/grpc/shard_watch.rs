@@ -12,10 +12,7 @@ use futures::{
     stream::{self, Stream},
 };
 use kvorum_api::proto;
-use kvorum_server_core::{
-    frontend::ReadOptions,
-    services::{ServerContext, watch::Outgoing},
-};
+use kvorum_server_core::services::{ServerContext, watch::Outgoing};
 use prost::Message as _;
 use std::sync::Arc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -41,10 +38,9 @@ impl StreamingService<proto::FollowRequest> for Follow {
 
     fn call(&mut self, request: Request<Streaming<proto::FollowRequest>>) -> Self::Future {
         let caller = rpc::caller(&self.0.frontend.access, request.extensions());
-        let options = rpc::read_options(request.metadata());
         let requests = tokio_stream::StreamExt::map_while(request.into_inner(), Result::ok);
         let queue = ReceiverStream::new(self.0.watches.serve(caller, requests)).err_into::<Status>();
-        let updates = queue.map_ok(move |outgoing| updates_of(outgoing, options)).try_flatten();
+        let updates = queue.map_ok(updates_of).try_flatten();
         future::ok(Response::new(updates.boxed()))
     }
 }
@@ -60,14 +56,11 @@ enum Update {
 }
 
 /// Lazy, so that a stream which is not read holds no copies.
-fn updates_of(outgoing: Outgoing, options: ReadOptions) -> impl Stream<Item = Result<Update, Status>> {
+fn updates_of(outgoing: Outgoing) -> impl Stream<Item = Result<Update, Status>> {
     match outgoing {
-        Outgoing::Single(mut update, _charge) => {
-            options.screen_events(&mut update.events);
-            Either::Left(stream::iter([Ok(Update::Single(update))]))
-        }
+        Outgoing::Single(update, _charge) => Either::Left(stream::iter([Ok(Update::Single(update))])),
         Outgoing::Shared { update, ids } => {
-            let fields = update.encoded(options);
+            let fields = update.encoded();
             Either::Right(stream::iter(ids).map(move |id| Ok(Update::Shared { id, fields: fields.clone() })))
         }
     }

@@ -5,7 +5,7 @@ use super::{
     call::Call,
     watch::{REPLY_BYTES, event, last_reply, request_from},
 };
-use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
+use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream};
 use kvorum_api::{Refused, proto};
 use kvorum_client::watch::{Event, Transaction, WatchError, WatchEvents};
 use kvorum_server_core::{
@@ -17,15 +17,11 @@ use prost::Message as _;
 use std::time::Duration;
 use tonic::{Response, Status};
 
-type Message = Result<proto::WatchTransactionsReply, Status>;
+type Message = Result<proto::TransactionsReply, Status>;
 
-pub async fn watch(
-    call: &Call,
-    request: proto::WatchTransactionsRequest,
-) -> Reply<Replies<proto::WatchTransactionsReply>> {
+pub async fn watch(call: &Call, request: proto::TransactionsRequest) -> Reply<Replies<proto::TransactionsReply>> {
     let frontend = &call.frontend;
-    let options = call.read_options();
-    let proto::WatchTransactionsRequest { watch: plain, resolved_every_ms } = request;
+    let proto::TransactionsRequest { watch: plain, resolved_every_ms } = request;
     let resolved_every = resolved_every_ms.map(Duration::from_millis);
     let request = WatchRequest { transactions: true, resolved_every, ..request_from(plain.unwrap_or_default()) };
     let watch = match watch::open(frontend, &call.caller, request).await {
@@ -35,12 +31,6 @@ pub async fn watch(
     let first = wrap(proto::WatchReply { cursor: watch.events.cursor().to_string(), ..Default::default() });
     let open = OpenWatch { watch, drain: frontend.wait_for_drain().boxed() };
     let rest = stream::unfold(Some(open), |open| async move { open?.next().await }).flat_map(stream::iter);
-    let rest = rest.map_ok(move |mut reply: proto::WatchTransactionsReply| {
-        if let Some(watch) = &mut reply.watch {
-            options.screen_events(&mut watch.events);
-        }
-        reply
-    });
     Ok(Response::new(stream::iter([Ok(first)]).chain(rest).boxed()))
 }
 
@@ -64,14 +54,12 @@ impl OpenWatch {
     }
 }
 
-fn wrap(reply: proto::WatchReply) -> proto::WatchTransactionsReply {
-    proto::WatchTransactionsReply { watch: Some(reply), ..Default::default() }
+fn wrap(reply: proto::WatchReply) -> proto::TransactionsReply {
+    proto::TransactionsReply { watch: Some(reply), ..Default::default() }
 }
 
 /// Waits for an event. To an initial row it adds those that are ready behind it.
-async fn next_replies(
-    events: &mut Box<dyn WatchEvents>,
-) -> Option<Result<Vec<proto::WatchTransactionsReply>, WatchError>> {
+async fn next_replies(events: &mut Box<dyn WatchEvents>) -> Option<Result<Vec<proto::TransactionsReply>, WatchError>> {
     let mut reply = proto::WatchReply::default();
     let mut resolved_ms = 0;
     let mut bytes = 0;
@@ -95,14 +83,14 @@ async fn next_replies(
         }
     }
     reply.cursor = events.cursor().to_string();
-    Some(Ok(vec![proto::WatchTransactionsReply { resolved_ms, ..wrap(reply) }]))
+    Some(Ok(vec![proto::TransactionsReply { resolved_ms, ..wrap(reply) }]))
 }
 
 /// Splits a large transaction, because gRPC clients limit the size of a message.
-fn replies_of(transaction: Transaction) -> Vec<proto::WatchTransactionsReply> {
+fn replies_of(transaction: Transaction) -> Vec<proto::TransactionsReply> {
     let Transaction { version, id, changes, cursor, .. } = transaction;
     let version = Some(to_proto::version(version));
-    let end = proto::TransactionEnd { version, transaction: id, changes: changes.len() as u32 };
+    let end = proto::TransactionBoundary { version, transaction: id, changes: changes.len() as u32 };
     let mut replies = Vec::new();
     let mut reply = proto::WatchReply::default();
     let mut bytes = 0;
@@ -116,6 +104,6 @@ fn replies_of(transaction: Transaction) -> Vec<proto::WatchTransactionsReply> {
         reply.events.push(change);
     }
     reply.cursor = cursor.to_string();
-    replies.push(proto::WatchTransactionsReply { end: Some(end), ..wrap(reply) });
+    replies.push(proto::TransactionsReply { end: Some(end), ..wrap(reply) });
     replies
 }

@@ -1,44 +1,26 @@
 //! The `kv.v1.Txn` and `kv.v1.Leases` services.
 
 use super::call::Call;
-use kvorum_api::{ReadAt, Refused, Stamp, live, proto};
+use kvorum_api::{ReadAt, Refused, Stamp, proto};
 use kvorum_server_core::{
     error::Error,
     frontend::convert::from_proto,
     observability::metrics::Op,
     services::{
         snapshot::read_at,
-        txn::{Step, TxnOperation, TxnRequest, lock},
+        txn::{TxnOperation, TxnRequest, lock},
     },
 };
 
-pub async fn transact(call: &Call, request: live::TransactRequest) -> Result<live::TransactReply, Error> {
+pub async fn transact(call: &Call, request: proto::TransactRequest) -> Result<proto::TransactReply, Error> {
     let txn = call.txn()?;
     let (request, at) = call.parsed(Op::Txn, transaction(request))?;
-    let has_writes = request.operations.iter().any(|it| matches!(it.step, Step::Write { .. }));
-    let (mut reply, scope) = match at {
-        None => (txn.transact(request).await?, None),
-        Some(at) => {
-            call.caller.include_call("SnapshotReads/TransactAt");
-            let reply = Box::pin(txn.transact_at(request, &at)).await?;
-            (reply.transact.unwrap_or_default(), reply.scope)
-        }
-    };
-    call.read_options().screen_transaction(&mut reply, has_writes)?;
-    Ok(live::TransactReply {
-        committed: reply.committed,
-        results: reply.results,
-        failure: reply.failure,
-        transaction: reply.transaction,
-        version: reply.version,
-        repeated_request: reply.repeated_request,
-        stamp: reply.stamp,
-        session_tokens: reply.session_tokens,
-        scope,
-    })
+    let Some(at) = at else { return txn.transact(request).await };
+    call.caller.include_call("Txn/Transact.at");
+    Box::pin(txn.transact_at(request, &at)).await
 }
 
-fn transaction(request: live::TransactRequest) -> Result<(TxnRequest, Option<ReadAt>), Error> {
+fn transaction(request: proto::TransactRequest) -> Result<(TxnRequest, Option<ReadAt>), Error> {
     let transaction = TxnRequest {
         operations: operations(request.operations)?,
         id: request.request_id.as_ref().map(from_proto::request_id).transpose()?,
@@ -92,18 +74,18 @@ pub async fn claim_lock(call: &Call, request: proto::ClaimLockRequest) -> Result
     call.txn()?.claim_lock(&request.keyspace, &request.name, request.lease).await
 }
 
-pub async fn acquire_lock(call: &Call, request: live::LockRequest) -> Result<live::LockReply, Error> {
+pub async fn acquire_lock(call: &Call, request: proto::LockRequest) -> Result<proto::LockReply, Error> {
     lock::acquire(&call.txn()?, request, Box::pin(call.frontend.wait_for_drain())).await
 }
 
-pub async fn release_lock(call: &Call, request: live::UnlockRequest) -> Result<live::UnlockReply, Error> {
+pub async fn release_lock(call: &Call, request: proto::UnlockRequest) -> Result<proto::UnlockReply, Error> {
     lock::release(&call.txn()?, request).await
 }
 
-pub async fn proclaim(call: &Call, request: live::ProclaimRequest) -> Result<live::LockReply, Error> {
+pub async fn proclaim(call: &Call, request: proto::ProclaimRequest) -> Result<proto::LockReply, Error> {
     lock::proclaim(&call.txn()?, request).await
 }
 
-pub async fn leader(call: &Call, request: live::GetLeaderRequest) -> Result<live::GetLeaderReply, Error> {
+pub async fn leader(call: &Call, request: proto::GetLeaderRequest) -> Result<proto::GetLeaderReply, Error> {
     lock::leader(&call.txn()?, request).await
 }

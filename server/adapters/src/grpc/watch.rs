@@ -2,7 +2,7 @@
 
 use super::{Replies, Reply, call::Call};
 use futures::{
-    FutureExt as _, StreamExt as _, TryStreamExt as _,
+    FutureExt as _, StreamExt as _,
     future::{self, BoxFuture},
     stream,
 };
@@ -28,7 +28,6 @@ pub(super) const REPLY_BYTES: usize = 256 << 10;
 
 pub async fn watch(call: &Call, request: proto::WatchRequest) -> Reply<Replies<proto::WatchReply>> {
     let frontend = &call.frontend;
-    let options = call.read_options();
     let request = request_from(request);
     let watch = match watch::open(frontend, &call.caller, request).await {
         Ok(watch) => watch,
@@ -38,10 +37,6 @@ pub async fn watch(call: &Call, request: proto::WatchRequest) -> Reply<Replies<p
     let read_ahead = frontend.account(&call.caller).charge(0);
     let open = OpenWatch { watch, read_ahead, drain: frontend.wait_for_drain().boxed() };
     let rest = stream::unfold(Some(open), |open| async move { open?.next().await });
-    let rest = rest.map_ok(move |mut reply: proto::WatchReply| {
-        options.screen_events(&mut reply.events);
-        reply
-    });
     Ok(Response::new(stream::once(future::ok(first)).chain(rest).boxed()))
 }
 

@@ -8,11 +8,10 @@ use super::{
     json::{self, Object},
     problem::Problem,
     request::Request,
-    routes::Route,
+    routes::{Part, Route},
     rpc,
 };
 use hyper::HeaderMap;
-use kvorum_api::Permission;
 use kvorum_server_core::error::Error;
 use prost::Message as _;
 use prost_reflect::{
@@ -26,9 +25,44 @@ pub fn method(route: &Route) -> MethodDescriptor {
     kvorum_server_core::descriptors::method(route.call).expect("a route's call exists")
 }
 
-/// The fields of the route's request, except the one that its path gives.
+/// The fields that the route's body or query may give. `bound` is the one that its path gives.
 pub fn free_fields(route: &Route, bound: &str) -> Vec<FieldDescriptor> {
-    method(route).input().fields().filter(|field| field.name() != bound).collect()
+    let request = method(route).input();
+    match route.part {
+        Part::All => request.fields().filter(|field| field.name() != bound).collect(),
+        Part::Nothing => Vec::new(),
+        Part::Field(name) => request.fields().filter(|field| field.name() == name).collect(),
+        Part::Message(name) => message_in(&request, name).fields().collect(),
+    }
+}
+
+/// The message that the route responds with.
+pub fn response(route: &Route) -> MessageDescriptor {
+    let reply = method(route).output();
+    if let Part::Message(name) = route.part { message_in(&reply, name) } else { reply }
+}
+
+fn message_in(outer: &MessageDescriptor, name: &str) -> MessageDescriptor {
+    let field = outer.get_field_by_name(name).expect("a route's part exists");
+    field.kind().as_message().expect("a route's part is a message").clone()
+}
+
+/// The members of the request that the body of a route gives.
+fn request_members(route: &Route, bound: &str, mut body: Object) -> Result<Object, Problem> {
+    if route.part == Part::All {
+        return Ok(body);
+    }
+    let mut members = Map::new();
+    for field in free_fields(route, bound) {
+        if let Some(value) = body.take(field.name(), Ok)? {
+            members.insert(field.name().to_owned(), value);
+        }
+    }
+    body.finish()?;
+    if let Part::Message(name) = route.part {
+        members = Map::from_iter([(name.to_owned(), Value::Object(members))]);
+    }
+    Object::new(String::new(), members.into())
 }
 
 /// The values of an enum, by number.
@@ -39,18 +73,16 @@ pub fn enum_words(descriptor: &EnumDescriptor) -> BTreeMap<i32, String> {
         let word = value.name().to_lowercase();
         words.insert(value.number(), word.strip_prefix(&prefix).unwrap_or(&word).to_owned());
     }
-    if descriptor.full_name() == "kv.v1.Action" {
-        words.extend(Permission::ALL.iter().map(|permission| (*permission as i32, permission.to_string())));
-    }
     words
 }
 
 pub async fn call(request: &Request<'_>, bound: &str) -> Result<Response, Problem> {
     let method = method(request.route);
-    let mut document = json::parse(&request.body)?;
+    let document = json::parse(&request.body)?;
     if !bound.is_empty() && document.members.contains_key(bound) {
         return Err(Problem::malformed(bound, "is given by the path: leave it out of the body"));
     }
+    let mut document = request_members(request.route, bound, document)?;
     let from_path = request.capture(0)?;
     let parameters = request.parameters.iter().map(|(name, value)| (&**name, &**value));
     for (name, text) in parameters.chain([(bound.as_bytes(), &*from_path)]) {
@@ -60,7 +92,14 @@ pub async fn call(request: &Request<'_>, bound: &str) -> Result<Response, Proble
     }
     let message = message(&method.input(), document)?.encode_to_vec();
     let reply = rpc::call(request, request.route.call, message).await?;
-    let reply = message_json(&DynamicMessage::decode(method.output(), reply).map_err(Error::internal)?);
+    let reply = DynamicMessage::decode(method.output(), reply).map_err(Error::internal)?;
+    let reply = if let Part::Message(name) = request.route.part {
+        // An absent message reads as one with the defaults.
+        let part = reply.get_field_by_name(name).expect("a route's part exists");
+        message_json(part.as_message().expect("a route's part is a message"))
+    } else {
+        message_json(&reply)
+    };
     Ok(body::json_response(&reply, HeaderMap::new()))
 }
 
@@ -134,18 +173,9 @@ fn message_json(message: &DynamicMessage) -> Value {
         if field.supports_presence() && !message.has_field(&field) {
             continue;
         }
-        let value = field_json(&field.kind(), &message.get_field(&field));
-        if let Some(name) = second_name(&field) {
-            members.insert(name.to_owned(), value.clone());
-        }
-        members.insert(field.name().to_owned(), value);
+        members.insert(field.name().to_owned(), field_json(&field.kind(), &message.get_field(&field)));
     }
     members.into()
-}
-
-/// A keyspace's settings are returned under the name that they were given by, too.
-pub fn second_name(field: &FieldDescriptor) -> Option<&'static str> {
-    if field.full_name() == "kv.v1.KeyspaceDescription.wish" { Some("spec") } else { None }
 }
 
 fn field_json(kind: &Kind, value: &Field) -> Value {

@@ -70,19 +70,15 @@ fn entity_tag(version: Option<proto::Version>, rule: MergeRule) -> Option<(Heade
 }
 
 pub async fn get(request: &Request<'_>) -> Result<Response, Problem> {
-    let options = request.read_options()?;
     let get = GetRequest { header: request.header()?, key: key(request)?, level: request.level()? };
-    let (reply, scope) = match request.at()? {
-        None => (request.frontend().get(&request.caller, get).await?, None),
+    let reply = match request.at()? {
+        None => request.frontend().get(&request.caller, get).await?,
         Some(at) => {
-            let reply = Box::pin(point_read::get(request.frontend(), &request.caller, get, &at)).await?;
-            (reply.get.unwrap_or_default(), reply.scope)
+            request.caller.include_call("Kv/Get.at");
+            Box::pin(point_read::get(request.frontend(), &request.caller, get, &at)).await?
         }
     };
-    // HEAD shows no value.
-    if request.route.method != "HEAD" {
-        options.check_entries(&reply.entry)?;
-    }
+    let scope = reply.scope;
     let receipt = reply.receipt.unwrap_or_default();
     let rule = merge_rule(request, &receipt)?;
     let mut headers = receipt::headers(request, &receipt);

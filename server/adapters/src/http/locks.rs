@@ -8,7 +8,7 @@ use super::{
 };
 use futures::FutureExt as _;
 use hyper::HeaderMap;
-use kvorum_api::{live, units};
+use kvorum_api::{proto, units};
 use kvorum_server_core::services::txn::lock;
 use serde_json::{Value, json};
 
@@ -24,13 +24,13 @@ fn wait_ms(value: Value) -> Result<u64, String> {
     }
 }
 
-fn held(reply: &live::LockReply) -> Response {
+fn held(reply: &proto::LockReply) -> Response {
     body::json_response(&json!({ "token": reply.token, "key": json::of_bytes(&reply.key) }), HeaderMap::new())
 }
 
 pub async fn acquire(request: &Request<'_>) -> Result<Response, Problem> {
     let mut document = json::parse(&request.body)?;
-    let message = live::LockRequest {
+    let message = proto::LockRequest {
         keyspace: request.keyspace()?,
         name: document.require("name", json::bytes)?,
         lease: document.require("lease", lease_id)?,
@@ -46,7 +46,7 @@ pub async fn acquire(request: &Request<'_>) -> Result<Response, Problem> {
 
 pub async fn release(request: &Request<'_>) -> Result<Response, Problem> {
     let mut document = json::parse(&request.body)?;
-    let message = live::UnlockRequest {
+    let message = proto::UnlockRequest {
         keyspace: request.keyspace()?,
         name: document.require("name", json::bytes)?,
         lease: document.require("lease", lease_id)?,
@@ -59,7 +59,7 @@ pub async fn release(request: &Request<'_>) -> Result<Response, Problem> {
 
 pub async fn proclaim(request: &Request<'_>) -> Result<Response, Problem> {
     let mut document = json::parse(&request.body)?;
-    let message = live::ProclaimRequest {
+    let message = proto::ProclaimRequest {
         keyspace: request.keyspace()?,
         name: document.require("name", json::bytes)?,
         lease: document.require("lease", lease_id)?,
@@ -72,7 +72,7 @@ pub async fn proclaim(request: &Request<'_>) -> Result<Response, Problem> {
 
 pub async fn leader(request: &Request<'_>) -> Result<Response, Problem> {
     let name = request.bytes("name")?.unwrap_or_default();
-    let message = live::GetLeaderRequest { keyspace: request.keyspace()?, name };
+    let message = proto::GetLeaderRequest { keyspace: request.keyspace()?, name };
     let leader = lock::leader(&request.txn_call()?, message).await?;
     let reply = match leader.token {
         0 => json!({ "token": null, "value": null }),

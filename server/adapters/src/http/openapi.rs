@@ -3,7 +3,7 @@
 
 use super::{
     admin, body,
-    routes::{Handler, Input, KEY_IN_QUERY, ROUTES, Route},
+    routes::{Handler, Input, KEY_IN_QUERY, Part, ROUTES, Route},
 };
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value, json};
@@ -56,7 +56,7 @@ fn operation(route: &Route, schemas: &mut Value) -> Value {
     };
     if let Handler::Admin { bound } = route.handler {
         let fields = admin::free_fields(route, bound);
-        let reply = message_schema(&admin::method(route).output(), schemas);
+        let reply = message_schema(&admin::response(route), schemas);
         responses["200"] = json!({ "description": "The reply", "content": { body::JSON: { "schema": reply } } });
         match &mut content {
             Some(content) => content[body::JSON]["schema"] = object_schema(&fields, schemas),
@@ -122,10 +122,15 @@ fn operation_id(route: &Route) -> String {
     let name = match (route.handler, route.method) {
         (Handler::Get, "HEAD") => "KvHead".to_owned(),
         (Handler::ChangeSet, _) => "KvChangeSet".to_owned(),
-        (Handler::Admin { bound: "names" }, _) => "AdminListKeyspace".to_owned(),
+        (Handler::Admin { bound: "names" }, _) => "KeyspacesGet".to_owned(),
         _ => route.call.replace('/', ""),
     };
-    if route.path == KEY_IN_QUERY { name + "ByQuery" } else { name }
+    match route.part {
+        Part::All if route.path == KEY_IN_QUERY => name + "ByQuery",
+        Part::All => name,
+        Part::Nothing => name + "WithDefaults",
+        Part::Field(field) | Part::Message(field) => name + &field[..1].to_uppercase() + &field[1..],
+    }
 }
 
 /// Adds the schema of a message to `schemas`, and refers to it.
@@ -142,11 +147,7 @@ fn message_schema(message: &MessageDescriptor, schemas: &mut Value) -> Value {
 fn object_schema(fields: &[FieldDescriptor], schemas: &mut Value) -> Value {
     let mut properties = Map::new();
     for field in fields {
-        let schema = field_schema(field, schemas);
-        if let Some(name) = admin::second_name(field) {
-            properties.insert(name.to_owned(), schema.clone());
-        }
-        properties.insert(field.name().to_owned(), schema);
+        properties.insert(field.name().to_owned(), field_schema(field, schemas));
     }
     json!({ "type": "object", "properties": properties, "additionalProperties": false })
 }

@@ -77,7 +77,7 @@ pub async fn run(request: &Request<'_>) -> Result<Response, Problem> {
     let mut warnings = Vec::new();
     let mut rows = ArrayText::default();
     let mut summary = proto::QuerySummary::default();
-    let mut scope = proto::ReadScope::default();
+    let mut scope = proto::Scope::default();
     while let Some(reply) = replies.try_next().await? {
         scope = reply.scope.unwrap_or(scope);
         column_types.extend(reply.column_types);

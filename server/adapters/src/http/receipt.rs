@@ -6,7 +6,7 @@ use hyper::{
     header::{HeaderName, HeaderValue},
 };
 use kvorum_api::{
-    proto::{ReadScope, Receipt},
+    proto::{Receipt, Scope},
     snapshot::time_text,
 };
 use serde_json::{Value, json};
@@ -62,14 +62,14 @@ pub fn headers(request: &Request<'_>, receipt: &Receipt) -> HeaderMap {
 }
 
 /// Names the snapshot of a get in its receipt.
-pub fn add_snapshot(headers: &mut HeaderMap, scope: &ReadScope) {
+pub fn add_snapshot(headers: &mut HeaderMap, scope: &Scope) {
     let receipt = headers.get(RECEIPT).and_then(|receipt| receipt.to_str().ok()).unwrap_or_default();
     let text = format!("{receipt}, across_shards, snapshot={}, time_ms={}", scope.snapshot, scope.time_ms);
     headers.insert(RECEIPT, value(text));
 }
 
 /// What the receipts of a read hold for.
-pub fn scope(scope: &ReadScope) -> Value {
+pub fn scope(scope: &Scope) -> Value {
     let mut document = json!({ "across_shards": scope.across_shards });
     if !scope.snapshot.is_empty() {
         document["snapshot"] = scope.snapshot.as_str().into();

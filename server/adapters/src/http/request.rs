@@ -18,7 +18,7 @@ use hyper::{
 use kvorum_api::{ReadAt, ReadLevel, WriteAck, limits, zone::LOCAL_QUORUM_LEVEL};
 use kvorum_server_core::{
     access::{Caller, Denial},
-    frontend::{Frontend, Locality, ReadOptions, RequestHeader, RequestId},
+    frontend::{Frontend, Locality, RequestHeader, RequestId},
     services::{admin::AdminCall, txn::TxnCall},
     tls::ClientConnection,
 };
@@ -227,10 +227,6 @@ impl<'a> Request<'a> {
         Ok(self.parse(name, json::parse_flag)?.unwrap_or(false))
     }
 
-    pub fn read_options(&self) -> Result<ReadOptions, Problem> {
-        Ok(ReadOptions::from_flags(self.flag("collections")?, self.flag("streams")?))
-    }
-
     pub fn timeout(&self) -> Result<Option<Duration>, Problem> {
         Ok(self.parse("timeout", json::parse_duration_ms)?.map(Duration::from_millis))
     }
@@ -299,12 +295,7 @@ impl<'a> Request<'a> {
     }
 
     pub fn admin_call(&self) -> Result<AdminCall, Problem> {
-        Ok(AdminCall {
-            context: self.server.context.clone(),
-            caller: self.caller.clone(),
-            timeout: self.timeout()?,
-            accepts_auto_leaders: true,
-        })
+        Ok(AdminCall { context: self.server.context.clone(), caller: self.caller.clone(), timeout: self.timeout()? })
     }
 
     pub fn txn_call(&self) -> Result<TxnCall<'_>, Problem> {

@@ -56,6 +56,17 @@ impl Input {
     }
 }
 
+/// How much of its call's request an admin route offers, beside the field that the path gives.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Part {
+    All,
+    Nothing,
+    /// Only this field.
+    Field(&'static str),
+    /// The body is the message in this field of the request, and the response the one in this field of the reply.
+    Message(&'static str),
+}
+
 pub struct Route {
     pub method: &'static str,
     pub path: &'static str,
@@ -66,6 +77,7 @@ pub struct Route {
     /// Query parameters, and with a capital letter headers, separated by spaces.
     parameters: &'static str,
     pub input: Input,
+    pub part: Part,
     /// Statuses of success, with the names of their responses in the OpenAPI document.
     pub responses: &'static [(u16, &'static str)],
 }
@@ -75,7 +87,17 @@ pub type Captures<'a> = [&'a str; 2];
 
 impl Route {
     const fn new(method: &'static str, path: &'static str, call: &'static str, handler: Handler) -> Self {
-        Route { method, path, call, handler, summary: "", parameters: "", input: Input::None, responses: &[] }
+        Route {
+            method,
+            path,
+            call,
+            handler,
+            summary: "",
+            parameters: "",
+            input: Input::None,
+            part: Part::All,
+            responses: &[],
+        }
     }
 
     const fn about(self, summary: &'static str, responses: &'static [(u16, &'static str)]) -> Self {
@@ -84,6 +106,10 @@ impl Route {
 
     const fn takes(self, input: Input, parameters: &'static str) -> Self {
         Route { input, parameters, ..self }
+    }
+
+    const fn only(self, part: Part) -> Self {
+        Route { part, ..self }
     }
 
     const fn at(self, path: &'static str) -> Self {
@@ -126,7 +152,7 @@ const CONVERSION: &str = "/v1/keyspaces/{keyspace}/conversion";
 const INDEXES: &str = "/v1/keyspaces/{keyspace}/indexes";
 const LEASES: &str = "/v1/keyspaces/{keyspace}/leases";
 const KEEP_ALIVE: &str = "/v1/keyspaces/{keyspace}/leases/{lease}/keep-alive";
-const READ: &str = "level zone at collections streams timeout If-Match If-None-Match Kvorum-Session";
+const READ: &str = "level zone at timeout If-Match If-None-Match Kvorum-Session";
 const WRITTEN: &[(u16, &str)] = &[(204, "Written")];
 
 /// Base64 and member names make a body larger than the bytes that it stands for.
@@ -160,19 +186,19 @@ pub static ROUTES: &[Route] = &[
     INCREMENT.at(KEY_IN_QUERY), CHANGE_SET.at(KEY_IN_QUERY),
     Route::new("GET", "/v1/keyspaces/{keyspace}/keys", "Kv/Scan", Handler::Scan)
         .about("Scan one page of keys", &[(200, "Page")])
-        .takes(Input::None, "prefix start end limit reverse keys_only full_scan continuation level zone at collections \
-                             streams timeout Kvorum-Session"),
+        .takes(Input::None, "prefix start end limit reverse keys_only full_scan continuation level zone at timeout \
+                             Kvorum-Session"),
     Route::new("POST", "/v1/transactions", "Txn/Transact", Handler::Transact)
         .about("Apply all operations or none", &[(200, "Committed")])
         .takes(Input::Json("Transaction", LARGE_JSON_BYTES_MAX),
-               "at collections streams timeout Idempotency-Key Kvorum-Session"),
+               "at timeout Idempotency-Key Kvorum-Session"),
     Route::new("POST", "/v1/keyspaces/{keyspace}/query", "Sql/Select", Handler::Query)
         .about("Run a SELECT over JSON values", &[(200, "Rows")])
         .takes(Input::Json("Query", 1 << 20), "level zone at timeout Kvorum-Session"),
     Route::new("GET", "/v1/keyspaces/{keyspace}/watch", "Watch/Watch", Handler::Watch)
         .about("Stream changes as server-sent events", &[(200, "Events")])
-        .takes(Input::None, "key prefix from initial prev keys_only transactions resolved_every collections \
-                             streams timeout Last-Event-ID"),
+        .takes(Input::None, "key prefix from initial prev keys_only transactions resolved_every timeout \
+                             Last-Event-ID"),
     Route::new("POST", LEASES, "Leases/GrantLease", Handler::GrantLease)
         .about("Grant a lease", &[(200, "Lease")])
         .takes(Input::Json("LeaseRequest", 1 << 10), "timeout"),
@@ -215,39 +241,41 @@ pub static ROUTES: &[Route] = &[
     Route::new("DELETE", "/v1/snapshots/{snapshot}", "Snapshots/ReleaseSnapshot", Handler::ReleaseSnapshot)
         .about("Release a snapshot", &[(200, "Released")])
         .takes(Input::None, "timeout"),
-    Route::new("GET", VERSIONS, "History/KeyHistory", Handler::KeyHistory)
+    Route::new("GET", VERSIONS, "Snapshots/KeyHistory", Handler::KeyHistory)
         .about("List the versions of a key that are kept, newest first", &[(200, "Versions")])
-        .takes(Input::None, "limit continuation collections streams timeout"),
+        .takes(Input::None, "limit continuation timeout"),
     Route::new("POST", "/v1/consumers/{consumer}/fetch", "Consumers/Fetch", Handler::FetchBatch)
         .about("Lease a consumer's next batch of events", &[(200, "Batch")])
         .takes(Input::Json("Fetch", 1 << 10), "timeout"),
     Route::new("GET", "/v1/openapi.json", "OpenApi/Get", Handler::OpenApi).about("This document", &[(200, "Document")]),
 
-    admin("GET", "/v1/keyspaces", "Admin/ListKeyspaces", "", "List keyspaces"),
+    admin("GET", "/v1/keyspaces", "Keyspaces/List", "", "List keyspaces"),
     admin("POST", "/v1/keyspaces", "Keyspaces/Create", "", "Create a keyspace"),
-    admin("GET", KEYSPACE, "Admin/ListKeyspaces", "names", "List one keyspace"),
+    admin("GET", KEYSPACE, "Keyspaces/List", "names", "List one keyspace"),
     admin("PATCH", KEYSPACE, "Keyspaces/Alter", "name", "Change the settings of a keyspace"),
-    admin("DELETE", KEYSPACE, "Admin/DropKeyspace", "name", "Drop a keyspace; this can be undone for a while"),
+    admin("DELETE", KEYSPACE, "Keyspaces/Drop", "name", "Drop a keyspace; this can be undone for a while")
+        .only(Part::Nothing),
     // Clients resolve `..` in a key, so whatever is final takes a POST with a JSON body, which no key route has.
-    admin("POST", "/v1/keyspaces/{keyspace}/drop", "Drops/DropWith", "name", "Drop a keyspace at once, or by force"),
-    admin("POST", "/v1/keyspaces/{keyspace}/undrop", "Drops/Undrop", "name", "Bring a dropped keyspace back"),
-    admin("POST", "/v1/keyspaces/{keyspace}/protect", "Drops/Protect", "name", "Refuse or allow drops"),
+    admin("POST", "/v1/keyspaces/{keyspace}/drop", "Keyspaces/Drop", "name", "Drop a keyspace at once, or by force"),
+    admin("POST", "/v1/keyspaces/{keyspace}/undrop", "Keyspaces/Undrop", "name", "Bring a dropped keyspace back"),
+    admin("POST", "/v1/keyspaces/{keyspace}/protect", "Keyspaces/Alter", "name", "Refuse or allow drops")
+        .only(Part::Field("protect")),
     admin("POST", CONVERSION, "Keyspaces/Convert", "name", "Convert a keyspace to another mode or sharding"),
     admin("GET", CONVERSION, "Keyspaces/DescribeConversion", "name", "The progress or result of a conversion"),
     admin("POST", "/v1/keyspaces/{keyspace}/conversion/cancel", "Keyspaces/CancelConversion", "name",
           "Cancel a conversion"),
-    admin("GET", "/v1/drops", "Drops/ListDrops", "", "List the dropped and the protected keyspaces"),
-    admin("POST", "/v1/drops/purge", "Drops/Purge", "", "Free the space of a dropped keyspace"),
-    admin("GET", "/v1/keyspaces/{keyspace}/history", "History/DescribeHistory", "keyspace", "How much history is kept"),
-    admin("GET", BOUND, "Bounds/DescribeBound", "keyspace", "A keyspace's bound, used bytes, evictions and hits"),
-    admin("POST", BOUND, "Bounds/ConfigureBound", "keyspace", "Change the bound, eviction policy or default TTL"),
-    admin("GET", "/v1/bounds", "Bounds/ListBounds", "", "List the bounds and default times to live"),
-    admin("GET", "/v1/placements", "Splits/ListPlacements", "", "List split settings, regions and misplaced replicas"),
-    admin("POST", "/v1/placements", "Splits/CreatePlaced", "", "Create a keyspace with split settings or regions"),
-    admin("PATCH", "/v1/keyspaces/{keyspace}/placement", "Splits/AlterPlaced", "name", "Change splits and regions"),
-    admin("GET", INDEXES, "Indexes/ListIndexes", "keyspace", "List a keyspace's indexes and their progress"),
-    admin("POST", INDEXES, "Indexes/CreateIndex", "keyspace", "Create an index on a JSON field"),
-    admin("POST", "/v1/keyspaces/{keyspace}/indexes/drop", "Indexes/DropIndex", "keyspace", "Drop an index"),
+    admin("GET", "/v1/drops", "Keyspaces/ListDrops", "", "List the dropped and the protected keyspaces"),
+    admin("POST", "/v1/drops/purge", "Keyspaces/Purge", "", "Free the space of a dropped keyspace"),
+    admin("GET", "/v1/keyspaces/{keyspace}/history", "Keyspaces/DescribeHistory", "keyspace",
+          "How much history is kept"),
+    admin("GET", BOUND, "Keyspaces/DescribeBound", "keyspace", "A keyspace's bound, used bytes, evictions and hits"),
+    admin("POST", BOUND, "Keyspaces/Alter", "name", "Change the bound, eviction policy or default TTL")
+        .only(Part::Message("bound")),
+    admin("GET", "/v1/placements", "Keyspaces/ListPlacements", "",
+          "List split settings, regions and misplaced replicas"),
+    admin("GET", INDEXES, "Keyspaces/ListIndexes", "keyspace", "List a keyspace's indexes and their progress"),
+    admin("POST", INDEXES, "Keyspaces/CreateIndex", "keyspace", "Create an index on a JSON field"),
+    admin("POST", "/v1/keyspaces/{keyspace}/indexes/drop", "Keyspaces/DropIndex", "keyspace", "Drop an index"),
     admin("GET", "/v1/consumers", "Consumers/List", "", "List consumers with their state and lag"),
     admin("POST", "/v1/consumers", "Consumers/Create", "", "Create a consumer of a keyspace's changes"),
     admin("GET", "/v1/consumers/{consumer}", "Consumers/Describe", "name", "A consumer's state and lag in each shard"),
@@ -261,14 +289,14 @@ pub static ROUTES: &[Route] = &[
     admin("POST", "/v1/consumers/{consumer}/reset", "Consumers/Reset", "name", "Start a new run of a consumer"),
     admin("POST", "/v1/consumers/{consumer}/drop", "Consumers/Delete", "name", "Drop a consumer and its backlog"),
     admin("POST", "/v1/consumers/{consumer}/verify", "Consumers/Verify", "name", "Compare one page of its table"),
-    admin("GET", "/v1/keyspaces/{keyspace}/mirrors", "Query/Mirrors", "keyspace", "This node's columnar mirrors"),
+    admin("GET", "/v1/keyspaces/{keyspace}/mirrors", "Keyspaces/Mirrors", "keyspace", "This node's columnar mirrors"),
     admin("POST", "/v1/keyspaces/{keyspace}/repair", "Admin/StartRepair", "keyspace", "Repair this node's replicas"),
     admin("GET", "/v1/keyspace-options", "Keyspaces/ListOptions", "", "List mirror, row cache and write options"),
     admin("GET", "/v1/transactions", "Txn/ListTransactions", "", "List the transactions that hold locks"),
     admin("GET", "/v1/status", "Admin/NodeStatus", "", "This node's status"),
-    admin("GET", "/v1/cluster", "Monitor/Sample", "", "The health, counters and resources of every node"),
+    admin("GET", "/v1/cluster", "Diagnostics/Sample", "", "The health, counters and resources of every node"),
     admin("GET", "/v1/findings", "Diagnostics/Check", "", "What is wrong or risky, as `kvctl doctor` lists it"),
-    admin("GET", "/v1/hot", "Hotspots/ListHot", "", "The busiest shards and the keys that the caller may read"),
+    admin("GET", "/v1/hot", "Diagnostics/ListHot", "", "The busiest shards and the keys that the caller may read"),
     admin("GET", "/v1/events", "Diagnostics/ListEvents", "", "List recent cluster events"),
     admin("GET", "/v1/backups", "Diagnostics/BackupStatus", "", "Each keyspace's last backup, and unfinished restores"),
     admin("GET", "/v1/row-cache", "Keyspaces/RowCacheStats", "", "This node's row cache statistics"),
@@ -279,8 +307,8 @@ pub static ROUTES: &[Route] = &[
     admin("PATCH", "/v1/nodes/{node}", "Admin/ChangeNode", "node", "Drain, recommission or remove a node"),
     admin("POST", "/v1/shards/{shard}/move", "Admin/MoveReplica", "shard", "Move a replica"),
     admin("POST", "/v1/shards/{shard}/transfer-leader", "Admin/TransferLeader", "shard", "Transfer leadership"),
-    admin("POST", "/v1/shards/{shard}/unpin-leader", "Splits/UnpinLeader", "shard", "Let the balancer move a leader"),
-    admin("POST", "/v1/shards/{shard}/split", "Splits/SplitShard", "shard", "Start to split a shard"),
+    admin("POST", "/v1/shards/{shard}/unpin-leader", "Admin/UnpinLeader", "shard", "Let the balancer move a leader"),
+    admin("POST", "/v1/shards/{shard}/split", "Admin/SplitShard", "shard", "Start to split a shard"),
     admin("GET", "/v1/operators", "Admin/ListOperators", "", "List splits, and replica and leader moves"),
     admin("DELETE", "/v1/operators/{operator}", "Admin/CancelOperator", "id", "Cancel a move or a split"),
     admin("GET", "/v1/upgrade", "Admin/UpgradeStatus", "", "The feature versions of the cluster and its nodes"),
@@ -288,7 +316,7 @@ pub static ROUTES: &[Route] = &[
     admin("GET", "/v1/recoveries", "Admin/ListRecoveries", "", "List past recoveries"),
     admin("POST", "/v1/recoveries/plan", "Admin/ForeseeRecovery", "", "Plan the recovery from a lost majority"),
     admin("POST", "/v1/recoveries", "Admin/Recover", "", "Recover from a lost majority, accepting data loss"),
-    admin("GET", "/v1/recoveries/torn", "Recoveries/ListTorn", "", "List the transactions that a recovery may tear"),
+    admin("GET", "/v1/recoveries/torn", "Admin/ListTorn", "", "List the transactions that a recovery may tear"),
     admin("GET", "/v1/auth", "Auth/Describe", "", "List users, roles, tokens and quotas"),
     admin("POST", "/v1/auth/changes", "Auth/Change", "", "Make one change to users, roles, tokens or quotas"),
     admin("POST", "/v1/auth/tokens", "Auth/CreateToken", "", "Create a token"),

@@ -3,11 +3,7 @@
 use super::{problem::Problem, request::Request};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use futures::{FutureExt as _, future::BoxFuture};
-use hyper::{
-    HeaderMap,
-    header::{AUTHORIZATION, HeaderValue},
-};
-use kvorum_api::feature::AUTO_LEADERS_HEADER;
+use hyper::{HeaderMap, header::AUTHORIZATION};
 use kvorum_server_core::error::Error;
 use std::time::Duration;
 use tonic::{
@@ -23,7 +19,6 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(99_999_999);
 /// Sends `message` to a method such as `Keyspaces/Alter`, and returns the encoded reply.
 pub async fn call(request: &Request<'_>, method: &str, message: Vec<u8>) -> Result<Bytes, Problem> {
     let mut headers = HeaderMap::new();
-    headers.insert(AUTO_LEADERS_HEADER, HeaderValue::from_static("1"));
     if let Some(credentials) = request.head.headers.get(AUTHORIZATION) {
         headers.insert(AUTHORIZATION, credentials.clone());
     }

@@ -75,7 +75,6 @@ pub async fn page(request: &Request<'_>) -> Result<Response, Problem> {
 /// `None` if the keyspace was converted while the scan opened.
 async fn try_page(request: &Request<'_>) -> Result<Option<Response>, Problem> {
     let limit = request.parse("limit", parse_limit)?.unwrap_or(ENTRIES_DEFAULT);
-    let options = request.read_options()?;
     let prefix = request.bytes("prefix")?;
     // A prefix means the same in hash order. `start` and `end` suggest key order, so they need the parameter.
     let full_scan = request.parse("full_scan", json::parse_flag)?.unwrap_or(prefix.is_some());
@@ -103,6 +102,9 @@ async fn try_page(request: &Request<'_>) -> Result<Option<Response>, Problem> {
         held_until_ms = continuation.held_until_ms;
         scan.after = continuation.after;
     }
+    if at.is_some() {
+        request.caller.include_call("Kv/Scan.at");
+    }
     let (mut replies, moment) = scan::open_at(request.frontend(), &request.caller, scan.clone(), at.as_ref()).await?;
     if identity_of(request, &scan).header.keyspace != identity.header.keyspace {
         return Ok(None);
@@ -122,7 +124,6 @@ async fn try_page(request: &Request<'_>) -> Result<Option<Response>, Problem> {
             if count == limit || entries.bytes() > PAGE_BYTES {
                 break 'replies true;
             }
-            options.check_entries([&entry])?;
             entries.push(&json::of_entry(&entry, !scan.keys_only));
             count += 1;
             last = entry.key;

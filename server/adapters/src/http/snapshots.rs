@@ -36,7 +36,7 @@ pub async fn create(request: &Request<'_>) -> Result<Response, Problem> {
     let create = proto::CreateSnapshotRequest {
         keyspaces: document.take("keyspaces", names)?.unwrap_or_default(),
         keep_ms: document.take("keep", json::duration_ms)?.unwrap_or(0),
-        at: document.take("at", |value| parse_at(&json::string(value)?))?.as_ref().map(proto::ReadAt::from),
+        at: document.take("at", |value| parse_at(&json::string(value)?))?.as_ref().map(proto::PointInTime::from),
         transient: document.flag("transient")?,
         stamp: 0,
     };

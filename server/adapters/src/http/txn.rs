@@ -190,23 +190,21 @@ pub async fn transact(request: &Request<'_>) -> Result<Response, Problem> {
         }
         line.finish()?;
     }
-    let options = request.read_options()?;
-    let (mut reply, scope) = match request.at()? {
-        None => (run(request, operations.clone(), &ttls).await?, None),
+    let mut reply = match request.at()? {
+        None => run(request, operations.clone(), &ttls).await?,
         Some(at) => {
+            request.caller.include_call("Txn/Transact.at");
             let id = request.request_id(Vec::new)?;
             let transaction = TxnRequest { operations: operations.clone(), id, ..TxnRequest::default() };
-            let reply = request.txn_call()?.transact_at(transaction, &at).await?;
-            (reply.transact.unwrap_or_default(), reply.scope)
+            request.txn_call()?.transact_at(transaction, &at).await?
         }
     };
+    let scope = reply.scope.take();
     let mut sessions = Map::new();
     for (keyspace, token) in &reply.session_tokens {
         let text = request.sessions.lock().observe(token).and_then(|session| session.text(request.session_bytes_max()));
         sessions.insert(keyspace.clone(), text.into());
     }
-    let has_writes = operations.iter().any(|operation| matches!(operation.step, Step::Write { .. }));
-    options.screen_transaction(&mut reply, has_writes)?;
     if let Some(failure) = reply.failure {
         let current = failure.current.as_ref().map(|entry| entry_json(entry, failure.value_forgotten));
         let problem = Problem::not_applied(failure.status(), StatusCode::CONFLICT).with("index", failure.operation);

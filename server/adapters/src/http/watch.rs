@@ -26,7 +26,7 @@ use hyper::{
 use kvorum_api::{Refused, Retry, snapshot::time_text, units};
 use kvorum_client::watch::{Change, Cursor, Event, Image, WatchEvents};
 use kvorum_server_core::{
-    frontend::{Frontend, Pass, ReadOptions},
+    frontend::{Frontend, Pass},
     memory::Charge,
     services::watch::{self, WatchFailure, WatchRequest},
 };
@@ -76,7 +76,6 @@ struct EventWriter {
     text: String,
     /// The cursor of the last id.
     cursor: Option<Cursor>,
-    options: ReadOptions,
 }
 
 fn shortened(id: String) -> String {
@@ -154,8 +153,7 @@ pub async fn open(request: &Request<'_>) -> Result<Response, Problem> {
     let frontend = request.frontend().clone();
     let caller = request.caller.clone();
     let pass = watch::admit(&frontend, &caller, &wanted)?;
-    let options = request.read_options()?;
-    let writer = EventWriter { options, ..EventWriter::default() };
+    let writer = EventWriter::default();
     let is_from_now = matches!(wanted.from.as_str(), "" | "now") && !wanted.initial;
     let is_persistent = reconnects(request.head) && !is_from_now;
     let mut follower = Follower { frontend, wanted, watch: None, is_persistent, writer };
@@ -282,12 +280,10 @@ impl EventWriter {
     }
 
     fn watch_event(&mut self, event: Event, watch: &dyn WatchEvents) {
-        let options = self.options;
-        let document = |change: &Change| change_json(change, options);
         match event {
-            Event::Change(change) => self.event("", Some(change.cursor.clone()), &document(&change)),
+            Event::Change(change) => self.event("", Some(change.cursor.clone()), &change_json(&change)),
             Event::Transaction(transaction) => {
-                let changes: Vec<Value> = transaction.changes.iter().map(document).collect();
+                let changes: Vec<Value> = transaction.changes.iter().map(change_json).collect();
                 let mut data = json!({ "version": transaction.version.to_string(), "changes": changes });
                 if !transaction.id.is_empty() {
                     data["transaction"] = transaction.id.into();
@@ -308,7 +304,7 @@ impl EventWriter {
     }
 }
 
-fn change_json(change: &Change, options: ReadOptions) -> Value {
+fn change_json(change: &Change) -> Value {
     let mut document = json!({
         "kind": change.kind.to_string(),
         "key": json::of_bytes(&change.key),
@@ -329,10 +325,9 @@ fn change_json(change: &Change, options: ReadOptions) -> Value {
             Image::Present(entry) if entry.values.is_empty() => document[value] = json::of_bytes(&entry.value),
             Image::Present(entry) => match entry.descriptor() {
                 None => document[values] = json::of_values(&entry.values),
-                Some(descriptor) if options.accepts(&descriptor) => {
+                Some(descriptor) => {
                     json::add_collection(&mut document, [collection, value], &descriptor, &entry.value);
                 }
-                Some(_) => document[not_kept] = true.into(),
             },
             Image::Absent => document[value] = Value::Null,
             Image::NotKept => document[not_kept] = true.into(),

@@ -7,7 +7,7 @@ use futures::{FutureExt as _, future::BoxFuture};
 use http_body::Frame;
 use kvorum_api::Permission;
 use kvorum_server_core::{
-    access::{Access, Caller, Denial, Need},
+    access::{Access, Caller, Credential, Denial, Need},
     error::Error,
     tls::ClientConnection,
 };
@@ -41,6 +41,8 @@ pub enum Judge {
     Subscriptions,
     /// This layer: it needs the action on the cluster.
     Cluster(Permission),
+    /// This layer: only another node may call it.
+    Node,
 }
 
 /// The methods of Arrow Flight. The replies to reads are streams, also where the protocol has only one.
@@ -141,6 +143,10 @@ async fn authenticate(layer: AccessLayer, head: &mut http::request::Parts) -> Re
     authorizer.record_sign_in();
     if let Judge::Cluster(action) = judge {
         authorizer.require(Need::cluster(action))?;
+    }
+    if judge == Judge::Node && !matches!(caller.credential, Credential::Node(_)) {
+        let fix = "upgrade the library or kvctl, or generate the client from the current .proto files";
+        return Err(authorizer.forbid(&format!("called a method that is served only to nodes: {fix}, and call {name}")));
     }
     Ok((Arc::new(caller), judge))
 }

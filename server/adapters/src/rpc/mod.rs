@@ -9,13 +9,12 @@ pub use decode_error_layer::{decode_error_layer, rewrite_status};
 pub use kvorum_server_core::limits::REQUEST_BYTES_MAX;
 pub use memory_layer::MemoryLayer;
 
-use kvorum_api::{Refused, collection, zone};
-use kvorum_client::forward::SKIP_LEASED;
+use kvorum_api::{Refused, zone};
 use kvorum_consensus::span::TraceContext;
 use kvorum_server_core::{
     access::{Access, Caller},
     error::Error,
-    frontend::{Locality, ReadOptions},
+    frontend::Locality,
 };
 use std::{convert::Infallible, sync::Arc, time::Duration};
 use tonic::{Extensions, body::Body, codegen::http, metadata::MetadataMap};
@@ -39,22 +38,6 @@ pub fn caller(access: &Arc<Access>, extensions: &Extensions) -> Arc<Caller> {
 pub fn traceparent(metadata: &MetadataMap) -> String {
     let context = metadata.get("traceparent").and_then(|value| TraceContext::parse(value.as_bytes()));
     context.map(|context| context.to_string()).unwrap_or_default()
-}
-
-/// The options in a gRPC call's metadata.
-#[must_use]
-pub fn read_options(metadata: &MetadataMap) -> ReadOptions {
-    read_options_in(metadata.as_ref())
-}
-
-/// As [`read_options`], for a service that tonic does not decode.
-#[must_use]
-pub fn read_options_in(headers: &http::HeaderMap) -> ReadOptions {
-    ReadOptions {
-        accepts_collections: headers.get(collection::HEADER).is_some_and(|value| value.as_bytes() == b"1"),
-        accepts_streams: headers.get(collection::STREAMS_HEADER).is_some_and(|value| value.as_bytes() == b"1"),
-        skips_leased: headers.contains_key(SKIP_LEASED),
-    }
 }
 
 /// What a gRPC call's metadata says about zones.

@@ -80,7 +80,8 @@ impl Caller {
         }
     }
 
-    /// Has a Rego policy judge the request under this name too, because it does what that deprecated call does.
+    /// Has a Rego policy judge the request under this name too: that of another call whose work it does, or that of a
+    /// field which a policy may want to deny alone, such as `Kv/Get.at`.
     pub fn include_call(&self, call: &'static str) {
         self.included_calls.lock().push(call);
     }

@@ -122,7 +122,8 @@ mod tests {
     #[test]
     fn request_is_described_by_the_fields_that_it_sets() {
         let spec = proto::KeyspaceSpec { split_at: vec!["a\n".into()], leases: Some(false), ..Default::default() };
-        let request = proto::ChangeKeyspaceRequest { name: "e\u{301}".to_owned(), spec: Some(spec), options: None };
+        let request =
+            proto::ChangeKeyspaceRequest { name: "e\u{301}".to_owned(), spec: Some(spec), ..Default::default() };
         let expected = "create name=\"e\u{301}\" spec.split_at=[\"a\\n\"] spec.leases=false";
         assert_eq!(of_request("Keyspaces/Create", &request), expected);
         assert_eq!(of_request("Admin/FinalizeUpgrade", &proto::FinalizeUpgradeRequest {}), "finalize upgrade");

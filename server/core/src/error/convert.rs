@@ -2,34 +2,19 @@
 
 use super::{Cause, Error, RETRY_LATER, RETRY_SOON, Reason};
 use kvorum_api::{
-    AdminError, Effect, ReadError, Refused, Retry, WriteError,
-    consumer::ConsumerError,
-    error::{LeaderHint, NamedRefusal},
+    AdminError, Effect, ReadError, Refused, Retry, WriteError, consumer::ConsumerError, error::LeaderHint,
 };
 use kvorum_client::ClientError;
 use kvorum_consensus::{snapshot::SnapshotError, txn::TxnError};
-use std::time::Duration;
 
 /// Error metadata travels in a trailer, which gRPC clients limit to 8 KiB.
 const ATTEMPTS_CHARS_MAX: usize = 1_500;
-
-/// A consumer frees room as it catches up.
-const BACKLOG_RETRY: Retry = Retry::Later(Duration::from_secs(1));
 
 impl From<Refused> for Error {
     fn from(refused: Refused) -> Self {
         let new = |reason| Error::new(reason, &refused, refused.retry());
         match &refused {
-            Refused::Malformed { field, .. } => match refused.named() {
-                None => new(Reason::Malformed).with_detail("field", field),
-                Some(NamedRefusal::OutOfMemory) => new(Reason::OutOfMemory).with_detail("limit", "max_bytes"),
-                Some(NamedRefusal::BacklogFull) => {
-                    Error::new(Reason::BacklogFull, &refused, BACKLOG_RETRY).with_detail("limit", "change_bytes_max")
-                }
-                Some(NamedRefusal::ReadOnly) => new(Reason::ReadOnly),
-                Some(NamedRefusal::WrongType) => new(Reason::WrongType),
-                Some(NamedRefusal::CollectionNotAccepted) => new(Reason::CollectionNotAccepted),
-            },
+            Refused::Malformed { field, .. } => new(Reason::Malformed).with_detail("field", field),
             Refused::OverLimit { field, limit, max, .. } => {
                 new(Reason::OverLimit).with_detail("field", field).with_limit(limit, *max)
             }
@@ -41,6 +26,11 @@ impl From<Refused> for Error {
             Refused::StampAhead { max_ms, .. } => {
                 new(Reason::StampAhead).with_detail("field", "stamp").with_limit("max_clock_offset", *max_ms)
             }
+            Refused::OutOfMemory { .. } => new(Reason::OutOfMemory).with_detail("limit", "max_bytes"),
+            Refused::BacklogFull { .. } => new(Reason::BacklogFull).with_detail("limit", "change_bytes_max"),
+            Refused::ReadOnly => new(Reason::ReadOnly),
+            Refused::WrongType { .. } => new(Reason::WrongType),
+            _ => Error::internal(&refused),
         }
     }
 }
@@ -73,10 +63,9 @@ impl From<WriteError> for Error {
                 of_shard(Reason::StaleEpoch, shard).with_detail("epoch", epoch)
             }
             WriteError::LeadershipLost { shard, .. } => of_shard(Reason::LeadershipLost, shard),
-            WriteError::Stopped { shard, .. } if error.is_paused() => {
-                of_shard(Reason::Stopped, shard).with_cause(Cause::Paused)
-            }
+            WriteError::Paused { shard } => of_shard(Reason::Stopped, shard).with_cause(Cause::Paused),
             WriteError::Stopped { shard, .. } => of_shard(Reason::Stopped, shard),
+            _ => Error::internal(&error),
         }
     }
 }
@@ -103,10 +92,9 @@ impl From<ReadError> for Error {
                 with_leader(of_shard(Reason::TooStale, shard), leader.as_ref())
             }
             ReadError::Storage { shard, .. } => of_shard(Reason::Storage, shard),
-            ReadError::Stopped { shard, .. } if error.is_paused() => {
-                of_shard(Reason::Stopped, shard).with_cause(Cause::Paused)
-            }
+            ReadError::Paused { shard } => of_shard(Reason::Stopped, shard).with_cause(Cause::Paused),
             ReadError::Stopped { shard, .. } => of_shard(Reason::Stopped, shard),
+            _ => Error::internal(&error),
         }
     }
 }
@@ -121,6 +109,7 @@ impl From<AdminError> for Error {
             AdminError::NotFound { .. } => new(Reason::NotFound),
             AdminError::WrongKey => new(Reason::WrongKey).with_detail("field", "proof"),
             AdminError::Unavailable { .. } => new(Reason::MetadataUnavailable),
+            _ => Error::internal(&error),
         }
     }
 }

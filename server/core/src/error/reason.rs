@@ -67,7 +67,6 @@ reasons! {
     BacklogFull = "BACKLOG_FULL", ResourceExhausted;
     ReadOnly = "READ_ONLY", FailedPrecondition;
     WrongType = "WRONG_TYPE", InvalidArgument;
-    CollectionNotAccepted = "COLLECTION_NOT_ACCEPTED", InvalidArgument;
     Poisoned = "POISONED", Unavailable;
     RequestIdExpired = "REQUEST_ID_EXPIRED", FailedPrecondition;
     DeadlineExceeded = "DEADLINE_EXCEEDED", DeadlineExceeded;

@@ -5,7 +5,7 @@
 //! released at that point.
 
 use super::{
-    Cost, Deadline, Frontend, Intent, Locality, Pass, ReadOptions, RequestHeader, ResolvedRequest,
+    Cost, Deadline, Frontend, Intent, Locality, Pass, RequestHeader, ResolvedRequest,
     convert::{from_proto, response, routing},
     dispatch::{Mutations, Write, WriteCall},
     pause::{self, PauseEnd},
@@ -47,15 +47,7 @@ pub struct AdmittedCall {
     /// When its frame was read.
     started: Instant,
     deadline: Deadline,
-    /// The key of a get, for error messages.
-    key: Option<Bytes>,
     _pass: Pass,
-}
-
-impl AdmittedCall {
-    fn key(&self) -> &[u8] {
-        self.key.as_deref().unwrap_or_default()
-    }
 }
 
 /// A shard's results. Responses are built lazily, one at a time, to stay in the CPU cache.
@@ -262,7 +254,7 @@ impl Frame<'_> {
     /// Admits and routes a call. Returns work for a call that runs alone or a full batch of gets; otherwise adds the
     /// call to its shard's batch.
     fn prepare(&self, call: Call, batches: &mut ShardBatches) -> Result<Option<Work>, Error> {
-        let mut admitted = self.admit(&call)?;
+        let admitted = self.admit(&call)?;
         if !self.stamps_valid {
             self.frontend.advance_clock(first_sent(&call))?;
         }
@@ -273,7 +265,6 @@ impl Frame<'_> {
             Body::Get { key, level } => {
                 let routed = self.frontend.prepare_get(&self.resolved, &key, level, call.epoch);
                 let routed = routed.map_err(|error| routing::read_error(error, table))?;
-                admitted.key = Some(key);
                 let level = (routed.level, zone::is_local_read(&self.resolved, level));
                 let batch_key = (routed.route.row.shard, call.epoch, level);
                 let new_batch = |calls| ShardBatch::new(routed.replicator.clone(), routed.route.clone(), calls);
@@ -332,7 +323,6 @@ impl Frame<'_> {
             started: self.started,
             deadline: Deadline::new(self.started, timeout, bytes, &self.frontend.limits),
             is_held: false,
-            key: None,
             _pass: self.frontend.admit(&self.authorizer, [intent], Cost::request(bytes))?,
         })
     }
@@ -643,7 +633,6 @@ impl Completion {
         self,
         frontend: &Frontend,
         caller: &Caller,
-        options: ReadOptions,
         mut respond: impl FnMut(&AdmittedCall, Result<&Response, Error>),
     ) -> Option<Work> {
         let Frontend { telemetry, metrics, .. } = frontend;
@@ -677,12 +666,7 @@ impl Completion {
         };
         match self.outcomes {
             Outcomes::Each(outcomes) => {
-                for (call, mut outcome) in unanswered(&self.calls, outcomes) {
-                    if let Ok(result) = &mut outcome
-                        && let Err(refused) = options.screen_outcome(result, call.key())
-                    {
-                        outcome = Err(refused.into());
-                    }
+                for (call, outcome) in unanswered(&self.calls, outcomes) {
                     match outcome {
                         Ok(outcome) => respond(call, Ok(&Response { id: call.id, outcome })),
                         Err(mut error) => {
@@ -701,14 +685,6 @@ impl Completion {
                 let outcome = Outcome::Found { delivered: *wire_receipt, entry: None, context: Bytes::new() };
                 let mut response = Response { id: 0, outcome };
                 for (call, stored) in unanswered(&self.calls, entries.into_iter()) {
-                    if let Some(Entry { collection: Some(descriptor), .. }) = &stored
-                        && let Err(refused) = options.check_collection(call.key(), descriptor)
-                    {
-                        let error = Error::from(refused);
-                        record_failure(call, &error);
-                        respond(call, Err(error));
-                        continue;
-                    }
                     if let Outcome::Found { delivered: wire_receipt, entry, .. } = &mut response.outcome {
                         wire_receipt.receipt.version = stored.as_ref().map(|stored| stored.version);
                         *entry = response::live_entry(stored);

@@ -99,7 +99,7 @@ impl Frontend {
     ) -> Result<RoutedGet<'a>, ReadError> {
         let row = &resolved.keyspace.row;
         if pause::must_wait(&resolved.keyspace, epoch) {
-            return Err(ReadError::paused(resolved.keyspace.shard_of_key(key)));
+            return Err(ReadError::Paused { shard: resolved.keyspace.shard_of_key(key) });
         }
         let key = validate::placement(key, &row.limits, row.sharding)?;
         let is_local = zone::is_local_read(resolved, level);
@@ -124,7 +124,7 @@ impl Frontend {
         if pause::must_wait(&resolved.keyspace, epoch)
             && let Some(first) = mutations.as_slice().first()
         {
-            return Err(WriteError::paused(resolved.keyspace.shard_of_key(first.key())));
+            return Err(WriteError::Paused { shard: resolved.keyspace.shard_of_key(first.key()) });
         }
         let ack = validate::write_ack(ack, row)?;
         for operation in mutations.as_slice() {
@@ -190,7 +190,7 @@ impl Frontend {
     ) -> Result<Arc<dyn Replicator>, ReadError> {
         let shard = route.row.shard;
         if pause::must_wait(&resolved.keyspace, epoch) {
-            return Err(ReadError::paused(shard));
+            return Err(ReadError::Paused { shard });
         }
         if resolved.locality.is_local_quorum {
             zone::check(resolved, route, self.id).map_err(|error| error.for_read(shard, route.row.epoch))?;

@@ -65,8 +65,8 @@ pub struct Forwarder {
 pub fn can_forward_write(error: &WriteError) -> bool {
     match error {
         // An attempt with no time left would only put the effect in doubt.
-        WriteError::Refused(_) | WriteError::DeadlineExceeded { .. } => false,
-        WriteError::Stopped { why, .. } if error.is_paused() || why == zone::OTHER_ZONE => false,
+        WriteError::Refused(_) | WriteError::Paused { .. } | WriteError::DeadlineExceeded { .. } => false,
+        WriteError::Stopped { why, .. } if why == zone::OTHER_ZONE => false,
         WriteError::NoQuorum { why, .. } => why == dispatch::REPLICA_NOT_READY,
         error => error.effect() == Effect::None && error.retry() == Retry::Elsewhere,
     }
@@ -76,8 +76,8 @@ pub fn can_forward_write(error: &WriteError) -> bool {
 #[must_use]
 pub fn can_forward_read(error: &ReadError) -> bool {
     match error {
-        ReadError::Refused(_) => false,
-        ReadError::Stopped { why, .. } if error.is_paused() || why == zone::OTHER_ZONE => false,
+        ReadError::Refused(_) | ReadError::Paused { .. } => false,
+        ReadError::Stopped { why, .. } if why == zone::OTHER_ZONE => false,
         ReadError::NoQuorum { why, .. } => why == dispatch::REPLICA_NOT_READY,
         error => error.retry() == Retry::Elsewhere,
     }
@@ -139,7 +139,7 @@ impl Forwarder {
         } else {
             let client = Client::new_secure(endpoints.clone(), self.options.clone(), self.security.clone())?;
             let client = client.with_preferred_zone(zone::zone_of(&table.map, self.node));
-            self.client.get_or_init(|| client.with_routing(Routing::Direct).with_streams())
+            self.client.get_or_init(|| client.with_routing(Routing::Direct))
         };
         if is_newer() {
             client.set_endpoints(&endpoints);

@@ -166,6 +166,7 @@ impl Frontend {
                 receipt: Some(to_proto::receipt(&delivered)),
                 entry: entry.map(|entry| to_proto::entry(key, entry)),
                 context,
+                scope: None,
             },
             Reply::Framed(_) => unreachable!("a read has a read outcome"),
         };

@@ -36,7 +36,7 @@ impl PauseEnd {
     /// The answer to a request that met the pause at `shard`, and that its caller must repeat.
     pub fn error(&self, shard: ShardId, has_id: bool) -> WriteError {
         match self {
-            PauseEnd::Reopened | PauseEnd::Abandoned => WriteError::paused(shard),
+            PauseEnd::Reopened | PauseEnd::Abandoned => WriteError::Paused { shard },
             PauseEnd::Replaced(successor) if has_id && recall::refuses_ids(&successor.row) => recall::id_refused(),
             PauseEnd::Replaced(successor) => WriteError::StaleEpoch {
                 shard,

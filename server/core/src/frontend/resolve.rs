@@ -255,7 +255,7 @@ fn converted_session(
     };
     let first = &keyspace.shards()[0].row;
     if requested.options.convert.conversion.as_ref().is_some_and(|conversion| conversion.target == token.keyspace) {
-        return Err(ReadError::paused(first.shard));
+        return Err(ReadError::Paused { shard: first.shard });
     }
     if is_predecessor && epoch > 0 && keyspace.shards().iter().all(|route| epoch < route.row.epoch) {
         let why = "its keyspace was converted: a handshake lists the new shards".to_owned();

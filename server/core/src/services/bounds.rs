@@ -20,7 +20,7 @@ use crate::frontend::{
     keyspace_stats::{Family, Lookups},
 };
 use futures::future::{join, join_all};
-use kvorum_api::{EvictionPolicy, KeyspaceId, ShardId, live as proto};
+use kvorum_api::{EvictionPolicy, KeyspaceId, ShardId, proto};
 use kvorum_consensus::{
     Node,
     metadata::KeyspaceRow,

@@ -5,7 +5,7 @@ use crate::{
     frontend::router::{Keyspace, RoutingTable, ShardRoute},
     text::images_name,
 };
-use kvorum_api::{Mode, NodeId, ReadLevel, live as proto};
+use kvorum_api::{Mode, NodeId, ReadLevel, proto};
 use kvorum_consensus::{
     Node,
     metadata::{KeyspaceRow, NodeState, ReplicaRow, ReplicaState, ShardRow, ShardStage},
@@ -32,7 +32,7 @@ pub fn description(table: &RoutingTable, keyspace: &Keyspace) -> proto::Keyspace
     proto::KeyspaceDescription {
         name: row.name.clone(),
         id: row.id.0,
-        wish: Some(spec(keyspace)),
+        spec: Some(spec(keyspace)),
         created_ms: row.created_ms,
         shards: keyspace.shards().iter().map(|route| shard_description(route)).collect(),
         map_revision: table.map.revision,
@@ -49,7 +49,7 @@ pub fn history(row: &KeyspaceRow) -> proto::HistorySettings {
 
 /// Replaces the bounds of range shards, which are keys. An empty bound would read as no bound at all.
 pub fn hide_keys(keyspace: &mut proto::KeyspaceDescription) {
-    let Some(spec) = keyspace.wish.as_mut().filter(|spec| !spec.split_at.is_empty()) else { return };
+    let Some(spec) = keyspace.spec.as_mut().filter(|spec| !spec.split_at.is_empty()) else { return };
     let bounds = keyspace.shards.iter_mut().flat_map(|shard| [Some(&mut shard.start), shard.end.as_mut()]).flatten();
     for key in bounds.chain(&mut spec.split_at).filter(|key| !key.is_empty()) {
         *key = bytes::Bytes::from_static(HIDDEN_KEY);

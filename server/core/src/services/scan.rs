@@ -198,7 +198,7 @@ impl ScanProducer {
             request.header.epoch = 0;
         }
         if resolved.keyspace.row.is_paused() {
-            return Err(ReadError::paused(parts[0].route.row.shard).into());
+            return Err(ReadError::Paused { shard: parts[0].route.row.shard }.into());
         }
         if request.header.epoch > 0 {
             // The caller is redirected before it gets any row.
@@ -440,7 +440,7 @@ impl ScanProducer {
             }
             // Send an empty message now and then, or the client would consider the node dead.
             let skip_message = entries.is_empty() && receipt.is_none() && last_sent.elapsed() < SILENCE_MAX;
-            let message = proto::ScanReply { receipt, entries };
+            let message = proto::ScanReply { receipt, entries, scope: None };
             self.advance(&message);
             if !skip_message {
                 if !self.send(sender, Some(Ok(message))).await {

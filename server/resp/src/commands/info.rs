@@ -10,7 +10,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::join_all;
-use kvorum_api::live::BoundDescription;
+use kvorum_api::proto::BoundDescription;
 use kvorum_server_core::{access::Need, os::process, services::bounds};
 use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
 

@@ -2,7 +2,7 @@
 
 use crate::reply::Result;
 use bytes::Bytes;
-use kvorum_api::{Expiry, collection::StoredKind as Kind, frame::Entry, limits::EXPIRES_MS_MAX};
+use kvorum_api::{Expiry, collection::Kind, frame::Entry, limits::EXPIRES_MS_MAX};
 use kvorum_collections::{Collection, Hash, List, Set, SortedSet, Stream};
 
 /// A string.

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use fetched::PageSource;
 use kvorum_api::{
     Expiry,
-    collection::StoredKind as Kind,
+    collection::Kind,
     frame::{Condition, Entry, Operation},
     limits::{KEY_BYTES_MAX, TXN_BYTES_MAX},
 };

@@ -88,34 +88,33 @@ async fn rego_policy_denies_further() {
 
 #[cfg(feature = "rego")]
 #[tokio::test]
-async fn policy_that_names_a_released_call_also_covers_its_replacements() {
-    use kvorum_api::live;
+async fn policy_denies_a_call_or_one_of_its_fields() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let policy = r#"package kvorum
         deny if { input.user == "limited"; input.call == "Keyspaces/Alter" }
-        deny if input.call in {"Drops/DropWith", "Bounds/ConfigureBound", "Splits/AlterPlaced", "SnapshotReads/GetAt"}"#;
+        deny if input.call in {"Keyspaces/Drop.now", "Keyspaces/Alter.bound", "Keyspaces/Alter.placement"}
+        deny if input.call == "Kv/Get.at""#;
     std::fs::write(file.path(), policy).unwrap();
     let secured = Secured::start(1, &format!("[auth]\npolicy_file = {:?}", file.path())).await;
     let owner = Who::token(&secured.user("owner", vec![grant(Action::Admin, SHOP, "")]).await);
-    let drop = proto::DropWithRequest { name: SHOP.to_owned(), ..Default::default() };
-    let bound = Some(live::BoundOptions { max_bytes: Some(1 << 20), ..Default::default() });
-    let alter = live::ChangeKeyspaceRequest { name: SHOP.to_owned(), bound, ..Default::default() };
+    let drop = proto::DropWithRequest { name: SHOP.to_owned(), now: true, ..Default::default() };
+    let bound = Some(proto::BoundOptions { max_bytes: Some(1 << 20), ..Default::default() });
+    let alter = proto::ChangeKeyspaceRequest { name: SHOP.to_owned(), bound, ..Default::default() };
     let dropped = secured.call::<()>(&owner, "Keyspaces/Drop", drop).await;
     let bounded = secured.call::<()>(&owner, "Keyspaces/Alter", alter.clone()).await;
-    let placement = Some(live::PlacementOptions { split: Some("manual".to_owned()), ..Default::default() });
-    let place = live::ChangeKeyspaceRequest { bound: None, placement, ..alter.clone() };
+    let placement = Some(proto::Placement { split: Some("manual".to_owned()), ..Default::default() });
+    let place = proto::ChangeKeyspaceRequest { bound: None, placement, ..alter.clone() };
     let placed = secured.call::<()>(&owner, "Keyspaces/Alter", place).await;
-    let get =
-        live::GetRequest { at: Some((&kvorum_api::ReadAt::NewSnapshot).into()), ..live::convert(&get_from(SHOP, KEY)) };
+    let get = proto::GetRequest { at: Some((&kvorum_api::ReadAt::NewSnapshot).into()), ..get_from(SHOP, KEY) };
     let read = secured.call::<()>(&owner, "Kv/Get", get).await;
     secured.call::<()>(&owner, "Kv/Get", get_from(SHOP, KEY)).await.unwrap();
     let limited = Who::token(&secured.user("limited", vec![grant(Action::Admin, SHOP, "")]).await);
-    let convert = live::ConvertRequest { name: SHOP.to_owned(), ..Default::default() };
+    let convert = proto::ConvertRequest { name: SHOP.to_owned(), ..Default::default() };
     let converted = secured.call::<()>(&limited, "Keyspaces/Convert", convert).await;
     for refused in [dropped, bounded, placed, read, converted] {
         assert!(refused.unwrap_err().message().contains("auth.policy_file"));
     }
-    let protect = live::ChangeKeyspaceRequest { bound: None, protect: Some(true), ..alter };
+    let protect = proto::ChangeKeyspaceRequest { bound: None, protect: Some(true), ..alter };
     secured.call::<()>(&owner, "Keyspaces/Alter", protect).await.unwrap();
 }
 
@@ -125,7 +124,7 @@ async fn policy_against_restores_covers_one_with_default_leaders() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), "package kvorum\ndeny if input.call == \"Backup/BeginRestore\"\n").unwrap();
     let secured = Secured::start(1, &format!("[auth]\npolicy_file = {:?}", file.path())).await;
-    let placement = Some(proto::PlacementOptions { leaders: Some("auto".to_owned()), ..Default::default() });
+    let placement = Some(proto::Placement { leaders: Some("auto".to_owned()), ..Default::default() });
     let request = proto::BeginPlacedRestoreRequest { restore: None, placement };
     let refused = secured.call::<()>(&secured.root(), "Restores/BeginPlaced", request).await;
     assert!(refused.unwrap_err().message().contains("auth.policy_file"));

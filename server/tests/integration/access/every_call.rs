@@ -17,16 +17,15 @@ use tonic_reflection::pb::v1::{
 };
 
 /// What any user may call. The replies name only keyspaces that it has a grant on.
-const FOR_ANY_USER: [&str; 11] = [
+const FOR_ANY_USER: [&str; 10] = [
     "Consumers/List",
-    "Splits/ListPlacements",
-    "Bounds/ListBounds",
+    "Keyspaces/ListPlacements",
     "Kv/Handshake",
-    "Admin/ListKeyspaces",
+    "Keyspaces/List",
     "Admin/ListNodes",
     "Admin/Capabilities",
     "Keyspaces/ListOptions",
-    "Drops/ListDrops",
+    "Keyspaces/ListDrops",
     "Auth/WhoAmI",
     "Auth/CanI",
 ];
@@ -45,14 +44,14 @@ const FOR_ANY_WRITER: [&str; 6] = [
 const FOR_ANY_READER: [&str; 10] = [
     "Keyspaces/DescribeConversion",
     "Consumers/Describe",
-    "Hotspots/ListHot",
-    "Bounds/DescribeBound",
-    "Indexes/ListIndexes",
+    "Diagnostics/ListHot",
+    "Keyspaces/DescribeBound",
+    "Keyspaces/ListIndexes",
     "Snapshots/CreateSnapshot",
     "Snapshots/RenewSnapshot",
     "Snapshots/ReleaseSnapshot",
     "Snapshots/ListSnapshots",
-    "History/DescribeHistory",
+    "Keyspaces/DescribeHistory",
 ];
 
 const READS: &[&str] = &[
@@ -61,30 +60,28 @@ const READS: &[&str] = &[
     "Consumers/Ack",
     "Consumers/Nack",
     "Consumers/Extend",
-    "SnapshotReads/GetAt",
-    "SnapshotReads/ScanAt",
-    "SnapshotReads/TransactAt",
-    "SnapshotQueries/AggregateAt",
-    "SnapshotQueries/FilterAt",
+    "Kv/Get.at",
+    "Kv/Scan.at",
+    "Txn/Transact.at",
+    "Sql/Select.at",
+    "Sql/FilterRows.at",
     "Sql/Select",
     "Sql/FilterRows",
-    "History/KeyHistory",
+    "Snapshots/KeyHistory",
     "Collections/ReadCollection",
     "Kv/Get",
     "Kv/Scan",
     "KvStream/Exchange",
     "Watch/Watch",
-    "TransactionWatch/WatchTransactions",
+    "Watch/WatchTransactions",
     "ShardWatch/Follow",
-    "Query/Aggregate",
-    "Query/Filter",
-    "Query/Mirrors",
+    "Keyspaces/Mirrors",
 ];
 
 /// The methods whose first field is the keyspace's name.
 const NAMES_A_KEYSPACE: &[&str] = &[
-    "Hotspots/ListHot",
-    "Query/Mirrors",
+    "Diagnostics/ListHot",
+    "Keyspaces/Mirrors",
     "Txn/ListTransactions",
     "Leases/GrantLease",
     "Leases/KeepLeaseAlive",
@@ -95,54 +92,33 @@ const NAMES_A_KEYSPACE: &[&str] = &[
     "Keyspaces/Convert",
     "Keyspaces/CancelConversion",
     "Keyspaces/DescribeConversion",
-    "Drops/DropWith",
-    "Drops/Undrop",
-    "Drops/Purge",
-    "Drops/Protect",
+    "Keyspaces/Drop",
+    "Keyspaces/Undrop",
+    "Keyspaces/Purge",
     "Snapshots/CreateSnapshot",
     "Snapshots/ListSnapshots",
-    "Indexes/CreateIndex",
-    "Indexes/DropIndex",
-    "Indexes/ListIndexes",
-    "History/ConfigureHistory",
-    "History/DescribeHistory",
-    "Bounds/ConfigureBound",
-    "Bounds/DescribeBound",
-    "Splits/CreatePlaced",
-    "Splits/AlterPlaced",
-    "Admin/CreateKeyspace",
-    "Admin/AlterKeyspace",
-    "Admin/DropKeyspace",
+    "Keyspaces/CreateIndex",
+    "Keyspaces/DropIndex",
+    "Keyspaces/ListIndexes",
+    "Keyspaces/DescribeHistory",
+    "Keyspaces/DescribeBound",
 ];
 
-/// The methods that have moved, and their released names, by which the lists above know them.
-const MOVED: &[(&str, &str)] = &[
-    ("Leases/ClaimLock", "Locks/ClaimLock"),
-    ("Watch/WatchTransactions", "TransactionWatch/WatchTransactions"),
-    ("Snapshots/KeyHistory", "History/KeyHistory"),
-    ("Keyspaces/Mirrors", "Query/Mirrors"),
-    ("Keyspaces/DescribeHistory", "History/DescribeHistory"),
-    ("Keyspaces/CreateIndex", "Indexes/CreateIndex"),
-    ("Keyspaces/DropIndex", "Indexes/DropIndex"),
-    ("Keyspaces/ListIndexes", "Indexes/ListIndexes"),
-    ("Keyspaces/DescribeBound", "Bounds/DescribeBound"),
-    ("Keyspaces/ListPlacements", "Splits/ListPlacements"),
-    ("Keyspaces/Drop", "Drops/DropWith"),
-    ("Keyspaces/Undrop", "Drops/Undrop"),
-    ("Keyspaces/Purge", "Drops/Purge"),
-    ("Keyspaces/ListDrops", "Drops/ListDrops"),
-    ("Keyspaces/List", "Admin/ListKeyspaces"),
-    ("Admin/SplitShard", "Splits/SplitShard"),
-    ("Admin/UnpinLeader", "Splits/UnpinLeader"),
-    ("Admin/ListTorn", "Recoveries/ListTorn"),
-    ("Diagnostics/ListHot", "Hotspots/ListHot"),
-    ("Diagnostics/Sample", "Monitor/Sample"),
-    ("Diagnostics/ViewGossip", "Gossip/View"),
+/// Requests with a field that changes what a method does. They are tried like methods of their own.
+const VARIANTS: [&str; 12] = [
+    "Kv/Get.at",
+    "Kv/Scan.at",
+    "Txn/Transact.at",
+    "Sql/Select.at",
+    "Sql/FilterRows.at",
+    "Keyspaces/Create.placement",
+    "Keyspaces/Alter.placement",
+    "Keyspaces/Alter.history",
+    "Keyspaces/Alter.bound",
+    "Keyspaces/Alter.protect",
+    "Keyspaces/Drop.now",
+    "Keyspaces/Drop.force",
 ];
-
-fn released_name(method: &str) -> &str {
-    MOVED.iter().find(|(path, _)| *path == method).map_or(method, |(_, released)| released)
-}
 
 /// Arrow Flight, which reflection does not list.
 const FLIGHT: [&str; 10] = [
@@ -166,13 +142,13 @@ impl Secured {
         ServerReflectionResponse::decode(replies.message().await.unwrap().unwrap()).unwrap().message_response.unwrap()
     }
 
-    /// The methods of `kv.v1`, as `Service/Method`.
+    /// The methods of `kv.v1`, as `Service/Method`, and the `VARIANTS`.
     async fn methods(&self) -> Vec<String> {
         let MessageResponse::ListServicesResponse(listed) = self.reflect(MessageRequest::ListServices("".into())).await
         else {
             panic!("no list of services")
         };
-        let mut methods = Vec::new();
+        let mut methods = VARIANTS.map(str::to_owned).to_vec();
         for service in listed.service.iter().filter(|service| !service.name.starts_with("grpc.")) {
             let found = self.reflect(MessageRequest::FileContainingSymbol(service.name.clone())).await;
             let MessageResponse::FileDescriptorResponse(files) = found else { panic!("no file of {}", service.name) };
@@ -188,7 +164,7 @@ impl Secured {
     async fn try_method(&self, who: &Who, method: &str, request: Vec<u8>) -> Result<Bytes, Status> {
         let path = match method.strip_prefix("Flight/") {
             Some(method) => format!("/arrow.flight.protocol.FlightService/{method}"),
-            None => format!("/kv.v1.{method}"),
+            None => format!("/kv.v1.{}", method.split('.').next().unwrap()),
         };
         let mut replies = self.open(0, who, &path, request.into()).await?;
         Ok(replies.message().await?.unwrap_or_default())
@@ -229,9 +205,14 @@ pub(super) fn field(tag: u32, bytes: impl Into<Vec<u8>>) -> Vec<u8> {
     message
 }
 
-/// Wraps a read, as each request with a moment does.
-fn at_present(read: Vec<u8>) -> Vec<u8> {
-    [field(1, read), field(2, proto::ReadAt::from(&ReadAt::NewSnapshot).encode_to_vec())].concat()
+/// Adds a moment to a read, whose field `at` has the number `tag`.
+fn at_present(tag: u32, read: Vec<u8>) -> Vec<u8> {
+    [read, field(tag, proto::PointInTime::from(&ReadAt::NewSnapshot).encode_to_vec())].concat()
+}
+
+fn filter_of(scan: proto::ScanRequest) -> Vec<u8> {
+    let filter = Some(proto::FilterRequest { scan: Some(scan), ..Default::default() });
+    proto::FilterRowsRequest { filter, ..Default::default() }.encode_to_vec()
 }
 
 /// A request that reads or changes `KEY`, its keyspace or the cluster. A new method gets the empty message.
@@ -242,13 +223,14 @@ fn request(method: &str) -> Vec<u8> {
     let delete = proto::Delete { key: key.clone(), ..Default::default() };
     // A descriptor of the kind `PATH`.
     let descriptor = [vec![8, 1], field(3, SHOP)].concat();
-    let method = released_name(method);
     match method {
         "Flight/GetFlightInfo" | "Flight/GetSchema" => descriptor,
         "Flight/DoPut" => field(1, descriptor),
-        "Flight/DoGet" => {
-            field(1, r#"{"shard": 2, "read": {"keyspace": "shop", "raw": true}, "filter_types": [], "columns": []}"#)
-        }
+        "Flight/DoGet" => field(
+            1,
+            r#"{"shard": 2, "read": {"keyspace": "shop", "raw": true}, "filter_types": [], "columns": [],
+                "bindings": {"now_micros": 0, "indexes": [], "is_version_6": true}}"#,
+        ),
         "Kv/Get" => get_from(SHOP, KEY).encode_to_vec(),
         "Kv/Put" => put_in(SHOP, KEY, "changed").encode_to_vec(),
         "Kv/Delete" => proto::DeleteRequest { header, request_id: None, delete: Some(delete) }.encode_to_vec(),
@@ -272,7 +254,7 @@ fn request(method: &str) -> Vec<u8> {
             let token = [&[1; 25][..], &1u32.to_be_bytes(), &2u64.to_be_bytes()].concat().into();
             proto::Reservation { token }.encode_to_vec()
         }
-        "Locks/ClaimLock" => proto::ClaimLockRequest { keyspace, name: "app".into(), lease: 1 }.encode_to_vec(),
+        "Leases/ClaimLock" => proto::ClaimLockRequest { keyspace, name: "app".into(), lease: 1 }.encode_to_vec(),
         "Leases/Lock" | "Leases/Unlock" | "Leases/Campaign" | "Leases/Proclaim" | "Leases/GetLeader"
         | "Leases/Resign" => [field(1, SHOP), field(2, "app")].concat(),
         "Collections/ReadCollection" => {
@@ -286,27 +268,34 @@ fn request(method: &str) -> Vec<u8> {
         "Kv/Scan" => scan("app/", "app0").encode_to_vec(),
         "KvStream/Exchange" => exchange(frame::Body::Get { key, level: None }),
         "Watch/Watch" => proto::WatchRequest { keyspace, key, initial: true, ..Default::default() }.encode_to_vec(),
-        "TransactionWatch/WatchTransactions" => {
+        "Watch/WatchTransactions" => {
             let watch = Some(proto::WatchRequest { keyspace, key, initial: true, ..Default::default() });
-            proto::WatchTransactionsRequest { watch, resolved_every_ms: None }.encode_to_vec()
+            proto::TransactionsRequest { watch, resolved_every_ms: None }.encode_to_vec()
         }
         "ShardWatch/Follow" => {
             let subscribe = proto::ShardSubscribe { keyspace, key, shard: 2, initial: true, ..Default::default() };
             proto::FollowRequest { id: 1, kind: Some(proto::follow_request::Kind::Subscribe(subscribe)) }
                 .encode_to_vec()
         }
-        "Query/Aggregate" => {
-            proto::AggregateRequest { header, aggregates: "count()".into(), ..Default::default() }.encode_to_vec()
+        "Sql/Select" => {
+            let query = proto::AggregateRequest { header, aggregates: "count()".into(), ..Default::default() };
+            field(1, query.encode_to_vec())
         }
-        "Query/Filter" => {
-            proto::FilterRequest { scan: Some(scan("app/", "app0")), ..Default::default() }.encode_to_vec()
+        "Sql/FilterRows" => filter_of(scan("app/", "app0")),
+        "Kv/Get.at" => at_present(4, request("Kv/Get")),
+        "Kv/Scan.at" => at_present(11, request("Kv/Scan")),
+        "Txn/Transact.at" => at_present(5, transact([Step::Get(proto::TxnGet { key })]).encode_to_vec()),
+        "Sql/Select.at" => at_present(2, request("Sql/Select")),
+        "Sql/FilterRows.at" => at_present(2, request("Sql/FilterRows")),
+        "Keyspaces/Create.placement" | "Keyspaces/Alter.placement" => [field(1, SHOP), field(4, "")].concat(),
+        "Keyspaces/Alter.history" => [field(1, SHOP), field(5, "")].concat(),
+        "Keyspaces/Alter.bound" => [field(1, SHOP), field(6, "")].concat(),
+        "Keyspaces/Alter.protect" => {
+            proto::ChangeKeyspaceRequest { name: keyspace, protect: Some(true), ..Default::default() }.encode_to_vec()
         }
-        "SnapshotReads/GetAt" => at_present(request("Kv/Get")),
-        "SnapshotReads/ScanAt" => at_present(request("Kv/Scan")),
-        "SnapshotReads/TransactAt" => at_present(transact([Step::Get(proto::TxnGet { key })]).encode_to_vec()),
-        "SnapshotQueries/AggregateAt" | "Sql/Select" => at_present(request("Query/Aggregate")),
-        "SnapshotQueries/FilterAt" | "Sql/FilterRows" => at_present(request("Query/Filter")),
-        "History/KeyHistory" => proto::KeyHistoryRequest { header, key, ..Default::default() }.encode_to_vec(),
+        "Keyspaces/Drop.now" => proto::DropWithRequest { name: keyspace, now: true, force: false }.encode_to_vec(),
+        "Keyspaces/Drop.force" => proto::DropWithRequest { name: keyspace, now: false, force: true }.encode_to_vec(),
+        "Snapshots/KeyHistory" => proto::KeyHistoryRequest { header, key, ..Default::default() }.encode_to_vec(),
         "Snapshots/RenewSnapshot" | "Snapshots/ReleaseSnapshot" => {
             // A moment of the second keyspace, which is `SHOP`.
             field(
@@ -329,7 +318,7 @@ fn request(method: &str) -> Vec<u8> {
             [field(1, CONSUMER), field(2, BatchToken::default().to_string())].concat()
         }
         _ if method.starts_with("Consumers/") => field(1, CONSUMER),
-        _ if NAMES_A_KEYSPACE.contains(&method) => proto::DropKeyspaceRequest { name: keyspace }.encode_to_vec(),
+        _ if NAMES_A_KEYSPACE.contains(&method) => field(1, keyspace),
         _ => Vec::new(),
     }
 }
@@ -389,11 +378,11 @@ async fn no_method_lets_a_user_past_its_grants() {
     for method in &secured.methods().await {
         for (name, token) in &callers {
             let who = Who::token(token);
-            let is_read = READS.contains(&released_name(method));
+            let is_read = READS.contains(&method.as_str());
             let is_for_writer =
-                FOR_ANY_WRITER.contains(&released_name(method)) && !["wrong keyspace", "read-only"].contains(name);
-            let is_for_reader = FOR_ANY_READER.contains(&released_name(method)) && *name != "wrong keyspace";
-            if FOR_ANY_USER.contains(&released_name(method)) {
+                FOR_ANY_WRITER.contains(&method.as_str()) && !["wrong keyspace", "read-only"].contains(name);
+            let is_for_reader = FOR_ANY_READER.contains(&method.as_str()) && *name != "wrong keyspace";
+            if FOR_ANY_USER.contains(&method.as_str()) {
                 let reply = secured.try_method(&who, method, request(method)).await.expect(method);
                 assert!(*name != "wrong keyspace" || !contains(&reply, SHOP), "{method} names the keyspace");
             } else if is_for_writer || is_for_reader {
@@ -417,6 +406,21 @@ async fn no_method_lets_a_user_past_its_grants() {
         messages.push((status.code(), status.message().replace(key, "KEY").replace(keyspace, "KEYSPACE")));
     }
     assert!(messages.iter().all(|message| *message == messages[0]), "{messages:?}");
+}
+
+#[tokio::test]
+async fn calls_for_the_rolling_upgrade_are_refused_to_all_but_nodes() {
+    let secured = Secured::start(1, "").await;
+    for (method, current) in [
+        ("SnapshotReads/GetAt", "Kv/Get"),
+        ("SnapshotReads/ScanAt", "Kv/Scan"),
+        ("History/KeyHistory", "Snapshots/KeyHistory"),
+        ("Locks/ClaimLock", "Leases/ClaimLock"),
+        ("Monitor/Sample", "Diagnostics/Sample"),
+    ] {
+        let denial = refusal(secured.try_method(&secured.root(), method, Vec::new()).await);
+        assert!(denial.reason == "DENIED" && denial.message.contains(current), "{denial:?}");
+    }
 }
 
 #[tokio::test]
@@ -450,14 +454,14 @@ async fn ranges_are_judged_whole_and_positions_name_no_other_key() {
     ));
     for (start, end) in [("", ""), ("app/", ""), ("app", "app0"), ("app/", "app0\0"), ("", "app/z")] {
         assert!(secured.is_denied(&who, "Kv/Scan", scan(start, end).encode_to_vec()).await, "{start}..{end}");
-        let filter = proto::FilterRequest { scan: Some(scan(start, end)), ..Default::default() };
-        assert!(secured.is_denied(&who, "Query/Filter", filter.encode_to_vec()).await, "{start}..{end}");
-        assert!(secured.is_denied(&who, "SnapshotReads/ScanAt", at_present(scan(start, end).encode_to_vec())).await);
-        assert!(secured.is_denied(&who, "Sql/FilterRows", at_present(filter.encode_to_vec())).await);
-        assert!(secured.is_denied(&who, "SnapshotQueries/FilterAt", at_present(filter.encode_to_vec())).await);
+        assert!(secured.is_denied(&who, "Kv/Scan", at_present(11, scan(start, end).encode_to_vec())).await);
+        let filter = filter_of(scan(start, end));
+        assert!(secured.is_denied(&who, "Sql/FilterRows", filter.clone()).await, "{start}..{end}");
+        assert!(secured.is_denied(&who, "Sql/FilterRows", at_present(2, filter)).await);
     }
-    assert!(secured.is_denied(&who, "Sql/Select", request("Sql/Select")).await);
-    assert!(secured.is_denied(&who, "Query/Aggregate", request("Query/Aggregate")).await);
+    for method in ["Sql/Select", "Sql/Select.at"] {
+        assert!(secured.is_denied(&who, method, request(method)).await, "{method}");
+    }
 
     // A snapshot of a hash-sharded keyspace reads the rows of other prefixes too.
     secured.create_keyspace("hashed", crate::cluster::calls::hash(1)).await;
@@ -573,8 +577,8 @@ async fn monitor_has_the_calls_of_a_cluster_reader_except_those_for_data() {
     let reader = Who::token(&secured.user("reader", vec![grant(Action::Read, "", "")]).await);
     for method in &[secured.methods().await, FLIGHT.map(str::to_owned).into()].concat() {
         let reads_flight = ["Flight/GetFlightInfo", "Flight/GetSchema", "Flight/DoGet"].contains(&method.as_str());
-        let name = released_name(method);
-        let reads_data = reads_flight || READS.contains(&name) && name != "Query/Mirrors";
+        let name = method.as_str();
+        let reads_data = reads_flight || READS.contains(&name) && name != "Keyspaces/Mirrors";
         let expected =
             reads_data || name.starts_with("Snapshots/") || secured.is_denied(&reader, method, request(method)).await;
         assert_eq!(secured.is_denied(&monitor, method, request(method)).await, expected, "{method}");
@@ -583,10 +587,10 @@ async fn monitor_has_the_calls_of_a_cluster_reader_except_those_for_data() {
         }
     }
     let details = proto::SampleRequest { local: false, details: true }.encode_to_vec();
-    let sample = secured.try_method(&monitor, "Monitor/Sample", details).await.unwrap();
+    let sample = secured.try_method(&monitor, "Diagnostics/Sample", details).await.unwrap();
     assert!(contains(&sample, "kv_server_") && !contains(&sample, KEY));
-    assert!(contains(&secured.try_method(&monitor, "Admin/ListKeyspaces", Vec::new()).await.unwrap(), "split"));
-    assert!(contains(&secured.try_method(&reader, "Admin/ListKeyspaces", Vec::new()).await.unwrap(), KEY));
+    assert!(contains(&secured.try_method(&monitor, "Keyspaces/List", Vec::new()).await.unwrap(), "split"));
+    assert!(contains(&secured.try_method(&reader, "Keyspaces/List", Vec::new()).await.unwrap(), KEY));
 
     let narrowed = secured.admin.auth().create_token(Some("reader"), HOUR, grants).await.unwrap().secret;
     secured.client(&narrowed).admin().sample(false).await.unwrap();

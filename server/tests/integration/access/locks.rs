@@ -2,12 +2,12 @@
 
 use super::*;
 use crate::cluster::{calls::refusal, wait_until};
-use kvorum_api::live;
+use kvorum_api::proto;
 
-async fn lock_request(secured: &Secured, who: &Who) -> live::LockRequest {
+async fn lock_request(secured: &Secured, who: &Who) -> proto::LockRequest {
     let request = proto::GrantLeaseRequest { keyspace: SHOP.to_owned(), ttl_ms: 3_600_000 };
     let lease: proto::Lease = secured.call(who, "Leases/GrantLease", request).await.unwrap();
-    live::LockRequest { keyspace: SHOP.to_owned(), name: "job".into(), lease: lease.id, ..Default::default() }
+    proto::LockRequest { keyspace: SHOP.to_owned(), name: "job".into(), lease: lease.id, ..Default::default() }
 }
 
 #[tokio::test]
@@ -16,11 +16,11 @@ async fn lock_needs_an_own_lease_and_a_wait_ends_with_its_grant() {
     let owner = Who::token(&secured.user("owner", read_write(SHOP, "job/")).await);
     let rival = Who::token(&secured.user("rival", read_write(SHOP, "job/")).await);
     let request = lock_request(&secured, &owner).await;
-    let held: live::LockReply = secured.call(&owner, "Leases/Lock", request.clone()).await.unwrap();
+    let held: proto::LockReply = secured.call(&owner, "Leases/Lock", request.clone()).await.unwrap();
     assert_eq!(refusal(secured.call::<()>(&rival, "Leases/Lock", request.clone()).await).reason, "LEASE_NOT_FOUND");
-    let live::LockRequest { keyspace, name, lease, .. } = request;
-    let unlock = live::UnlockRequest { keyspace, name, lease, token: held.token };
-    assert!(!secured.call::<live::UnlockReply>(&rival, "Leases/Unlock", unlock.clone()).await.unwrap().released);
+    let proto::LockRequest { keyspace, name, lease, .. } = request;
+    let unlock = proto::UnlockRequest { keyspace, name, lease, token: held.token };
+    assert!(!secured.call::<proto::UnlockReply>(&rival, "Leases/Unlock", unlock.clone()).await.unwrap().released);
 
     let request = lock_request(&secured, &rival).await;
     let (ended, ()) = tokio::join!(secured.call::<()>(&rival, "Leases/Lock", request), async {
@@ -29,5 +29,5 @@ async fn lock_needs_an_own_lease_and_a_wait_ends_with_its_grant() {
         secured.admin.auth().revoke("rival", vec![grant(Action::Write, SHOP, "job/")]).await.unwrap();
     });
     assert_eq!(refusal(ended).reason, "DENIED");
-    assert!(secured.call::<live::UnlockReply>(&owner, "Leases/Unlock", unlock).await.unwrap().released);
+    assert!(secured.call::<proto::UnlockReply>(&owner, "Leases/Unlock", unlock).await.unwrap().released);
 }

@@ -73,16 +73,16 @@ impl Secured {
         Who::certificate(self.ca.issue("root", &[]))
     }
 
-    async fn create_keyspace(&self, name: &str, wish: Option<proto::KeyspaceSpec>) {
-        let request = proto::CreateKeyspaceRequest { name: name.to_owned(), wish };
-        self.call::<()>(&self.root(), "Admin/CreateKeyspace", request).await.unwrap();
+    async fn create_keyspace(&self, name: &str, spec: Option<proto::KeyspaceSpec>) {
+        let request = crate::cluster::calls::spread_keyspace(name, spec);
+        self.call::<()>(&self.root(), "Keyspaces/Create", request).await.unwrap();
     }
 
     /// Creates `CONSUMER`, which gets the later changes of `KEY`.
     async fn create_consumer(&self) {
-        let wish = Some(proto::KeyspaceSpec { changes: "new".to_owned(), ..Default::default() });
-        let alter = proto::AlterKeyspaceRequest { name: SHOP.to_owned(), wish };
-        self.call::<()>(&self.root(), "Admin/AlterKeyspace", alter).await.unwrap();
+        let spec = Some(proto::KeyspaceSpec { changes: "new".to_owned(), ..Default::default() });
+        let alter = crate::cluster::calls::keyspace_change(SHOP, spec);
+        self.call::<()>(&self.root(), "Keyspaces/Alter", alter).await.unwrap();
         let mut spec = kvorum_api::consumer::ConsumerSpec::new(CONSUMER, SHOP);
         spec.prefix = KEY.into();
         self.admin.admin().create_consumer(spec).await.unwrap();

@@ -112,7 +112,7 @@ async fn change_records_and_the_audit_log_name_the_user() {
     assert!(!log.contains("in-no-log") && !log.contains(&token) && !log.contains("argon2"));
     let lines: Vec<serde_json::Value> = log.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
     for (event, user, call, detail) in [
-        ("admin", "root", "Admin/CreateKeyspace", SHOP),
+        ("admin", "root", "Keyspaces/Create", SHOP),
         ("admin", "root", "Auth/Change", "ann"),
         ("sign_in", "app", "Watch/Watch", ""),
         ("data", "app", "Kv/Put", "app/new"),

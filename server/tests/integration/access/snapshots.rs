@@ -18,10 +18,10 @@ async fn snapshot_id_is_no_permission_and_only_its_owner_or_an_administrator_cha
     secured.admin.keyspace(SHOP).delete(KEY).await.unwrap();
 
     let at = Some((&snapshot.id.parse::<ReadAt>().unwrap()).into());
-    let get = proto::GetAtRequest { get: Some(get_from(SHOP, KEY)), at };
-    let reply: proto::GetAtReply = secured.call(&reader, "SnapshotReads/GetAt", get.clone()).await.unwrap();
-    assert_eq!(reply.get.unwrap().entry.unwrap().value, MARKER);
-    assert_eq!(refusal(secured.call::<()>(&owner, "SnapshotReads/GetAt", get).await).reason, "DENIED");
+    let get = proto::GetRequest { at, ..get_from(SHOP, KEY) };
+    let reply: proto::GetReply = secured.call(&reader, "Kv/Get", get.clone()).await.unwrap();
+    assert_eq!(reply.entry.unwrap().value, MARKER);
+    assert_eq!(refusal(secured.call::<()>(&owner, "Kv/Get", get).await).reason, "DENIED");
 
     for (who, count) in [(&owner, 1), (&reader, 0), (&writer, 0), (&admin, 1)] {
         let listed: proto::ListSnapshotsReply = secured.call(who, "Snapshots/ListSnapshots", ()).await.unwrap();

@@ -29,8 +29,8 @@ async fn splits_need_the_cluster_grant_and_show_no_key_to_a_monitor() {
         let operator = root.split_shard(ShardId(last.id), at).await.unwrap().operator.unwrap();
         assert_eq!(monitor.wait_for_operator(OperatorId(operator.id), None).await.unwrap().state, "done");
     }
-    assert_eq!(owner.placement(SHOP).await.unwrap().unwrap().inactive_shards[1].start, MARKER);
-    let placement = monitor.placement(SHOP).await.unwrap().unwrap();
+    assert_eq!(owner.placement(SHOP).await.unwrap().inactive_shards[1].start, MARKER);
+    let placement = monitor.placement(SHOP).await.unwrap();
     assert_eq!(placement.inactive_shards[1].start, "(hidden)");
     let keyspaces = monitor.keyspaces(&[]).await.unwrap();
     let operators = monitor.operators(proto::ListOperatorsRequest { all: true, ..Default::default() }).await.unwrap();

@@ -9,7 +9,7 @@ async fn run(cluster: &Cluster, line: &str) -> Run {
 
 /// The mode, the sharding and the number of shards.
 async fn layout(client: &Client, name: &str) -> String {
-    let spec = client.admin().keyspaces(&[name]).await.unwrap().remove(0).wish.unwrap();
+    let spec = client.admin().keyspaces(&[name]).await.unwrap().remove(0).spec.unwrap();
     format!("{} {}:{}", spec.mode, spec.shard_by, spec.shards)
 }
 

@@ -52,7 +52,7 @@ pub(crate) fn destination(cluster: &Cluster) -> String {
 
 /// Puts values that do not compress.
 pub(crate) async fn fill(client: &Client, keyspace: &str, numbers: impl Iterator<Item = u64>, value_bytes: usize) {
-    let is_ap = client.admin().keyspaces(&[keyspace]).await.unwrap()[0].wish.as_ref().unwrap().mode == "ap";
+    let is_ap = client.admin().keyspaces(&[keyspace]).await.unwrap()[0].spec.as_ref().unwrap().mode == "ap";
     let keyspace = client.keyspace(keyspace);
     let mut rng = SmallRng::from_os_rng();
     let put = |number| {
@@ -66,7 +66,7 @@ pub(crate) async fn fill(client: &Client, keyspace: &str, numbers: impl Iterator
 }
 
 pub(crate) async fn entries(client: &Client, keyspace: &str) -> Vec<Entry> {
-    let is_ap = client.admin().keyspaces(&[keyspace]).await.unwrap()[0].wish.as_ref().unwrap().mode == "ap";
+    let is_ap = client.admin().keyspaces(&[keyspace]).await.unwrap()[0].spec.as_ref().unwrap().mode == "ap";
     let level = if is_ap { ReadLevel::Quorum } else { ReadLevel::Linearizable };
     let scan = client.keyspace(keyspace).scan().full_scan().level(level).await.unwrap();
     let mut entries: Vec<Entry> = scan.into_stream().try_collect().await.unwrap();

@@ -63,7 +63,7 @@ async fn assert_same(left: &Client, right: &Client) {
         assert!(!expected.is_empty());
         assert_eq!(content(right, name).await, expected, "{name}");
         let spec = async |client: &Client| {
-            let spec = client.admin().keyspaces(&[name]).await.unwrap().remove(0).wish.unwrap();
+            let spec = client.admin().keyspaces(&[name]).await.unwrap().remove(0).spec.unwrap();
             KeyspaceSpec { replicas: 0, ..spec }
         };
         assert_eq!(spec(right).await, spec(left).await);

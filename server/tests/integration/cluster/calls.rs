@@ -44,7 +44,7 @@ pub fn get(key: impl AsRef<[u8]>) -> proto::GetRequest {
 
 pub fn get_at(key: impl AsRef<[u8]>, kind: proto::read_level::Kind) -> proto::GetRequest {
     let level = proto::ReadLevel { kind: kind.into(), staleness_ms_max: 0 };
-    proto::GetRequest { header: header(), key: key.as_ref().to_vec().into(), level: Some(level) }
+    proto::GetRequest { header: header(), key: key.as_ref().to_vec().into(), level: Some(level), at: None }
 }
 
 /// A scan of the whole keyspace.
@@ -76,6 +76,18 @@ pub fn hash(shards: u32) -> Option<proto::KeyspaceSpec> {
 pub async fn create_spread(admin: &Admin, name: &str, spec: proto::KeyspaceSpec) -> Result<(), ClientError> {
     let settings = KeyspaceSettings::from(spec).placement(PlacementOptions::default().leaders(LeaderMode::Spread));
     Box::pin(admin.create_keyspace_from(name, settings)).await.map(drop)
+}
+
+/// The request that creates or alters a keyspace.
+pub fn keyspace_change(name: &str, spec: Option<proto::KeyspaceSpec>) -> proto::ChangeKeyspaceRequest {
+    proto::ChangeKeyspaceRequest { name: name.to_owned(), spec, ..Default::default() }
+}
+
+/// The request that creates a keyspace as [`create_spread`] does. An AP keyspace has no leaders to spread.
+pub fn spread_keyspace(name: &str, spec: Option<proto::KeyspaceSpec>) -> proto::ChangeKeyspaceRequest {
+    let is_ap = spec.as_ref().is_some_and(|spec| spec.mode == "ap");
+    let placement = if is_ap { None } else { Some(PlacementOptions::default().leaders(LeaderMode::Spread).into()) };
+    proto::ChangeKeyspaceRequest { placement, ..keyspace_change(name, spec) }
 }
 
 /// A gRPC error with its `ErrorInfo` decoded.

@@ -17,7 +17,7 @@ pub mod demo;
 pub mod program;
 pub mod proxy;
 
-use kvorum_api::proto::{self, admin_client::AdminClient, kv_client::KvClient};
+use kvorum_api::proto::{self, admin_client::AdminClient, keyspaces_client::KeyspacesClient, kv_client::KvClient};
 use std::{
     fs::{self, File},
     io::{Read as _, Write as _},
@@ -275,6 +275,10 @@ impl Kvd {
 
     pub fn admin(&self) -> AdminClient<Channel> {
         AdminClient::new(self.channel())
+    }
+
+    pub fn keyspaces(&self) -> KeyspacesClient<Channel> {
+        KeyspacesClient::new(self.channel())
     }
 
     /// A channel to the client port.

@@ -17,7 +17,7 @@ async fn bound_is_set_described_and_removed() {
     curl.get_confirmed("/v1/keyspaces/nowhere/bound").await.is(404);
     let settings = json!({ "max_bytes": 65_536, "default_ttl_ms": 3_600_000, "eviction": "volatile-ttl" });
     assert_eq!(curl.json("POST", &format!("{BOUND}?timeout=30s"), &settings).json(), settings);
-    assert_eq!(curl.get("/v1/bounds").json()["keyspaces"]["default"], settings);
+    assert_eq!(curl.get("/v1/keyspaces").json()["keyspaces"][0]["bound"], settings);
 
     for key in ["a", "b", "c"] {
         curl.put(&format!("{KEYS}/{key}"), &"v".repeat(30_000)).is(204);
@@ -33,5 +33,5 @@ async fn bound_is_set_described_and_removed() {
 
     curl.json("POST", &format!("{BOUND}?timeout=30s"), r#"{"max_bytes": 0, "default_ttl_ms": 0}"#).is(200);
     curl.put(&format!("{KEYS}/large"), &"v".repeat(70_000)).is(204);
-    assert_eq!(curl.get("/v1/bounds").json()["keyspaces"], json!({}));
+    assert_eq!(curl.get("/v1/keyspaces").json()["keyspaces"][0]["bound"], Value::Null);
 }

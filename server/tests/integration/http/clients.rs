@@ -138,7 +138,6 @@ fn long_session_token(curl: &Curl) {
     let spec = json!({ "shard_by": "hash:128", "replicas": null });
     let created = curl.json("POST", "/v1/keyspaces?timeout=50s", json!({ "name": "wide", "spec": spec })).json();
     assert_eq!(created["spec"]["shards"], 128);
-    assert_eq!(created["spec"], created["wish"]);
     curl.put("/v1/keyspaces/wide/keys/a/1?timeout=50s", "v").is(204);
     let page = curl.get("/v1/keyspaces/wide/keys?prefix=a/&timeout=50s");
     assert!(page.head.len() < 4_096, "{}", page.head);

@@ -5,7 +5,7 @@ use crate::{
     cluster::{Cluster, calls::refusal, wait_until},
     txn_library::start,
 };
-use kvorum_api::live::{LockRequest, UnlockRequest, leases_client::LeasesClient};
+use kvorum_api::proto::{LockRequest, UnlockRequest, leases_client::LeasesClient};
 use kvorum_client::{
     Client,
     txn::{LeaseId, TxnError},

@@ -13,15 +13,15 @@ const CONFIGURATION: &str = r#"
 "path.keyspace" = "default"
 
 [[operations]]
-include-operation-id = "AdminDropKeyspace"
+include-operation-id = "KeyspacesDropWithDefaults"
 parameters = { "path.keyspace" = "spare" }
 
 [[operations]]
-include-operation-id = "BoundsConfigureBound"
+include-operation-id = "KeyspacesAlterBound"
 parameters = { "path.keyspace" = "spare" }
 
 [[operations]]
-include-operation-id = "SplitsAlterPlaced"
+include-operation-id = "KeyspacesAlter"
 parameters = { "path.keyspace" = "spare" }
 
 [[operations]]

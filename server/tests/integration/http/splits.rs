@@ -6,11 +6,11 @@ use serde_json::json;
 
 #[tokio::test]
 async fn keyspace_is_placed_and_its_shard_is_split() {
-    const PLACEMENT: &str = "/v1/keyspaces/shop/placement?timeout=30s";
+    const PLACEMENT: &str = "/v1/keyspaces/shop?timeout=30s";
     let cluster = Cluster::start(1).await;
     let curl = Curl::of(&cluster.nodes[0]);
     let create = |placement: Value| {
-        curl.json("POST", "/v1/placements?timeout=30s", json!({ "name": "shop", "placement": placement }))
+        curl.json("POST", "/v1/keyspaces?timeout=30s", json!({ "name": "shop", "placement": placement }))
     };
     create(json!({ "split": "always" })).fails(400, "INVALID");
     create(json!({ "regions": [{ "prefix": "eu/", "zones": ["nowhere"] }] })).fails(400, "INVALID");

@@ -263,7 +263,7 @@ async fn scan_and_restore_continue_within_a_collection_and_increments_are_small(
     let create = ["backup", "create", &place, "--incremental"];
     redis.expect("SET plain 1", "+OK");
     let plain = kvctl_json(&cluster, &["backup", "create", &place]).await;
-    assert!(plain["collections"] == false && formats(&cluster, &plain).iter().all(|format| *format == 1), "{plain}");
+    assert!(plain["collections"] == false && formats(&cluster, &plain).iter().all(|format| *format == 3), "{plain}");
     redis.expect(&additions(0, 0..10_000)[0], ":10000");
 
     let (page, records) = read_page(&cluster, "jobs", bytes::Bytes::new()).await;
@@ -273,7 +273,7 @@ async fn scan_and_restore_continue_within_a_collection_and_increments_are_small(
     assert!(last.kind() == Kind::Page && further[0].kind() == Kind::Page && further[0].page > last.page);
 
     let full = kvctl_json(&cluster, &["backup", "create", &place]).await;
-    assert!(full["rows"] == 2 && formats(&cluster, &full).contains(&2), "{full}");
+    assert!(full["rows"] == 2 && formats(&cluster, &full).contains(&3), "{full}");
     redis.expect(&format!("RPUSH list0 {}", element(10_000)), ":10001");
     let changes = kvctl_json(&cluster, &create).await;
     assert!(changes["bytes"].as_u64().unwrap() * 3 < full["bytes"].as_u64().unwrap(), "{changes} {full}");

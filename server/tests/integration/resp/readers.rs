@@ -14,7 +14,7 @@ use kvorum_client::{
     watch::{Event, Image},
 };
 use serde_json::{Value, json};
-use std::{fmt::Debug, fs, time::Duration};
+use std::{fs, time::Duration};
 
 /// A busy machine must not turn into an error reply.
 pub const PATIENT: &str = "[limits]\nrequest_timeout_default = \"30s\"\n";
@@ -39,65 +39,67 @@ fn connect(cluster: &Cluster, transport: Transport) -> Client {
     Client::new(cluster.endpoints(), options).unwrap()
 }
 
-#[track_caller]
-fn assert_refused<T: Debug>(result: Result<T, ClientError>, key: &str) {
-    let error = result.unwrap_err();
-    let failure = error.failure().unwrap();
-    assert_eq!(failure.reason, "COLLECTION_NOT_ACCEPTED", "{error}");
-    assert!(failure.message.contains(key) && failure.message.contains("kv-collections"), "{error}");
-}
-
 async fn collect(scan: kvorum_client::Scan) -> Result<Vec<Entry>, ClientError> {
     scan.await?.into_stream().try_collect().await
 }
 
-async fn check_reads_fail(client: &Client) {
+#[track_caller]
+fn assert_item(entry: Option<&Entry>) {
+    let entry = entry.unwrap();
+    let collection = entry.collection().unwrap();
+    assert_eq!(entry.value, ITEM);
+    assert_eq!((collection.kind, collection.count, collection.is_summary), (CollectionKind::Hash, 1, false));
+}
+
+async fn check_reads(client: &Client) {
     let keyspace = client.keyspace("default");
     let mut replies = keyspace.get_many(["c-document", "a-item"]).await;
-    assert_refused(replies.remove(1), "a-item");
+    let item = replies.remove(1).unwrap();
+    assert_item(item.entry.as_ref());
+    assert_eq!(item.values(), [ITEM]);
     assert_eq!(replies.remove(0).unwrap().entry.unwrap().collection(), None);
-    assert_refused(keyspace.get("e-wide").await, "e-wide");
-    assert_refused(keyspace.get("d-list").at(ReadAt::NewSnapshot).await, "d-list");
-    assert_refused(keyspace.history("d-list").await, "d-list");
-    assert_refused(collect(keyspace.scan()).await, "a-item");
-    assert_refused(collect(keyspace.scan().at(ReadAt::NewSnapshot)).await, "a-item");
+    assert_item(keyspace.get("a-item").at(ReadAt::NewSnapshot).await.unwrap().entry.as_ref());
+    for scan in [keyspace.scan(), keyspace.scan().at(ReadAt::NewSnapshot)] {
+        let entries = collect(scan).await.unwrap();
+        assert_item(entries.first());
+        let large = entries[4].collection().unwrap();
+        assert_eq!((large.count, large.is_summary), (WIDE_FIELDS, true));
+        assert!(entries[4].whole_value().is_err());
+    }
     let filtered = async { keyspace.scan().filter("price < 2").await?.into_stream().try_collect::<Vec<_>>().await };
-    assert_refused(Box::pin(filtered).await, "a-item");
+    assert_item(Box::pin(filtered).await.unwrap().first());
     let keys = collect(keyspace.scan().keys_only()).await.unwrap();
     assert!(keys.len() == 5 && keys.iter().all(|entry| entry.values.is_empty()), "{keys:?}");
     let read = client.transaction().get("default", "a-item");
     let past = client.transaction().get("default", "a-item").at(ReadAt::NewSnapshot);
     for transaction in [read, past] {
-        let Err(TxnError::Client(error)) = transaction.await else { panic!("a transaction read a collection") };
-        assert_refused::<()>(Err(error), "a-item");
+        assert_item(transaction.await.unwrap().results[0].entry.as_ref());
     }
+    assert_item(first_image(client, "a-item").await.entry());
 }
 
-async fn check_writes_omit_values(client: &Client, redis: &mut Redis) {
+async fn check_writes(client: &Client, redis: &mut Redis) {
     let keyspace = client.keyspace("default");
     let error = keyspace.compare_and_set("a-item", ITEM, "text").await.unwrap_err();
     let result = &error.not_applied().unwrap().answer.results[0];
-    assert!(result.previous_forgotten && result.previous.as_ref().is_none_or(|it| it.value.is_empty()), "{result:?}");
+    assert_item(result.previous.as_ref());
     let error = keyspace.increment("a-item", 1).await.unwrap_err();
     assert!(error.to_string().contains("holds a hash"), "{error}");
     let checked = client.transaction().check("default", "a-item", Condition::Absent).await;
     let Err(TxnError::NotCommitted(failed)) = checked else { panic!("{checked:?}") };
-    assert!(failed.value_forgotten && failed.current.as_ref().unwrap().value.is_empty(), "{failed:?}");
+    assert_item(failed.current.as_ref());
 
     redis.wait_for("SADD f-set x", ":");
     let committed = client.transaction().get("default", "f-set").delete("default", "f-set").await.unwrap();
-    assert!(committed.results[0].value_forgotten, "{committed:?}");
+    assert_eq!(committed.results[0].entry.as_ref().unwrap().value, r#"["x"]"#);
     redis.wait_for("SADD f-set x", ":");
     let written = keyspace.delete("f-set").return_previous().await.unwrap();
-    assert!(written.results[0].previous_forgotten, "{written:?}");
+    assert_eq!(written.results[0].previous.as_ref().unwrap().value, r#"["x"]"#);
 }
 
 /// Two of the nodes forward the get.
 async fn check_plain_grpc(node: &Kvd) {
-    assert_eq!(calls::refusal(node.kv().get(calls::get("a-item")).await).reason, "COLLECTION_NOT_ACCEPTED");
-    let mut request = tonic::Request::new(calls::get("a-item"));
-    request.metadata_mut().insert("kv-collections", "1".parse().unwrap());
-    assert_eq!(node.kv().get(request).await.unwrap().into_inner().entry.unwrap().value, ITEM);
+    assert_eq!(node.kv().get(calls::get("a-item")).await.unwrap().into_inner().entry.unwrap().value, ITEM);
 
     let keyspace = "default".to_owned();
     let request = proto::WatchRequest { keyspace, key: "a-item".into(), initial: true, ..Default::default() };
@@ -107,7 +109,7 @@ async fn check_plain_grpc(node: &Kvd) {
             break event;
         }
     };
-    assert!(!event.has_value && event.entry.as_ref().unwrap().value.is_empty(), "{event:?}");
+    assert!(event.has_value && event.entry.as_ref().unwrap().value == ITEM, "{event:?}");
 }
 
 async fn first_image(client: &Client, key: &str) -> Image {
@@ -120,33 +122,21 @@ async fn first_image(client: &Client, key: &str) -> Image {
 }
 
 #[tokio::test]
-async fn only_callers_that_opt_in_read_collections() {
+async fn collections_are_read_with_their_type() {
     let cluster = super::start(3).await;
     fill(&cluster.nodes[0]);
     let mut redis = Redis::connect(&cluster.nodes[1], 0);
     for transport in [Transport::Stream, Transport::Unary] {
         let client = connect(&cluster, transport);
-        Box::pin(check_reads_fail(&client)).await;
-        Box::pin(check_writes_omit_values(&client, &mut redis)).await;
-        assert_eq!(first_image(&client, "a-item").await, Image::NotKept);
-
-        let client = client.with_collections();
-        let reply = client.keyspace("default").get("a-item").await.unwrap();
-        assert_eq!(reply.values(), [ITEM]);
-        let small = reply.entry.unwrap().collection().unwrap();
-        assert_eq!((small.kind, small.count, small.is_summary), (CollectionKind::Hash, 1, false));
-        let entries = collect(client.keyspace("default").scan()).await.unwrap();
-        let large = entries[4].collection().unwrap();
-        assert_eq!((large.count, large.is_summary), (WIDE_FIELDS, true));
-        assert!(entries[4].whole_value().is_err());
-        assert_eq!(first_image(&client, "a-item").await.entry().unwrap().collection(), Some(small));
+        Box::pin(check_reads(&client)).await;
+        Box::pin(check_writes(&client, &mut redis)).await;
     }
     for node in &cluster.nodes {
         check_plain_grpc(node).await;
     }
 
     // A cached string that becomes a collection is neither served on nor replaced by JSON.
-    let keyspace = connect(&cluster, Transport::Stream).with_collections().keyspace("default");
+    let keyspace = connect(&cluster, Transport::Stream).keyspace("default");
     let cache = keyspace.near_cache(CacheOptions::new(Strategy::ReadThrough, Duration::from_secs(5))).await.unwrap();
     assert!(cache.get("c-document").await.unwrap().value.is_some());
     redis.wait_for("RENAME d-list c-document", "+OK");

@@ -16,7 +16,7 @@ use crate::{
     splits::split_at,
 };
 use kvorum_api::proto::{self, watch_client::WatchClient};
-use kvorum_client::consumer::ConsumerSpec;
+use kvorum_client::{CollectionKind, consumer::ConsumerSpec};
 use serde_json::{Value, json};
 use std::ops::Range;
 
@@ -116,35 +116,26 @@ async fn bad_streams_in_an_import_are_named_and_leave_nothing_behind() {
     assert!(elements_of(&export, "bad").is_empty());
 }
 
-/// As a released client sends it, once it has opted in to collections.
-fn released<T>(message: T) -> tonic::Request<T> {
-    let mut request = tonic::Request::new(message);
-    request.metadata_mut().insert("kv-collections", "1".parse().unwrap());
-    request
-}
-
 #[tokio::test]
 async fn no_reader_takes_the_summary_of_a_stream_for_its_data() {
     let cluster = start(1).await;
     let node = &cluster.nodes[0];
     Redis::connect(node, 0).wait_for("XADD events MAXLEN 1 * a b", "$");
-    assert_eq!(calls::refusal(node.kv().get(released(calls::get("events"))).await).reason, "COLLECTION_NOT_ACCEPTED");
+    let entry = node.kv().get(calls::get("events")).await.unwrap().into_inner().entry.unwrap();
+    assert!(entry.descriptor().unwrap().is_stream());
     let keyspace = "default".to_owned();
     let request = proto::WatchRequest { keyspace, key: "events".into(), initial: true, ..Default::default() };
-    let mut replies = WatchClient::new(node.channel()).watch(released(request)).await.unwrap().into_inner();
+    let mut replies = WatchClient::new(node.channel()).watch(request).await.unwrap().into_inner();
     let event = loop {
         if let Some(event) = replies.message().await.unwrap().unwrap().events.pop() {
             break event;
         }
     };
-    assert!(!event.has_value, "{event:?}");
+    assert!(event.entry.as_ref().unwrap().descriptor().unwrap().is_stream(), "{event:?}");
 
-    let client = bounded::connect(&cluster).with_collections();
-    let error = client.keyspace("default").get("events").await.unwrap_err();
-    assert!(error.to_string().contains("with_streams()"), "{error}");
-    let keyspace = client.with_streams().keyspace("default");
+    let keyspace = bounded::connect(&cluster).keyspace("default");
     let entry = keyspace.get("events").await.unwrap().entry.unwrap();
-    assert!(entry.collection().unwrap().is_stream() && entry.whole_value().is_err());
+    assert!(entry.collection().unwrap().kind == CollectionKind::Stream && entry.whole_value().is_err());
     assert!(keyspace.read_collection("events", None).await.is_err());
     let run = kvctl(&cluster, &["get", "events"]).await;
     assert!(run.code == 5 && run.out.is_empty() && run.err.contains("stream of 1 entry"), "{run:?}");
@@ -153,7 +144,7 @@ async fn no_reader_takes_the_summary_of_a_stream_for_its_data() {
 }
 
 #[tokio::test]
-async fn consumers_and_queries_pass_over_a_stream_without_an_opt_in() {
+async fn consumers_and_queries_pass_over_a_stream() {
     let cluster = start(1).await;
     let client = bounded::connect(&cluster);
     let mut redis = Redis::connect(&cluster.nodes[0], 0);

@@ -171,7 +171,7 @@ async fn bad_splits_change_nothing(cluster: &Cluster) {
     let leaderless = shards_of(cluster, "leaderless").await[0].id;
     let empty = shards_of(cluster, "empty").await[0].id;
     let second = shards_of(cluster, "ranges").await[1].id;
-    let retired = client_of(cluster).admin().placement("ranges").await.unwrap().unwrap().inactive_shards[0].id;
+    let retired = client_of(cluster).admin().placement("ranges").await.unwrap().inactive_shards[0].id;
     let before = json_of(cluster, "operator list --all").await["operators"].as_array().unwrap().len();
     for (arguments, reason) in [
         (format!("{second} --at t1"), "is outside shard"),

@@ -78,6 +78,6 @@ async fn regions_and_leader_zones_hold_through_a_drain_and_a_repair() {
         assert_ne!(operator.to_node, Some(US_NODE), "{operator:?}");
     }
     for keyspace in PINNED {
-        assert_eq!(admin.placement(keyspace).await.unwrap().unwrap().misplaced, [], "{keyspace}");
+        assert_eq!(admin.placement(keyspace).await.unwrap().misplaced, [], "{keyspace}");
     }
 }

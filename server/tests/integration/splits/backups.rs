@@ -93,7 +93,7 @@ async fn backup_without_placements(cluster: &Cluster, place: &str, code: Code) -
     let forward = move |request: axum::extract::Request| {
         let node = node.clone();
         async move {
-            if request.uri().path() == "/kv.v1.Splits/ListPlacements" {
+            if request.uri().path() == "/kv.v1.Keyspaces/ListPlacements" {
                 return Status::new(code, "no placements").into_http::<Body>();
             }
             node.oneshot(request.map(Body::new)).await.unwrap()
@@ -126,7 +126,7 @@ async fn increments_build_on_the_files_of_ancestors(cluster: &Cluster, name: &st
         states.push(entries(&client, name).await);
     }
     let backups = finished(&place, 3).await;
-    assert_eq!(backups.iter().map(|backup| format_of(&place, backup)).collect::<Vec<_>>(), [1, 2, 2]);
+    assert_eq!(backups.iter().map(|backup| format_of(&place, backup)).collect::<Vec<_>>(), [3, 3, 3]);
     for (number, (backup, state)) in backups.iter().zip(states).enumerate() {
         let is_small = backup["bytes"].as_u64().unwrap() < backups[0]["bytes"].as_u64().unwrap() / 4;
         assert_eq!(is_small, number > 0, "no row is copied twice: {backup}");
@@ -136,7 +136,7 @@ async fn increments_build_on_the_files_of_ancestors(cluster: &Cluster, name: &st
     assert_eq!(shards_of(cluster, &format!("{name}-2")).await.len(), shards_of(cluster, name).await.len());
     run(cluster, &format!("backup verify {place}")).await.ok();
     run(cluster, &format!("backup create {place} -k {name}")).await.ok();
-    assert_eq!(format_of(&place, &finished(&place, 4).await[3]), 1, "a full backup names no ancestor");
+    assert_eq!(format_of(&place, &finished(&place, 4).await[3]), 3);
 }
 
 async fn continuous_backup_restores_the_times_around_splits(cluster: &Cluster) {
@@ -224,7 +224,7 @@ async fn restored_keyspace_keeps_the_placement_that_its_cluster_can_honour() {
     run(&source, &format!("backup create {place} -k tenants")).await.ok();
 
     assert_eq!(restored(&source, &place, "tenants", "copy", "").await.len(), 1);
-    let kept = client_of(&source).admin().placement("copy").await.unwrap().unwrap();
+    let kept = client_of(&source).admin().placement("copy").await.unwrap();
     assert_eq!((kept.split, kept.split_bytes, &kept.keep_together[..]), (SplitMode::Auto, 64 << 20, &b"/"[..]));
     assert_eq!((kept.regions, &*kept.leader_zone), (vec![Region::new("eu/", ["a"])], "a"));
     assert_eq!(kept.leaders.as_str(), "auto");
@@ -238,7 +238,7 @@ async fn restored_keyspace_keeps_the_placement_that_its_cluster_can_honour() {
     assert_eq!(client_of(&elsewhere).admin().keyspaces(&[]).await.unwrap().len(), 1);
     let warned = run(&elsewhere, &format!("{restore} --without-regions")).await.ok();
     assert!(warned.err.contains("without its --region") && warned.err.contains("its --leader-zone"), "{warned:?}");
-    let kept = client_of(&elsewhere).admin().placement("tenants").await.unwrap().unwrap();
+    let kept = client_of(&elsewhere).admin().placement("tenants").await.unwrap();
     assert_eq!((kept.split, &kept.keep_together[..], kept.regions.len()), (SplitMode::Auto, &b"/"[..], 0));
     assert_eq!(entries(&client_of(&elsewhere), "tenants").await.len(), 1);
 }

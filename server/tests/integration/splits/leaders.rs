@@ -5,7 +5,6 @@ use crate::{
     backup::destination,
     cluster::{Cluster, FAST_ELECTIONS, calls, wait_until},
 };
-use kvorum_api::proto::CreateKeyspaceRequest;
 use kvorum_client::{
     Client,
     admin::{KeyspaceOptions, KeyspaceSpec, LeaderMode},
@@ -88,7 +87,7 @@ async fn auto_is_the_default_and_copies_of_a_keyspace_keep_its_setting() {
     }
     let admin = client_of(&cluster).admin();
     admin.create_keyspace("auto-library", KeyspaceSpec::default()).await.unwrap();
-    let placement = admin.placement("spread").await.unwrap().unwrap().to_options();
+    let placement = admin.placement("spread").await.unwrap().to_options();
     assert_eq!(placement.leaders, None);
     Box::pin(admin.create_keyspace_placed(
         "spread-library",
@@ -98,9 +97,8 @@ async fn auto_is_the_default_and_copies_of_a_keyspace_keep_its_setting() {
     ))
     .await
     .unwrap();
-    // What a released kvctl sends for `--leaders spread`.
-    let released = CreateKeyspaceRequest { name: "spread-released".to_owned(), wish: calls::hash(1) };
-    cluster.nodes[0].admin().create_keyspace(released).await.unwrap();
+    let plain = calls::keyspace_change("auto-grpc", calls::hash(1));
+    cluster.nodes[0].keyspaces().create(plain).await.unwrap();
 
     let place = destination(&cluster);
     for name in ["auto", "spread"] {

@@ -44,7 +44,7 @@ pub async fn shards_of(cluster: &Cluster, keyspace: &str) -> Vec<proto::ShardDes
 pub async fn split_at(cluster: &Cluster, keyspace: &str, key: impl AsRef<[u8]>) -> [u64; 2] {
     let admin = client_of(cluster).admin();
     let described = admin.keyspaces(&[keyspace]).await.unwrap().remove(0);
-    let sharding = Sharding::parse(&described.wish.unwrap().shard_by).unwrap();
+    let sharding = Sharding::parse(&described.spec.unwrap().shard_by).unwrap();
     let placement = sharding.placement_key(&key.as_ref().to_vec().into());
     let parent = described.shards.iter().rfind(|shard| shard.start <= placement).unwrap().id;
     // A shard splits only once it is ready, and has no other operator.
@@ -65,7 +65,7 @@ pub async fn split_at(cluster: &Cluster, keyspace: &str, key: impl AsRef<[u8]>) 
         wait_until("the node to route to the children", || async {
             let mut request = tonic::Request::new(proto::ListKeyspacesRequest { names: vec![keyspace.to_owned()] });
             request.set_timeout(std::time::Duration::from_secs(1));
-            let Ok(reply) = node.admin().list_keyspaces(request).await else { return Some(()) };
+            let Ok(reply) = node.keyspaces().list(request).await else { return Some(()) };
             reply.get_ref().keyspaces[0].shards.iter().all(|shard| shard.id != parent).then_some(())
         })
         .await;

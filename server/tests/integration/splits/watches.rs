@@ -132,7 +132,7 @@ async fn saved_cursor_resumes_in_every_interface(cluster: &Cluster, start: &Curs
     assert_eq!(events, count);
 
     // A client that does not know splits is refused at once, so it fetches the map, where it finds a later incarnation.
-    let placement = client_of(cluster).admin().placement("k").await.unwrap().unwrap();
+    let placement = client_of(cluster).admin().placement("k").await.unwrap();
     let parent = placement.inactive_shards.iter().map(|shard| shard.id).min().unwrap();
     let subscribe = proto::ShardSubscribe { keyspace: "k".into(), shard: parent, prefix: true, ..Default::default() };
     let requests = stream::iter([proto::FollowRequest { id: 1, kind: Some(Kind::Subscribe(subscribe)) }]);
@@ -332,7 +332,7 @@ async fn cursor_of_a_shard_that_has_left_the_map_is_too_old() {
     split_at(&cluster, "k", "m").await;
     let admin = client_of(&cluster).admin();
     let removal = async {
-        while !admin.placement("k").await.unwrap().unwrap().inactive_shards.is_empty() {
+        while !admin.placement("k").await.unwrap().inactive_shards.is_empty() {
             sleep(Duration::from_secs(2)).await;
         }
     };

@@ -15,7 +15,7 @@ use kvorum_server_core::{
     access::{Caller, Denial},
     error::{Error, Reason},
     frontend::{
-        Frontend, ReadOptions,
+        Frontend,
         batch::{self, Completion, StartResult, Work},
         router::RoutingTable,
     },
@@ -51,7 +51,6 @@ pub struct Exchange {
     sender: mpsc::Sender<Result<StreamFrame, Status>>,
     /// The reply format negotiated with the client.
     reply_format: ReplyFormat,
-    options: ReadOptions,
     /// The zone that the client names.
     zone: Option<Arc<str>>,
     /// Finished response frames waiting to be sent, and their total size.
@@ -96,7 +95,6 @@ impl Exchange {
         caller: Arc<Caller>,
         sender: mpsc::Sender<Result<StreamFrame, Status>>,
         reply_format: ReplyFormat,
-        options: ReadOptions,
         zone: Option<Arc<str>>,
     ) -> Self {
         Exchange {
@@ -104,7 +102,6 @@ impl Exchange {
             caller,
             sender,
             reply_format,
-            options,
             zone,
             full: VecDeque::new(),
             full_bytes: 0,
@@ -256,7 +253,7 @@ impl Exchange {
     fn complete(&mut self, done: Completion) -> Option<Work> {
         let frontend = self.frontend.clone();
         let caller = self.caller.clone();
-        done.respond(&frontend, &caller, self.options, |call, response| {
+        done.respond(&frontend, &caller, |call, response| {
             self.calls_in_flight -= usize::from(!call.is_held);
             self.bytes_in_flight -= call.bytes;
             match response {

@@ -43,7 +43,7 @@ function eventTable({ events, omitted, unanswered }) {
   return [
     table("Events", COLUMNS, events, "No event."),
     omitted > 0 && muted(`And ${plural(omitted, "older event")}.`),
-    unanswered.length > 0 && muted(`Events that only ${nodes} saw are missing: no answer, or an older build.`),
+    unanswered.length > 0 && muted(`Events that only ${nodes} saw are missing: no answer.`),
   ];
 }
 

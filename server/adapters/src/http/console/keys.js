@@ -59,7 +59,7 @@ function grantedPrefix(user, name) {
 
 async function readKey(keyspace, key, level, signal) {
   const encoded = base64(bytesOf(key)).replaceAll("+", "-").replaceAll("/", "_");
-  const parameters = { encoding: "base64url", level, streams: true };
+  const parameters = { encoding: "base64url", level };
   const response = await request(`${keyspacePath(keyspace)}/keys/${encoded}`, { parameters, signal });
   const header = (name) => response.headers.get(name);
   const bytes = new Uint8Array(await response.arrayBuffer());
@@ -90,7 +90,7 @@ async function readKey(keyspace, key, level, signal) {
 // Nothing if the keyspace keeps no history, or the key is not text.
 async function readVersions({ name, history }, key, signal) {
   if (!history?.keep_ms || typeof key !== "string") return null;
-  const parameters = { key, limit: PAGE_KEYS, streams: true };
+  const parameters = { key, limit: PAGE_KEYS };
   const { versions } = await get(`${keyspacePath(name)}/versions`, { parameters, signal });
   const columns = [
     ["Since", (it) => (it.from_ms ? time(it.from_ms) : "before the history")],
@@ -103,7 +103,7 @@ async function readVersions({ name, history }, key, signal) {
 async function follow(keyspace, prefix, signal, { onChanges, onState }) {
   for (let from = ""; !signal.aborted; await sleep(1000)) {
     try {
-      const parameters = { prefix, from, streams: true };
+      const parameters = { prefix, from };
       const response = await request(`${keyspacePath(keyspace)}/watch`, { parameters, signal });
       for await (const events of serverEvents(response)) {
         from = events.findLast((it) => it.id)?.id ?? from;
@@ -225,7 +225,7 @@ class Browser {
     const signal = this.begin("scan");
     const full_scan = prefix !== "" && spec.shard_by === "hash";
     const level = this.level.value;
-    const parameters = { prefix, full_scan, limit: PAGE_KEYS, level, continuation: pages.at(-1), streams: true };
+    const parameters = { prefix, full_scan, limit: PAGE_KEYS, level, continuation: pages.at(-1) };
     const page = await get(`${keyspacePath(name)}/keys`, { parameters, signal }).catch((problem) => ({ problem }));
     if (signal.aborted) return;
     [this.pages, this.more] = [pages, page.continuation];

@@ -61,7 +61,8 @@ fn check_types(results: &[OperationResult]) -> Result<(), Refused> {
         _ => None,
     };
     let kind = descriptor.map_or("collection", |descriptor| descriptor.kind.name());
-    Err(Refused::wrong_type(format!("{key} holds a {kind}, not a number: delete it first, or use Redis commands")))
+    let problem = format!("{key} holds a {kind}, not a number: delete it first, or use Redis commands");
+    Err(Refused::WrongType { problem })
 }
 
 fn not_attempted_error(outcome: Outcome, shard: ShardId) -> WriteError {
@@ -70,7 +71,7 @@ fn not_attempted_error(outcome: Outcome, shard: ShardId) -> WriteError {
         Outcome::OutOfRange { epoch } => {
             WriteError::StaleEpoch { shard, epoch, why: "a key lies outside the shard's range".to_owned() }
         }
-        Outcome::OutOfMemory => Refused::out_of_memory(shard).into(),
+        Outcome::OutOfMemory => Refused::OutOfMemory { shard }.into(),
         Outcome::Fenced(fence) => fence.write_error(shard).expect("an open fence refuses nothing"),
         Outcome::Written { .. }
         | Outcome::Maintained { .. }

@@ -170,5 +170,6 @@ pub fn scan(request: &ScanRequest) -> proto::ScanRequest {
         reverse: request.reverse,
         full_scan: request.full_scan,
         shard: request.shard.map_or(0, |shard| shard.0),
+        at: None,
     }
 }

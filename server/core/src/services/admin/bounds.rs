@@ -4,9 +4,9 @@ use super::{AdminCall, keyspace_spec::parse_name};
 use crate::{
     error::{Error, Reason},
     frontend::{Cost, Deadline, Frontend},
-    services::{bounds, snapshot::moment::refresh_map},
+    services::bounds,
 };
-use kvorum_api::{AdminError, EvictionPolicy, Retry, ShardId, live as proto, text};
+use kvorum_api::{AdminError, EvictionPolicy, Retry, ShardId, proto, text};
 use kvorum_consensus::metadata::{BoundOptions, ClusterMap, KeyspaceRow, MetadataCommand, check_bound};
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -15,24 +15,6 @@ use tokio::time::{Instant, sleep};
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Returns once every shard has the settings, so that they hold for every later write.
-pub async fn configure(call: &AdminCall, request: proto::ConfigureBoundRequest) -> Result<proto::BoundSettings, Error> {
-    call.authorize(&request, &request.keyspace).await?;
-    let proto::ConfigureBoundRequest { keyspace: name, max_bytes, default_ttl_ms, eviction } = request;
-    let commands = commands(&name, &proto::BoundOptions { max_bytes, default_ttl_ms, eviction })?;
-    let frontend = call.frontend();
-    let deadline = call.deadline();
-    refresh_map(frontend, deadline.time_left()).await;
-    let keyspace = frontend.keyspace(&name).await?;
-    let after = keyspace.row.options.bound.with(max_bytes, default_ttl_ms);
-    Box::pin(check(frontend, &keyspace.row, after, deadline)).await?;
-    Box::pin(call.change(MetadataCommand::Batch(commands))).await?;
-    let table = frontend.refresh_routes();
-    let row = &table.keyspace(&name)?.row;
-    Box::pin(wait_for_shards(frontend, &table.map, row, deadline)).await?;
-    Ok(bounds::settings(row))
-}
 
 /// The commands that make a change. They are applied together, so that a new bound never evicts by the old policy.
 pub(super) fn commands(name: &str, options: &proto::BoundOptions) -> Result<Vec<MetadataCommand>, AdminError> {
@@ -139,17 +121,4 @@ pub async fn describe(
     let _pass = frontend.admit(&authorizer, [], Cost::request(name.len()))?;
     let keyspace = frontend.keyspace(name).await?;
     Ok(bounds::describe(frontend, &keyspace.row, NODE_TIMEOUT.min(call.deadline().time_left() / 2)).await)
-}
-
-pub async fn list(call: &AdminCall, _: proto::ListBoundsRequest) -> Result<proto::ListBoundsReply, Error> {
-    let table = call.frontend().router.table();
-    let authorizer = call.caller.authorizer()?;
-    let mut reply = proto::ListBoundsReply::default();
-    for keyspace in table.keyspaces() {
-        let row = &keyspace.row;
-        if row.options.bound.is_set() && authorizer.lists(&row.name) {
-            reply.keyspaces.insert(row.name.clone(), bounds::settings(row));
-        }
-    }
-    Ok(reply)
 }

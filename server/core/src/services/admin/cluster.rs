@@ -8,7 +8,7 @@ use crate::{
 use kvorum_api::{
     AdminError, Effect, OperatorId,
     capabilities::{CAPABILITIES, Capability},
-    live as proto,
+    proto,
 };
 use kvorum_consensus::metadata::{MetadataCommand, common_feature_version};
 

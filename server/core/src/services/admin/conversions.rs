@@ -9,9 +9,7 @@ use crate::{
     frontend::{Cost, Deadline, Frontend},
     services::{context::ServerContext, describe, snapshot::moment::refresh_map},
 };
-use kvorum_api::{
-    AdminError, Effect, KeyspaceId, MergeRule, Mode, Sharding, capabilities::CAPABILITIES, live as proto, text,
-};
+use kvorum_api::{AdminError, Effect, KeyspaceId, MergeRule, Mode, Sharding, capabilities::CAPABILITIES, proto, text};
 use kvorum_consensus::metadata::{
     ClusterMap, ConversionPreview, ConvertCommand, KeyspaceRow, MetadataCommand, ShardRow, preview_conversion,
 };

@@ -8,7 +8,7 @@ use crate::{
     frontend::router::RoutingTable,
     services::{describe, events},
 };
-use kvorum_api::{AdminError, live, proto};
+use kvorum_api::{AdminError, proto};
 use kvorum_consensus::metadata::SplitMode;
 use kvorum_doctor::{self as doctor, ConversionFacts, Facts, RunningConversion, Thresholds};
 use std::{collections::BTreeMap, time::Duration};
@@ -55,7 +55,7 @@ pub async fn check(call: &AdminCall, _: proto::CheckRequest) -> Result<proto::Ch
 /// Probes only this node's replicas.
 async fn conversion_facts(call: &AdminCall) -> Result<ConversionFacts, Error> {
     let deadline = call.deadline();
-    let probe = shard_probe::probe(call, live::ProbeShardsRequest {}).await?;
+    let probe = shard_probe::probe(call, proto::ProbeShardsRequest {}).await?;
     let mut facts = ConversionFacts::default();
     facts.empty.extend(probe.empty);
     facts.filled.extend(probe.filled);

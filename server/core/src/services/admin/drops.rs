@@ -1,10 +1,10 @@
-//! The admin API that drops, undrops, purges and protects keyspaces.
+//! The admin API that drops, undrops and purges keyspaces.
 //!
 //! **Invariant.** Grants go by name, so an undrop needs the admin right on both the old name and the new one.
 
 use super::AdminCall;
 use crate::error::Error;
-use kvorum_api::{AdminError, live as proto, text};
+use kvorum_api::{AdminError, proto, text};
 use kvorum_consensus::{
     metadata::{ClusterMap, DropCommand, KeyspaceRow, MetadataCommand},
     txn::DropRequest,
@@ -22,18 +22,14 @@ async fn fresh_map(call: &AdminCall) -> Arc<ClusterMap> {
     frontend.node.map()
 }
 
-pub async fn drop(call: &AdminCall, request: proto::DropKeyspaceRequest) -> Result<proto::DropKeyspaceReply, Error> {
+pub async fn drop(call: &AdminCall, request: proto::DropWithRequest) -> Result<proto::DropWithReply, Error> {
+    if request.now {
+        call.caller.include_call("Keyspaces/Drop.now");
+    }
+    if request.force {
+        call.caller.include_call("Keyspaces/Drop.force");
+    }
     call.authorize(&request, &request.name).await?;
-    let reply = drop_keyspace(call, proto::DropWithRequest { name: request.name, now: false, force: false }).await?;
-    Ok(proto::DropKeyspaceReply { id: reply.id, map_revision: reply.map_revision })
-}
-
-pub async fn drop_with(call: &AdminCall, request: proto::DropWithRequest) -> Result<proto::DropWithReply, Error> {
-    call.authorize(&request, &request.name).await?;
-    drop_keyspace(call, request).await
-}
-
-async fn drop_keyspace(call: &AdminCall, request: proto::DropWithRequest) -> Result<proto::DropWithReply, Error> {
     let frontend = call.frontend();
     frontend.check_serving()?;
     let deadline = Instant::now() + call.deadline().shard_timeout;
@@ -111,18 +107,6 @@ async fn purge_dropped(call: &AdminCall, name: &str, id: u32) -> Result<proto::P
     Ok(proto::PurgeReply { ids: rows.iter().map(|row| row.id.0).collect(), map_revision: reply.revision })
 }
 
-pub async fn protect(call: &AdminCall, request: proto::ProtectRequest) -> Result<proto::ProtectReply, Error> {
-    call.authorize(&request, &request.name).await?;
-    let Some(is_protected) = request.protect else {
-        return Err(
-            AdminError::Invalid { field: "protect", problem: "is missing: give true or false".to_owned() }.into()
-        );
-    };
-    let protect = DropCommand::Protect { name: request.name, is_protected };
-    let (reply, _) = call.change(MetadataCommand::Drop(protect)).await?;
-    Ok(proto::ProtectReply { map_revision: reply.revision })
-}
-
 /// The dropped keyspaces of that name, oldest first; only that with `id` unless it is 0. Never empty.
 fn dropped<'a>(map: &'a ClusterMap, name: &str, id: u32) -> Result<Vec<&'a KeyspaceRow>, AdminError> {
     let rows = map.dropped_keyspaces().map(|(row, _)| row);
@@ -141,7 +125,7 @@ pub async fn list_drops(call: &AdminCall, _: proto::ListDropsRequest) -> Result<
     let node = &call.frontend().node;
     let authorizer = call.caller.authorizer()?;
     let map = node.map();
-    let mut reply = proto::ListDropsReply { enabled: true, ..Default::default() };
+    let mut reply = proto::ListDropsReply::default();
     for row in map.keyspaces.values().filter(|row| !row.is_conversion_target() && authorizer.lists(&row.name)) {
         if row.options.drop.is_protected {
             reply.protected.push(row.name.clone());

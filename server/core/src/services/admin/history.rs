@@ -3,23 +3,6 @@
 use super::AdminCall;
 use crate::{error::Error, frontend::Cost, services::describe};
 use kvorum_api::{Mode, proto};
-use kvorum_consensus::metadata::MetadataCommand;
-
-/// Returns once the shards that answer have the settings, so that a write after it is recorded.
-pub async fn configure(
-    call: &AdminCall,
-    request: proto::ConfigureHistoryRequest,
-) -> Result<proto::HistorySettings, Error> {
-    call.authorize(&request, &request.keyspace).await?;
-    let frontend = call.frontend();
-    let deadline = call.deadline();
-    frontend.keyspace(&request.keyspace).await?;
-    let proto::ConfigureHistoryRequest { keyspace: name, keep_ms, bytes_max } = request;
-    let (_, table) = call.change(MetadataCommand::ConfigureHistory { name: name.clone(), keep_ms, bytes_max }).await?;
-    let row = &table.keyspace(&name)?.row;
-    Box::pin(frontend.node.snapshots().wait_for_history_settings(row.id, deadline.time_left())).await;
-    Ok(describe::history(row))
-}
 
 /// For a caller that may list the keyspace: it shows no key or value.
 pub async fn describe(

@@ -6,9 +6,7 @@ use crate::{
     services::{describe, query::shard::check_merge_rule, row_cache, snapshot::moment::refresh_map},
 };
 use kvorum_analytics::keyspace::parse_schema;
-use kvorum_api::{
-    AdminError, Feature, MergeRule, Mode, RowCachePolicy, WriteOrder, live as proto, placement::zone_counts,
-};
+use kvorum_api::{AdminError, Feature, MergeRule, Mode, RowCachePolicy, WriteOrder, placement::zone_counts, proto};
 use kvorum_consensus::metadata::{ClusterMap, ConvertCommand, DropCommand, KeyspaceRow, KeyspaceSpec, MetadataCommand};
 
 pub async fn list(call: &AdminCall, request: proto::ListKeyspacesRequest) -> Result<proto::ListKeyspacesReply, Error> {
@@ -42,10 +40,8 @@ pub async fn create(
     call: &AdminCall,
     request: proto::ChangeKeyspaceRequest,
 ) -> Result<proto::KeyspaceDescription, Error> {
-    let mut spec = authorized_spec(call, &request, "Splits/CreatePlaced").await?;
-    if call.accepts_auto_leaders {
-        spec = call.context.config.with_default_leaders(spec);
-    }
+    let spec = authorized_spec(call, &request, "Keyspaces/Create.placement").await?;
+    let spec = call.context.config.with_default_leaders(spec);
     let create = MetadataCommand::CreateKeyspace { name: request.name.clone(), spec };
     change(call, Some(create), &request).await
 }
@@ -54,7 +50,7 @@ pub async fn alter(
     call: &AdminCall,
     request: proto::ChangeKeyspaceRequest,
 ) -> Result<proto::KeyspaceDescription, Error> {
-    let spec = authorized_spec(call, &request, "Splits/AlterPlaced").await?;
+    let spec = authorized_spec(call, &request, "Keyspaces/Alter.placement").await?;
     if let Some(bound) = &request.bound {
         refresh_map(call.frontend(), call.deadline().time_left()).await;
         let row = &call.frontend().keyspace(&request.name).await?.row;
@@ -70,7 +66,7 @@ pub async fn alter(
     change(call, Some(alter), &request).await
 }
 
-/// `placing_call` is the deprecated call that does the same with a placement.
+/// `placing_call` is the further name under which a Rego policy judges a request with a placement.
 async fn authorized_spec(
     call: &AdminCall,
     request: &proto::ChangeKeyspaceRequest,
@@ -88,7 +84,7 @@ async fn authorized_spec(
     Ok(spec)
 }
 
-/// The settings that have metadata commands of their own, each with the call that changes it alone.
+/// The settings that have metadata commands of their own, each with the name under which a Rego policy judges it.
 fn further_commands(
     request: &proto::ChangeKeyspaceRequest,
 ) -> Result<Vec<(&'static str, MetadataCommand)>, AdminError> {
@@ -96,11 +92,11 @@ fn further_commands(
     let mut commands = Vec::new();
     if let Some(proto::HistoryOptions { keep_ms, bytes_max }) = request.history {
         let command = MetadataCommand::ConfigureHistory { name: name(), keep_ms, bytes_max };
-        commands.push(("History/ConfigureHistory", command));
+        commands.push(("Keyspaces/Alter.history", command));
     }
     if let Some(bound) = &request.bound {
         for command in bounds::commands(&request.name, bound)? {
-            commands.push(("Bounds/ConfigureBound", command));
+            commands.push(("Keyspaces/Alter.bound", command));
         }
     }
     if let Some(is_read_only) = read_only(request) {
@@ -109,7 +105,7 @@ fn further_commands(
     }
     if let Some(is_protected) = request.protect {
         let command = MetadataCommand::Drop(DropCommand::Protect { name: name(), is_protected });
-        commands.push(("Drops/Protect", command));
+        commands.push(("Keyspaces/Alter.protect", command));
     }
     Ok(commands)
 }

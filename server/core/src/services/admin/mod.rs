@@ -41,7 +41,7 @@ use crate::{
     error::Error,
     frontend::{Deadline, Frontend, router::RoutingTable},
 };
-use kvorum_api::{AdminError, Effect, KeyspaceId, Permission, live as proto};
+use kvorum_api::{AdminError, Effect, KeyspaceId, Permission, proto};
 use kvorum_consensus::metadata::{ClusterMap, MetadataCommand, MetadataReply};
 use prost::Message;
 use std::{sync::Arc, time::Duration};
@@ -53,8 +53,6 @@ pub struct AdminCall {
     pub caller: Arc<Caller>,
     /// `None` selects the configured default.
     pub timeout: Option<Duration>,
-    /// False for a client that may mean `spread` when it creates a keyspace without a leader mode.
-    pub accepts_auto_leaders: bool,
 }
 
 impl AdminCall {

@@ -110,8 +110,8 @@ fn replica(replica: &ReplicaStatus, table: &RoutingTable) -> proto::ReplicaStatu
     }
 }
 
-fn repair_status(repair_status: &RepairStatus) -> proto::ReconcilingStatus {
-    let other = |other: &PeerRepairStatus| proto::ApartStatus {
+fn repair_status(repair_status: &RepairStatus) -> proto::RepairStatus {
+    let other = |other: &PeerRepairStatus| proto::PeerRepairStatus {
         replica: other.replica.0,
         node: other.node.0,
         equal: other.is_in_sync,
@@ -121,7 +121,7 @@ fn repair_status(repair_status: &RepairStatus) -> proto::ReconcilingStatus {
         sent_bytes: other.sent_bytes,
         failure: other.failure.clone().unwrap_or_default(),
     };
-    proto::ReconcilingStatus {
+    proto::RepairStatus {
         lost_updates: repair_status.lost_updates,
         others: repair_status.peers.iter().map(other).collect(),
     }

@@ -98,7 +98,7 @@ pub fn dry_run_reply(table: &RoutingTable, dry_run: DryRun) -> proto::ChangeRepl
             OperatorSpec::Remove(from) => ("remove", Some(from), None),
             OperatorSpec::Lead(to) => ("lead", None, Some(to)),
         };
-        proto::ForeseenMove {
+        proto::PlannedMove {
             shard: planned.shard.0,
             keyspace: keyspace_of(table, planned.shard),
             task: task.to_owned(),

@@ -53,11 +53,11 @@ fn torn_transaction(table: &RoutingTable, torn: TornTransaction) -> proto::TornT
 ///
 /// # Errors
 /// A node is unknown.
-pub async fn plan(call: &AdminCall, request: proto::ForeseeRecoveryRequest) -> Result<proto::RecoveryForecast, Error> {
+pub async fn plan(call: &AdminCall, request: proto::ForeseeRecoveryRequest) -> Result<proto::RecoveryPlan, Error> {
     let frontend = call.frontend();
     let recovery_plan = frontend.node.plan_recovery(&nodes(&request.lost)).await?;
     let table = frontend.router.table();
-    Ok(proto::RecoveryForecast {
+    Ok(proto::RecoveryPlan {
         survivors: recovery_plan.survivors.iter().map(|node| node.0).collect(),
         in_the_way: recovery_plan.blockers,
         shards: recovery_plan.assessments.iter().map(|assessment| shard_plan(&table, assessment)).collect(),
@@ -100,7 +100,7 @@ fn nodes(ids: &[u64]) -> BTreeSet<NodeId> {
     ids.iter().copied().map(NodeId).collect()
 }
 
-fn shard_plan(table: &RoutingTable, assessment: &ShardAssessment) -> proto::ShardForecast {
+fn shard_plan(table: &RoutingTable, assessment: &ShardAssessment) -> proto::ShardRecoveryPlan {
     let chosen = assessment.chosen().map(|(node, _)| node);
     let survivors = assessment.survivors.iter().map(|(node, report)| {
         let last = report.last.unwrap_or_default();
@@ -114,7 +114,7 @@ fn shard_plan(table: &RoutingTable, assessment: &ShardAssessment) -> proto::Shar
             chosen: chosen == Some(*node),
         }
     });
-    proto::ShardForecast {
+    proto::ShardRecoveryPlan {
         shard: assessment.shard.0,
         keyspace: keyspace_of(table, assessment.shard),
         fate: outcome_name(&assessment.recoverability).to_owned(),
@@ -134,7 +134,7 @@ fn outcome_name(recoverability: &ShardRecoverability) -> &'static str {
 }
 
 fn description(table: &RoutingTable, row: &RecoveryRow) -> proto::RecoveryDescription {
-    let shard = |recovered: &RecoveredShard| proto::RescuedShard {
+    let shard = |recovered: &RecoveredShard| proto::RecoveredShard {
         shard: recovered.shard.0,
         keyspace: keyspace_of(table, recovered.shard),
         from_node: recovered.source.map(|(_, node)| node.0),

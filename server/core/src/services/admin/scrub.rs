@@ -2,13 +2,13 @@
 
 use super::AdminCall;
 use crate::error::Error;
-use kvorum_api::live;
+use kvorum_api::proto;
 
 /// The progress of the newest pass, which the request may begin.
 ///
 /// # Errors
 /// The caller is not authorized.
-pub async fn scrub(call: &AdminCall, request: live::ScrubRequest) -> Result<live::ScrubReply, Error> {
+pub async fn scrub(call: &AdminCall, request: proto::ScrubRequest) -> Result<proto::ScrubReply, Error> {
     call.authorize(&request, "").await?;
     let frontend = call.frontend();
     let pass = frontend.node.scrub(request.start);
@@ -19,7 +19,7 @@ pub async fn scrub(call: &AdminCall, request: live::ScrubRequest) -> Result<live
         Some(_) => "failed",
     };
     let pass = pass.unwrap_or_default();
-    Ok(live::ScrubReply {
+    Ok(proto::ScrubReply {
         node: frontend.id.0,
         state: state.to_owned(),
         verified_bytes: pass.verified_bytes,

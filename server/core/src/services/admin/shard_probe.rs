@@ -4,7 +4,7 @@
 
 use super::AdminCall;
 use crate::{error::Error, frontend::router::RoutingTable};
-use kvorum_api::{ShardId, Sharding, live as proto};
+use kvorum_api::{ShardId, Sharding, proto};
 use kvorum_consensus::Node;
 use kvorum_storage::{
     ColumnFamily, Engine, Entry, StorageError,

@@ -7,7 +7,7 @@ use crate::{
     services::{describe, snapshot::moment::refresh_map},
 };
 use bytes::Bytes;
-use kvorum_api::{AdminError, Effect, NodeId, ShardId, Sharding, limits::KEY_BYTES_MAX, live as proto};
+use kvorum_api::{AdminError, Effect, NodeId, ShardId, Sharding, limits::KEY_BYTES_MAX, proto};
 use kvorum_consensus::metadata::{
     ClusterMap, KeyspaceRow, LayoutSpec, LeaderCommand, LeaderMode, MetadataCommand, Origin, Region, SplitMode,
     SplitRequest, Task, check_split, plan::plan,
@@ -15,7 +15,7 @@ use kvorum_consensus::metadata::{
 use std::collections::BTreeSet;
 
 /// Returns once the split is planned. Its operator carries it out.
-pub async fn split(call: &AdminCall, request: proto::SplitShardRequest) -> Result<proto::SplitShardReply, Error> {
+pub async fn split(call: &AdminCall, request: proto::SplitRequest) -> Result<proto::SplitReply, Error> {
     call.authorize(&request, "").await?;
     let frontend = call.frontend();
     frontend.check_serving()?;
@@ -24,7 +24,7 @@ pub async fn split(call: &AdminCall, request: proto::SplitShardRequest) -> Resul
     let shard = ShardId(request.shard);
     let point = Box::pin(find_point(frontend, shard, request.at, deadline)).await?;
     let keyspace = operator::keyspace_of(&frontend.router.table(), shard);
-    let mut reply = proto::SplitShardReply { keyspace, point: point.clone(), ..Default::default() };
+    let mut reply = proto::SplitReply { keyspace, point: point.clone(), ..Default::default() };
     if request.dry_run {
         return Ok(reply);
     }
@@ -76,10 +76,7 @@ async fn find_point(
     }
 }
 
-pub async fn unpin_leader(
-    call: &AdminCall,
-    request: proto::UnpinLeaderRequest,
-) -> Result<proto::UnpinLeaderReply, Error> {
+pub async fn unpin_leader(call: &AdminCall, request: proto::UnpinRequest) -> Result<proto::UnpinReply, Error> {
     call.authorize(&request, "").await?;
     let frontend = call.frontend();
     refresh_map(frontend, call.deadline().time_left()).await;
@@ -87,14 +84,14 @@ pub async fn unpin_leader(
     // The leader's reply does not say whether the command changed anything, so it is planned here too.
     let was_pinned = !plan(&frontend.node.map(), &command, 0, &BTreeSet::new())?.edits.is_empty();
     call.change(command).await?;
-    Ok(proto::UnpinLeaderReply { was_pinned })
+    Ok(proto::UnpinReply { was_pinned })
 }
 
 /// Parses placement options. Whether they suit the keyspace and the cluster is checked by the metadata service.
 ///
 /// # Errors
 /// An unknown split or leader mode, or regions that are both given and cleared.
-pub fn layout_spec(options: proto::PlacementOptions) -> Result<LayoutSpec, AdminError> {
+pub fn layout_spec(options: proto::Placement) -> Result<LayoutSpec, AdminError> {
     if options.clear_regions && !options.regions.is_empty() {
         let problem = "is given together with regions, which replace the others anyway: keep one".to_owned();
         return Err(AdminError::Invalid { field: "clear_regions", problem });
@@ -125,10 +122,7 @@ fn leader_mode(name: &str) -> Result<LeaderMode, AdminError> {
     })
 }
 
-pub async fn list(
-    call: &AdminCall,
-    request: proto::ListPlacementsRequest,
-) -> Result<proto::ListPlacementsReply, Error> {
+pub async fn list(call: &AdminCall, request: proto::PlacementsRequest) -> Result<proto::PlacementsReply, Error> {
     let frontend = call.frontend();
     let authorizer = call.caller.authorizer()?;
     let name = &request.keyspace;
@@ -150,12 +144,12 @@ pub async fn list(
             keyspaces.push(placement);
         }
     }
-    Ok(proto::ListPlacementsReply { keyspaces })
+    Ok(proto::PlacementsReply { keyspaces })
 }
 
-fn placement(map: &ClusterMap, row: &KeyspaceRow) -> proto::KeyspacePlacement {
+fn placement(map: &ClusterMap, row: &KeyspaceRow) -> proto::PlacementDescription {
     let layout = &row.options.layout;
-    let mut placement = proto::KeyspacePlacement {
+    let mut placement = proto::PlacementDescription {
         keyspace: row.name.clone(),
         split: layout.split.to_string(),
         split_bytes: layout.split_bytes_limit(),
@@ -166,10 +160,10 @@ fn placement(map: &ClusterMap, row: &KeyspaceRow) -> proto::KeyspacePlacement {
         ..Default::default()
     };
     for region in &layout.regions {
-        placement.regions.push(proto::Region { prefix: region.prefix.clone(), zones: region.zones.clone() });
+        placement.regions.push(proto::PrefixRegion { prefix: region.prefix.clone(), zones: region.zones.clone() });
     }
     for replica in map.misplaced_replicas(row.id) {
-        placement.misplaced.push(proto::MisplacedReplica {
+        placement.misplaced.push(proto::ReplicaOutsideRegion {
             shard: replica.shard.0,
             node: replica.node.0,
             zone: replica.zone,
@@ -185,7 +179,7 @@ fn placement(map: &ClusterMap, row: &KeyspaceRow) -> proto::KeyspacePlacement {
 }
 
 /// The bounds of range shards are keys, and so are the prefixes of regions.
-fn hide_keys(placement: &mut proto::KeyspacePlacement) {
+fn hide_keys(placement: &mut proto::PlacementDescription) {
     let hidden = Bytes::from_static(describe::HIDDEN_KEY);
     for region in &mut placement.regions {
         region.prefix = hidden.clone();

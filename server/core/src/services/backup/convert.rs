@@ -6,8 +6,7 @@ use kvorum_api::{
     MergeRule, Mode, Refused, ShardId, Sharding, Stamp, Version, VersionVector,
     collection::Descriptor,
     limits::{KEY_BYTES_MAX, VALUE_BYTES_CEILING},
-    live::BackupPageFlag,
-    proto::{self, BackupRecord, backup_page, backup_record::Kind},
+    proto::{self, BackupPageFlag, BackupRecord, backup_page, backup_record::Kind},
 };
 use kvorum_collections::Collection;
 use kvorum_consensus::backup::{Coverage, Page, Position, Record, RestoredRow, ScanPosition};
@@ -136,7 +135,7 @@ pub fn page(page: Page, position: &Position, origin: Origin) -> proto::BackupPag
             kind |= i32::from(BackupPageFlag::Collections);
         }
         if is_stream(&record) {
-            kind |= kvorum_api::collection::BACKUP_PAGE_STREAMS;
+            kind |= i32::from(BackupPageFlag::Streams);
         }
         if !matches!(record.kind(), Kind::Page | Kind::RemovedPages) {
             row_count += 1;

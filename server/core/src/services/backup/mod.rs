@@ -24,7 +24,7 @@ use futures::{
 };
 use kvorum_api::{
     AdminError, Effect, KeyspaceId, ReadError, Refused, ShardId,
-    live::{self as proto, BackupPageFlag},
+    proto::{self, BackupPageFlag},
 };
 use kvorum_consensus::{
     backup::{self, BackupError, Page, ShardReader},
@@ -230,7 +230,7 @@ pub async fn begin_placed_restore(
 ) -> Result<proto::BackupKeyspace, Error> {
     let placement = request.placement;
     // A policy that denies the restore of a keyspace with default settings names the other call.
-    if placement == Some(proto::PlacementOptions { leaders: Some("auto".to_owned()), ..Default::default() }) {
+    if placement == Some(proto::Placement { leaders: Some("auto".to_owned()), ..Default::default() }) {
         call.caller.include_call("Backup/BeginRestore");
     }
     let request = request.restore.unwrap_or_default();

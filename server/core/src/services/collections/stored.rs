@@ -53,18 +53,14 @@ impl Pages for FetchedPages {
 
 impl Location<'_> {
     /// Reads the row; `None` if it is no collection. Later reads are at the snapshot in the scope.
-    pub(super) async fn open(&mut self) -> Result<(Option<StoredRow>, Option<proto::ReadScope>), Error> {
+    pub(super) async fn open(&mut self) -> Result<(Option<StoredRow>, Option<proto::Scope>), Error> {
         let get = TxnOperation { keyspace: self.keyspace.to_owned(), step: Step::Get(self.key.clone()) };
         let request = TxnRequest { operations: vec![get], stamp: self.stamp, ..TxnRequest::default() };
-        let mut scope = None;
         let mut reply = match &self.at {
             None => self.call.transact(request).await?,
-            Some(at) => {
-                let reply = self.call.transact_at(request, at).await?;
-                scope = reply.scope;
-                reply.transact.unwrap_or_default()
-            }
+            Some(at) => self.call.transact_at(request, at).await?,
         };
+        let scope = reply.scope.take();
         if let Some(scope) = &scope {
             self.at = Some(ReadAt::Snapshot(scope.snapshot.parse().map_err(Error::internal)?));
         }

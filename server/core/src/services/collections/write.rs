@@ -12,7 +12,7 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{
     Expiry, Refused, Stamp,
-    collection::StoredKind as Kind,
+    collection::Kind,
     frame::{Condition, Operation},
     limits::TXN_BYTES_MAX,
     proto,
@@ -186,7 +186,7 @@ impl StepBuilder<'_> {
         };
         if row.collection.kind() != part.kind {
             let problem = format!("the part is of a {}, and the key holds a {}", part.kind, row.collection.kind());
-            return Err(Refused::wrong_type(problem).into());
+            return Err(Refused::WrongType { problem }.into());
         }
         loop {
             match row.collection.extend(&mut row.pages, part.elements.clone()) {

@@ -9,7 +9,7 @@ use super::{
     isolation::{self, Scope},
     metrics,
     shard::Task,
-    wire::{self, Form},
+    wire,
 };
 use crate::{
     access::{Caller, Need},
@@ -27,7 +27,7 @@ use kvorum_analytics::{
     query::{Statement, described_select},
 };
 use kvorum_api::{
-    KeyspaceId, ReadAt, ReadLevel, Refused, live,
+    KeyspaceId, ReadAt, ReadLevel, Refused,
     proto::{self, QueryDistribution, shard_query_request::Job},
 };
 use kvorum_consensus::snapshot::Race;
@@ -77,7 +77,7 @@ impl SqlRequest {
             ..Default::default()
         };
         let RequestHeader { timeout, locality, .. } = header;
-        (request, QueryOptions { at, parameters, form: Form::Logical, timeout, locality })
+        (request, QueryOptions { at, parameters, timeout, locality })
     }
 }
 
@@ -87,7 +87,6 @@ pub struct QueryOptions {
     /// `None` = the present.
     pub at: Option<ReadAt>,
     pub parameters: Vec<proto::QueryParameter>,
-    pub form: Form,
     pub timeout: Option<Duration>,
     pub locality: Locality,
 }
@@ -153,7 +152,7 @@ impl Queries {
     /// One shard's part of a query that another node has admitted.
     pub fn run_shard(
         self: &Arc<Self>,
-        request: live::ShardTaskRequest,
+        request: proto::ShardTaskRequest,
         timeout: Option<Duration>,
     ) -> Replies<proto::ShardTaskReply> {
         self.spawn(None, timeout, |queries, sender| run_shard(queries, request, sender))
@@ -295,10 +294,9 @@ async fn send_aggregate(
     options: QueryOptions,
     sender: Sender<proto::SelectReply>,
 ) -> Result<(), QueryFailure> {
-    let form = options.form;
     let answer = aggregate_across_pauses(queries.clone(), request, options).await?;
     let Answer { result, scope, keyspace, locality } = answer;
-    for mut reply in wire::aggregate_replies(&result, keyspace, form) {
+    for mut reply in wire::aggregate_replies(&result, keyspace) {
         if let Some(summary) = reply.result.as_mut().and_then(|part| part.summary.as_mut()) {
             label_receipts(&mut summary.shards, &locality);
             reply.scope = Some(scope.clone().into());
@@ -486,8 +484,7 @@ async fn filter(
         let filter = Some(proto::FilterReply { entries, receipts, summary: None });
         send(&sender, proto::FilterRowsReply { filter, scope: scope.take(), warnings: Vec::new() }).await;
     }
-    let reports = if options.form == Form::Logical { cursor.reports() } else { &[] };
-    let (mut summary, warnings) = wire::summary(&cursor.notices(), reports, prepared.resolved.keyspace_id());
+    let (mut summary, warnings) = wire::summary(&cursor.notices(), cursor.reports(), prepared.resolved.keyspace_id());
     label_receipts(&mut summary.shards, &prepared.resolved.locality);
     let filter = Some(proto::FilterReply { summary: Some(summary), ..Default::default() });
     send(&sender, proto::FilterRowsReply { filter, scope, warnings }).await;
@@ -496,10 +493,10 @@ async fn filter(
 
 async fn run_shard(
     queries: Arc<Queries>,
-    request: live::ShardTaskRequest,
+    request: proto::ShardTaskRequest,
     sender: Sender<proto::ShardTaskReply>,
 ) -> Result<(), QueryFailure> {
-    let query: proto::ShardQueryRequest = live::convert(&request.query.unwrap_or_default());
+    let query = request.query.unwrap_or_default();
     let mut prepared =
         PreparedQuery::with_bindings(queries.clone(), query, request.bindings.unwrap_or_default()).await?;
     if !request.snapshot.is_empty() {

@@ -31,7 +31,6 @@ use kvorum_analytics::{
 };
 use kvorum_api::{
     Feature, Mode, NodeId, PlacementRange, ReadAt, ReadError, ReadLevel, Refused, Retry, ShardId, Sharding, SnapshotId,
-    live,
     proto::{self, QueryDistribution, shard_query_request},
 };
 use kvorum_client::Failure;
@@ -49,7 +48,7 @@ pub struct PreparedQuery {
     scan: ScanRequest,
     pub task: Task,
     /// What every shard plans the text with.
-    pub bindings: live::QueryBindings,
+    pub bindings: proto::QueryBindings,
     /// The result, if the statement reads no rows.
     pub(super) constant: Option<ResultSet>,
 }
@@ -58,7 +57,7 @@ pub struct PreparedQuery {
 enum BindingSource {
     /// This node fixes them, for these parameters.
     Coordinator(Vec<proto::QueryParameter>, Locality),
-    Given(live::QueryBindings),
+    Given(proto::QueryBindings),
 }
 
 impl PreparedQuery {
@@ -81,7 +80,7 @@ impl PreparedQuery {
     pub async fn with_bindings(
         queries: Arc<Queries>,
         request: proto::ShardQueryRequest,
-        bindings: live::QueryBindings,
+        bindings: proto::QueryBindings,
     ) -> Result<PreparedQuery, QueryFailure> {
         PreparedQuery::prepare(queries, request, BindingSource::Given(bindings)).await
     }
@@ -372,8 +371,7 @@ impl PreparedQuery {
         let keyspace = &self.resolved.keyspace.row.name;
         let start = route.row.range.start.clone();
         let snapshot = task.at.as_ref().map(SnapshotId::to_string).unwrap_or_default();
-        let query = Some(live::convert(&request));
-        let request = live::ShardTaskRequest { query, snapshot, bindings: Some(self.bindings.clone()) };
+        let request = proto::ShardTaskRequest { query: Some(request), snapshot, bindings: Some(self.bindings.clone()) };
         let replies = client.run_shard_task(keyspace, start, request, preferred, self.replica_timeout()).await;
         let replies = replies.map_err(|failure| match failure {
             failure if let Some(split) = QueryFailure::of_remote_split(shard, &failure) => split,

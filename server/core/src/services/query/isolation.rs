@@ -87,18 +87,18 @@ impl Scope {
     }
 }
 
-impl From<Scope> for proto::ReadScope {
+impl From<Scope> for proto::Scope {
     fn from(scope: Scope) -> Self {
         match scope {
-            Scope::Whole => proto::ReadScope { across_shards: true, ..Default::default() },
-            Scope::Snapshot(id) => proto::ReadScope {
+            Scope::Whole => proto::Scope { across_shards: true, ..Default::default() },
+            Scope::Snapshot(id) => proto::Scope {
                 across_shards: true,
                 snapshot: id.to_string(),
                 time_ms: id.stamp.ms(),
                 warning: String::new(),
             },
-            Scope::PerShard => proto::ReadScope::default(),
-            Scope::Fallback(warning) => proto::ReadScope { warning, ..Default::default() },
+            Scope::PerShard => proto::Scope::default(),
+            Scope::Fallback(warning) => proto::Scope { warning, ..Default::default() },
         }
     }
 }

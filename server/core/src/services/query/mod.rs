@@ -34,7 +34,6 @@ pub use budget::{Budget, Reservation};
 pub use calls::{NO_AGGREGATES, QueryCall, QueryOptions, Replies, STAR_SAMPLE, SqlRequest, need_of, select, send};
 pub use error::QueryFailure;
 pub use pool::Pool;
-pub use wire::Form;
 
 use crate::{config::QueryConfig, frontend::Frontend};
 use coordinator::TypeCache;

@@ -13,7 +13,7 @@ use kvorum_analytics::{
     result::ResultSet,
     schema::Schema,
 };
-use kvorum_api::{Stamp, live, proto};
+use kvorum_api::{Stamp, proto};
 use kvorum_storage::index::IndexSpec;
 
 /// What a coordinator makes of a request.
@@ -50,7 +50,7 @@ pub fn target(text: &str, parameters: &[proto::QueryParameter], now: Stamp) -> R
 pub fn plan(
     request: &proto::ShardQueryRequest,
     keyspace: &str,
-    bindings: &live::QueryBindings,
+    bindings: &proto::QueryBindings,
 ) -> Result<Plan, QueryFailure> {
     plan_of(statement(request, keyspace, bindings)?, request, bindings)
 }
@@ -59,7 +59,7 @@ pub fn plan(
 pub(super) fn for_coordinator(
     request: &proto::ShardQueryRequest,
     keyspace: &str,
-    bindings: &live::QueryBindings,
+    bindings: &proto::QueryBindings,
 ) -> Result<Parsed, QueryFailure> {
     let statement = statement(request, keyspace, bindings)?;
     let constant = if statement.reads_no_table() { Some(statement.evaluate()?) } else { None };
@@ -79,7 +79,7 @@ fn schema(request: &proto::ShardQueryRequest) -> Result<Option<Schema>, QueryFai
 fn plan_of(
     statement: Statement,
     request: &proto::ShardQueryRequest,
-    bindings: &live::QueryBindings,
+    bindings: &proto::QueryBindings,
 ) -> Result<Plan, QueryFailure> {
     let select = request.rows.as_ref().map_or(&[][..], |rows| &rows.select);
     let indexes = index_types(&wire::indexes(bindings));
@@ -90,7 +90,7 @@ fn plan_of(
 fn statement(
     request: &proto::ShardQueryRequest,
     keyspace: &str,
-    bindings: &live::QueryBindings,
+    bindings: &proto::QueryBindings,
 ) -> Result<Statement, QueryFailure> {
     let mut clauses = Clauses::default();
     clauses.aggregates = &request.aggregates;
@@ -115,7 +115,7 @@ fn statement(
     Ok(statement)
 }
 
-fn read_bindings(message: &live::QueryBindings) -> Result<Bindings, QueryFailure> {
+fn read_bindings(message: &proto::QueryBindings) -> Result<Bindings, QueryFailure> {
     // The sender would merge this node's partial result with those of a different plan.
     if !message.is_version_6 {
         let problem = "the query was planned below feature version 6: run it again on an upgraded node";
@@ -142,7 +142,7 @@ mod tests {
     #[test]
     fn request_that_was_planned_below_version_6_is_refused() {
         let request = proto::ShardQueryRequest { aggregates: "sum(n)".to_owned(), ..Default::default() };
-        let refusal = plan(&request, "shop", &live::QueryBindings::default()).unwrap_err();
+        let refusal = plan(&request, "shop", &proto::QueryBindings::default()).unwrap_err();
         assert!(refusal.to_string().contains("below feature version 6"), "{refusal}");
         assert!(plan(&request, "shop", &wire::bindings(Vec::new(), Stamp::default(), &[])).is_ok());
     }

@@ -24,7 +24,7 @@ use kvorum_analytics::{
 };
 use kvorum_api::{
     Expiry, MergeRule, Mode, ReadError, ReadLevel, Receipt, Refused, ShardId, Sharding, SnapshotId,
-    collection::{Descriptor, StoredKind as Kind},
+    collection::{Descriptor, Kind},
     placement::HASH_BYTES,
     proto,
 };

@@ -17,7 +17,6 @@ use kvorum_analytics::{
 use kvorum_api::{
     KeyspaceId, Receipt, Refused, ShardId, Stamp,
     frame::WireReceipt,
-    live,
     proto::{self, query_value},
 };
 use kvorum_consensus::replicator::CommitAge;
@@ -27,15 +26,6 @@ use std::time::Duration;
 
 /// Bytes after which a message ends; well below the 4 MiB that gRPC clients accept by default.
 const MESSAGE_BYTES: usize = 512 << 10;
-
-/// Which messages carry a result.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Form {
-    /// The messages of `sql.proto`, with column types and warnings.
-    Logical,
-    /// Only the messages of `query.proto`, so a value must be right without its column's type.
-    Physical,
-}
 
 pub fn unknown(field: &'static str, value: impl std::fmt::Debug) -> Refused {
     Refused::Malformed { field, problem: format!("is {value:?}, which this build does not know") }
@@ -60,13 +50,13 @@ pub fn kinds(words: &[String]) -> Result<Vec<Option<ColumnType>>, Refused> {
 }
 
 /// What a coordinator fixes for a query that starts at `now`.
-pub fn bindings(parameters: Vec<proto::QueryParameter>, now: Stamp, indexes: &[IndexSpec]) -> live::QueryBindings {
+pub fn bindings(parameters: Vec<proto::QueryParameter>, now: Stamp, indexes: &[IndexSpec]) -> proto::QueryBindings {
     let field = |index: &IndexSpec| proto::IndexedField {
         index: index.id,
         field: index.field.clone(),
         r#type: index.kind.clone(),
     };
-    live::QueryBindings {
+    proto::QueryBindings {
         quorum_zone: None,
         parameters,
         now_micros: now.ms() as i64 * 1_000,
@@ -76,7 +66,7 @@ pub fn bindings(parameters: Vec<proto::QueryParameter>, now: Stamp, indexes: &[I
 }
 
 /// The indexes that a query was planned with.
-pub fn indexes(bindings: &live::QueryBindings) -> Vec<IndexSpec> {
+pub fn indexes(bindings: &proto::QueryBindings) -> Vec<IndexSpec> {
     let spec = |it: &proto::IndexedField| IndexSpec { id: it.index, field: it.field.clone(), kind: it.r#type.clone() };
     bindings.indexes.iter().map(spec).collect()
 }
@@ -105,7 +95,7 @@ pub fn summary(
     };
     let mismatches: Vec<_> = notices.mismatches.iter().map(mismatch).collect();
     // Each mismatch is among the warnings of the notices already.
-    let mut warnings = kvorum_client::query::skipped_warnings(notices.not_json, &[]);
+    let mut warnings = Vec::from_iter(kvorum_client::query::not_json_warning(notices.not_json));
     for warning in &notices.warnings {
         warnings.push(proto::QueryWarning {
             message: warning.message.clone(),
@@ -118,57 +108,35 @@ pub fn summary(
     (proto::QuerySummary { shards, not_json: notices.not_json, mismatches, estimates: Vec::new() }, warnings)
 }
 
-/// Adds a warning to the note of the first shard, which is the only free text in the messages of `query.proto`.
-pub fn note_warning(summary: &mut proto::QuerySummary, warning: &str) {
-    if let Some(report) = summary.shards.first_mut() {
-        let separator = if report.source_reason.is_empty() { "" } else { "; " };
-        report.source_reason = format!("{}{separator}warning: {warning}", report.source_reason);
-    }
-}
-
-fn cell(value: &Value, logical: Option<LogicalType>, form: Form) -> proto::QueryValue {
+fn cell(value: &Value, logical: Option<LogicalType>) -> proto::QueryValue {
     use query_value::Kind;
-    let kind = match (value, logical, form) {
-        (Value::Missing, ..) => return proto::QueryValue::default(),
-        (Value::F64(number), ..) => Kind::Number(*number),
-        (Value::List(values), ..) => Kind::List(row(values, &[], form)),
-        (_, Some(decimal @ LogicalType::Decimal { .. }), _) => match decimal.json(value).as_f64() {
-            // It is a JSON number only if a double has all its digits.
-            Some(number) if form == Form::Physical => Kind::Number(number),
-            _ => Kind::Text(decimal.text(value)),
-        },
-        (_, Some(LogicalType::Time), Form::Physical) => Kind::Text(LogicalType::Time.text(value)),
-        (Value::I64(number), ..) => Kind::Integer(*number),
-        (Value::Wide(number), ..) => Kind::WideInteger(number.to_string()),
-        (Value::Bool(flag), ..) => Kind::Boolean(*flag),
-        (Value::Timestamp(micros), ..) => Kind::TimestampMicros(*micros),
-        (Value::Text(text), ..) => Kind::Text(text.to_string()),
+    let kind = match (value, logical) {
+        (Value::Missing, _) => return proto::QueryValue::default(),
+        (Value::F64(number), _) => Kind::Number(*number),
+        (Value::List(values), _) => Kind::List(row(values, &[])),
+        (_, Some(decimal @ LogicalType::Decimal { .. })) => Kind::Text(decimal.text(value)),
+        (Value::I64(number), _) => Kind::Integer(*number),
+        (Value::Wide(number), _) => Kind::WideInteger(number.to_string()),
+        (Value::Bool(flag), _) => Kind::Boolean(*flag),
+        (Value::Timestamp(micros), _) => Kind::TimestampMicros(*micros),
+        (Value::Text(text), _) => Kind::Text(text.to_string()),
     };
     proto::QueryValue { kind: Some(kind) }
 }
 
-fn row(values: &[Value], types: &[Option<LogicalType>], form: Form) -> proto::QueryRow {
-    let cells = values.iter().enumerate().map(|(index, value)| cell(value, types.get(index).copied().flatten(), form));
+fn row(values: &[Value], types: &[Option<LogicalType>]) -> proto::QueryRow {
+    let cells = values.iter().enumerate().map(|(index, value)| cell(value, types.get(index).copied().flatten()));
     proto::QueryRow { values: cells.collect() }
 }
 
 /// The messages of a result, made one at a time, without its scope.
-pub fn aggregate_replies(
-    result: &AggregateResult,
-    keyspace: KeyspaceId,
-    form: Form,
-) -> impl Iterator<Item = proto::SelectReply> {
+pub fn aggregate_replies(result: &AggregateResult, keyspace: KeyspaceId) -> impl Iterator<Item = proto::SelectReply> {
     let answer = &result.answer;
     let mut columns = answer.names().to_vec();
     let mut column_types: Vec<String> = (0..columns.len()).map(|index| answer.type_word(index)).collect();
     let mut rows = answer.rows().iter();
     let (mut summary, mut warnings) = summary(&result.notices, &result.shards, keyspace);
     summary.estimates.clone_from(&result.estimates);
-    if form == Form::Physical {
-        for warning in &result.notices.warnings {
-            note_warning(&mut summary, &warning.message);
-        }
-    }
     let mut summary = Some(summary);
     std::iter::from_fn(move || {
         summary.as_ref()?;
@@ -177,7 +145,7 @@ pub fn aggregate_replies(
         part.columns = std::mem::take(&mut columns);
         let mut bytes = 0;
         while bytes < MESSAGE_BYTES {
-            let Some(next) = rows.next().map(|values| row(values, answer.types(), form)) else {
+            let Some(next) = rows.next().map(|values| row(values, answer.types())) else {
                 part.summary = summary.take();
                 reply.warnings = std::mem::take(&mut warnings);
                 break;
@@ -213,7 +181,7 @@ pub fn shard_replies(output: &mut ShardOutput, keyspace: KeyspaceId) -> Vec<prot
     let mut replies = Vec::new();
     while partial.len() > MESSAGE_BYTES {
         let query = Some(proto::ShardQueryReply { partial: partial.split_to(MESSAGE_BYTES), result: None });
-        let shard = Some(proto::ShardQueryAtReply { query, ..Default::default() });
+        let shard = Some(proto::ShardTaskOutput { query, ..Default::default() });
         replies.push(proto::ShardTaskReply { shard, profile: Bytes::new() });
     }
     let query = Some(proto::ShardQueryReply { partial, result: Some(result) });
@@ -223,13 +191,13 @@ pub fn shard_replies(output: &mut ShardOutput, keyspace: KeyspaceId) -> Vec<prot
             replies.push(proto::ShardTaskReply { shard: Some(age_reply(age)), profile: Bytes::new() });
         }
     }
-    let shard = Some(proto::ShardQueryAtReply { query, ..age_reply(output.stats.commit_age) });
+    let shard = Some(proto::ShardTaskOutput { query, ..age_reply(output.stats.commit_age) });
     replies.push(proto::ShardTaskReply { shard, profile });
     replies
 }
 
-fn age_reply(commit: Option<CommitAge>) -> proto::ShardQueryAtReply {
-    proto::ShardQueryAtReply {
+fn age_reply(commit: Option<CommitAge>) -> proto::ShardTaskOutput {
+    proto::ShardTaskOutput {
         query: None,
         commit_age_micros: commit.map(|commit| commit.age.as_micros().try_into().unwrap_or(u64::MAX)),
         commit_seen: commit.is_some_and(|commit| commit.is_seen),
@@ -245,7 +213,7 @@ pub fn read_output(
 ) -> Result<ShardOutput, QueryFailure> {
     let malformed = || QueryFailure::ShardUnavailable { shard, why: "its reply is malformed".to_owned() };
     let encoded_profile = replies.iter().map(|reply| &reply.profile).find(|bytes| !bytes.is_empty()).cloned();
-    let replies: Vec<proto::ShardQueryAtReply> = replies.into_iter().filter_map(|reply| reply.shard).collect();
+    let replies: Vec<proto::ShardTaskOutput> = replies.into_iter().filter_map(|reply| reply.shard).collect();
     let mut ages = replies.iter().filter_map(|reply| {
         Some(CommitAge { age: Duration::from_micros(reply.commit_age_micros?), is_seen: reply.commit_seen })
     });

@@ -213,7 +213,7 @@ mod tests {
 
     fn endless(key: &'static str) -> ScanStream {
         let entries = vec![proto::Entry { key: Bytes::from(key), ..proto::Entry::default() }; 100];
-        stream::repeat(proto::ScanReply { receipt: None, entries }).map(Ok).boxed()
+        stream::repeat(proto::ScanReply { entries, ..Default::default() }).map(Ok).boxed()
     }
 
     async fn count(pages: ScanStream) -> Option<u64> {

@@ -9,7 +9,7 @@ use super::{
     outlet::Outlet,
 };
 use crate::{error::Error, frontend::Frontend};
-use kvorum_api::{consumer::Event, live::ReplayConsumerReply};
+use kvorum_api::{consumer::Event, proto::ReplayConsumerReply};
 use kvorum_sinks::{Outcome, Source, json};
 use serde_json::Value;
 use std::{slice, sync::Arc, time::Duration};

@@ -73,8 +73,8 @@ impl Moment {
     }
 
     #[must_use]
-    pub fn scope(&self) -> proto::ReadScope {
-        proto::ReadScope {
+    pub fn scope(&self) -> proto::Scope {
+        proto::Scope {
             across_shards: true,
             snapshot: self.id.to_string(),
             time_ms: self.id.stamp.ms(),
@@ -141,7 +141,7 @@ pub fn not_found(message: &str) -> Error {
 ///
 /// # Errors
 /// It has no kind, or a damaged id.
-pub fn read_at(at: Option<&proto::ReadAt>) -> Result<Option<ReadAt>, Error> {
+pub fn read_at(at: Option<&proto::PointInTime>) -> Result<Option<ReadAt>, Error> {
     at.map(ReadAt::try_from).transpose().map_err(|error| malformed("at", error.to_string()).into())
 }
 

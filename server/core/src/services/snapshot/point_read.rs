@@ -72,7 +72,7 @@ pub async fn get(
     caller: &Caller,
     request: GetRequest,
     at: &ReadAt,
-) -> Result<proto::GetAtReply, Error> {
+) -> Result<proto::GetReply, Error> {
     let started = Instant::now();
     let reply = Box::pin(serve_get(frontend, caller, request, at)).await;
     frontend.metrics.record_result(Op::Get, started, &reply);
@@ -84,7 +84,7 @@ async fn serve_get(
     caller: &Caller,
     request: GetRequest,
     at: &ReadAt,
-) -> Result<proto::GetAtReply, Error> {
+) -> Result<proto::GetReply, Error> {
     let GetRequest { header, key, level } = request;
     let intent = Intent::Read { keyspace: &header.keyspace, keys: slice::from_ref(&key) };
     let OpenRequest { mut pass, resolved, mut deadline, mut observation } =
@@ -103,6 +103,7 @@ async fn serve_get(
                 receipt: Some(to_proto::receipt(&response::wire_receipt(&found.receipt, resolved.keyspace_id()))),
                 entry: found.entry.map(|entry| to_proto::entry(key.clone(), response::entry(entry))),
                 context: Bytes::new(),
+                scope: None,
             })
         };
         let reply = match local.await {
@@ -113,7 +114,7 @@ async fn serve_get(
             reply => reply?,
         };
         frontend.settle_values(caller, &resolved, reserved, 1, prost::Message::encoded_len(&reply))?;
-        Ok(proto::GetAtReply { get: Some(reply), scope: Some(moment.scope()) })
+        Ok(proto::GetReply { scope: Some(moment.scope()), ..reply })
     };
     let reply = reading.await;
     observation.end(reply)

@@ -27,7 +27,7 @@ use futures::{FutureExt as _, future::BoxFuture};
 use kvorum_api::{
     Effect, Permission, Refused, Retry, Version,
     frame::{Condition, Operation},
-    live,
+    proto,
 };
 use kvorum_client::{
     ClientError, Cp, Keyspace,
@@ -139,7 +139,7 @@ struct Waiter<'a> {
 }
 
 impl<'a> Waiter<'a> {
-    async fn admit(txn: &TxnCall<'a>, request: live::LockRequest) -> Result<Self, Error> {
+    async fn admit(txn: &TxnCall<'a>, request: proto::LockRequest) -> Result<Self, Error> {
         let target = Target::new(request.keyspace, request.name);
         let call = target.admit_put(txn, &request.value, Cost::LockWait)?;
         target.validate(&call, &request.value).await?;
@@ -237,9 +237,9 @@ impl<'a> Waiter<'a> {
 /// Dropping the future leaves the queue in the background.
 pub async fn acquire(
     txn: &TxnCall<'_>,
-    request: live::LockRequest,
+    request: proto::LockRequest,
     stop: BoxFuture<'static, ()>,
-) -> Result<live::LockReply, Error> {
+) -> Result<proto::LockReply, Error> {
     let started = Instant::now();
     let total = txn.timeout.unwrap_or(WAIT_MAX).min(WAIT_MAX);
     let answer_time = ANSWER_TIME_MAX.min(total / 4);
@@ -253,12 +253,12 @@ pub async fn acquire(
         return Err(TxnError::Unavailable { why, effect: Effect::Unknown }.into());
     };
     let token = token?;
-    Ok(live::LockReply { token, key: queue_key(&waiter.target.name, token) })
+    Ok(proto::LockReply { token, key: queue_key(&waiter.target.name, token) })
 }
 
 /// Releases a lock if the lease holds it with the request's token.
-pub async fn release(txn: &TxnCall<'_>, request: live::UnlockRequest) -> Result<live::UnlockReply, Error> {
-    let live::UnlockRequest { keyspace, name, lease, token } = request;
+pub async fn release(txn: &TxnCall<'_>, request: proto::UnlockRequest) -> Result<proto::UnlockReply, Error> {
+    let proto::UnlockRequest { keyspace, name, lease, token } = request;
     let target = Target::new(keyspace, name);
     let work = async {
         let intents = [Intent::Grant(target.need(Permission::Read)), Intent::Data(target.need(Permission::Write))];
@@ -270,14 +270,14 @@ pub async fn release(txn: &TxnCall<'_>, request: live::UnlockRequest) -> Result<
             Err(error) if error.is(&Reason::LeaseNotFound) => false,
             Err(error) => return Err(error),
         };
-        Ok::<_, Error>(live::UnlockReply { released })
+        Ok::<_, Error>(proto::UnlockReply { released })
     };
     txn.counted(Op::Lease, work.boxed()).await
 }
 
 /// Replaces the value that the holder of a lock publishes.
-pub async fn proclaim(txn: &TxnCall<'_>, request: live::ProclaimRequest) -> Result<live::LockReply, Error> {
-    let live::ProclaimRequest { keyspace, name, lease, token, value } = request;
+pub async fn proclaim(txn: &TxnCall<'_>, request: proto::ProclaimRequest) -> Result<proto::LockReply, Error> {
+    let proto::ProclaimRequest { keyspace, name, lease, token, value } = request;
     let target = Target::new(keyspace, name);
     let work = async {
         let call = target.admit_put(txn, &value, Cost::request(target.prefix.len() + value.len()))?;
@@ -288,21 +288,21 @@ pub async fn proclaim(txn: &TxnCall<'_>, request: live::ProclaimRequest) -> Resu
             let message = "the lease does not hold the lock with this token: resign, and campaign again";
             return Err(Error::new(Reason::LockNotHeld, message, Retry::Never));
         }
-        Ok::<_, Error>(live::LockReply { token, key: holder.key })
+        Ok::<_, Error>(proto::LockReply { token, key: holder.key })
     };
     txn.counted(Op::Lease, work.boxed()).await
 }
 
 /// The holder of a lock, however it acquired it.
-pub async fn leader(txn: &TxnCall<'_>, request: live::GetLeaderRequest) -> Result<live::GetLeaderReply, Error> {
+pub async fn leader(txn: &TxnCall<'_>, request: proto::GetLeaderRequest) -> Result<proto::GetLeaderReply, Error> {
     let target = Target::new(request.keyspace, request.name);
     let work = async {
         let call = txn.admit([Intent::Data(target.need(Permission::Read))], target.prefix.len())?;
         target.validate(&call, &Bytes::new()).await?;
         let library = target.library(&call)?.with_timeout(call.timeout);
         let reply = match library.leader(target.name.clone()).boxed().await.map_err(recipe_error)? {
-            Some(leader) => live::GetLeaderReply { token: leader.token, value: leader.value },
-            None => live::GetLeaderReply::default(),
+            Some(leader) => proto::GetLeaderReply { token: leader.token, value: leader.value },
+            None => proto::GetLeaderReply::default(),
         };
         Ok::<_, Error>(reply)
     };

@@ -108,7 +108,7 @@ impl<'a> TxnCall<'a> {
     }
 
     /// Runs a transaction that only reads, at a moment and without locks.
-    pub async fn transact_at(&self, request: TxnRequest, at: &ReadAt) -> Result<proto::TransactAtReply, Error> {
+    pub async fn transact_at(&self, request: TxnRequest, at: &ReadAt) -> Result<proto::TransactReply, Error> {
         let work = async {
             let operations = &request.operations;
             request::check_size(operations)?;
@@ -286,7 +286,7 @@ impl<'a> OpenCall<'a> {
             let paused = converting.iter().find(|it| it.row.is_paused()).map(|it| it.shards()[0].row.shard);
             let error = match paused {
                 // It takes no locks in other keyspaces meanwhile.
-                Some(shard) => Error::from(WriteError::paused(shard)),
+                Some(shard) => Error::from(WriteError::Paused { shard }),
                 None => match self.transact(request.clone(), call).await {
                     Ok(reply) => return Ok(reply),
                     Err(error) => error,
@@ -332,12 +332,7 @@ impl<'a> OpenCall<'a> {
         self.run(&header, &keys, Box::pin(self.transactions().transact(request, timeout))).await
     }
 
-    async fn transact_at(
-        &self,
-        request: TxnRequest,
-        at: &ReadAt,
-        trace: &str,
-    ) -> Result<proto::TransactAtReply, Error> {
+    async fn transact_at(&self, request: TxnRequest, at: &ReadAt, trace: &str) -> Result<proto::TransactReply, Error> {
         let frontend = self.frontend;
         let started = Instant::now();
         let time_left = || self.timeout.saturating_sub(started.elapsed());
@@ -355,7 +350,7 @@ impl<'a> OpenCall<'a> {
         let keys: Vec<_> = actions.iter().map(|(_, action)| request::key_of(action)).collect();
         let work = Box::pin(frontend.node.snapshots().transact(&moment.id, actions, time_left()));
         let reply = self.run(&header, &keys, work).await?;
-        Ok(proto::TransactAtReply { transact: Some(reply), scope: Some(moment.scope()) })
+        Ok(proto::TransactReply { scope: Some(moment.scope()), ..reply })
     }
 
     async fn read_pages(

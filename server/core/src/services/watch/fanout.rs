@@ -6,7 +6,7 @@
 //! Nothing here waits: a subscription without room is left out, and reads the changes itself.
 
 use super::subscription::{Format, Sink, update_of};
-use crate::{error::Error, frontend::ReadOptions, memory::Charge};
+use crate::{error::Error, memory::Charge};
 use bytes::Bytes;
 use kvorum_api::proto;
 use kvorum_consensus::feed::{Change, ChangeKind, WatchEvent};
@@ -35,23 +35,13 @@ impl From<proto::ShardUpdate> for Outgoing {
 pub struct SharedUpdate {
     update: proto::ShardUpdate,
     encoded: OnceLock<Bytes>,
-    /// Without any collection, and without streams only.
-    screened: [OnceLock<Bytes>; 2],
 }
 
 impl SharedUpdate {
     /// Its fields in protobuf. The first stream that needs them encodes them.
     #[must_use]
-    pub fn encoded(&self, options: ReadOptions) -> Bytes {
-        if options.accepts_all() {
-            return self.encoded.get_or_init(|| self.update.encode_to_vec().into()).clone();
-        }
-        let screened = self.screened[usize::from(options.accepts_collections)].get_or_init(|| {
-            let mut update = self.update.clone();
-            options.screen_events(&mut update.events);
-            update.encode_to_vec().into()
-        });
-        screened.clone()
+    pub fn encoded(&self) -> Bytes {
+        self.encoded.get_or_init(|| self.update.encode_to_vec().into()).clone()
     }
 }
 
@@ -117,25 +107,5 @@ fn build(sink: &Sink, changes: &[&Change], next_seq: u64) -> Arc<SharedUpdate> {
     }
     let position = proto::ShardPosition { next_seq, ..Default::default() };
     let update = update_of(events, position);
-    Arc::new(SharedUpdate { update, encoded: OnceLock::new(), screened: Default::default() })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_streams_that_accept_collections_get_them() {
-        let descriptor = Bytes::from_static(b"\0\x01\x01\0\0\0\0\0\0\0\x07");
-        let entry = proto::Entry { value: "{}".into(), values: vec![descriptor], ..Default::default() };
-        let event = proto::WatchEvent { entry: Some(entry), has_value: true, ..Default::default() };
-        let update = update_of(vec![event], proto::ShardPosition::default());
-        let shared = SharedUpdate { update, encoded: OnceLock::new(), screened: Default::default() };
-        for accepts_collections in [true, false, true] {
-            let options = ReadOptions { accepts_collections, ..ReadOptions::default() };
-            let event = proto::ShardUpdate::decode(shared.encoded(options)).unwrap().events.remove(0);
-            assert_eq!(event.has_value, accepts_collections);
-            assert_eq!(event.entry.unwrap().value.is_empty(), !accepts_collections);
-        }
-    }
+    Arc::new(SharedUpdate { update, encoded: OnceLock::new() })
 }

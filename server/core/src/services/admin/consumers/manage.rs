@@ -20,7 +20,7 @@ use futures::future::join_all;
 use kvorum_api::{
     AdminError, Retry,
     consumer::{ConsumerError, ConsumerSpec, ConsumerStatus, SinkKind, Start},
-    live, proto,
+    proto,
 };
 use kvorum_consensus::metadata::{ConsumerChange, ConsumerRequest, MetadataCommand, RunCause};
 use kvorum_sinks::Source;
@@ -32,7 +32,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long one call replays dead letters.
 const REPLAY_DURATION_MAX: Duration = Duration::from_secs(5);
 
-pub async fn create(call: &AdminCall, request: proto::ConsumerSpec) -> Result<live::ConsumerStatus, Error> {
+pub async fn create(call: &AdminCall, request: proto::ConsumerSpec) -> Result<proto::ConsumerStatus, Error> {
     let deadline = call.deadline();
     // A sink acts with the nodes' credentials, outside the cluster.
     let scope = if request.sink.is_empty() { request.keyspace.as_str() } else { "" };
@@ -62,7 +62,7 @@ fn configured_sink(call: &AdminCall, name: &str) -> Result<SinkKind, AdminError>
     Err(AdminError::Invalid { field: "sink", problem })
 }
 
-pub async fn reset(call: &AdminCall, request: proto::ResetConsumerRequest) -> Result<live::ConsumerStatus, Error> {
+pub async fn reset(call: &AdminCall, request: proto::ResetConsumerRequest) -> Result<proto::ConsumerStatus, Error> {
     let deadline = call.deadline();
     let consumer = Definition::find_fresh(call, &request.name).await?;
     call.authorize(&request, &consumer.keyspace).await?;
@@ -74,7 +74,7 @@ pub async fn reset(call: &AdminCall, request: proto::ResetConsumerRequest) -> Re
     started(call, &request.name, deadline).await
 }
 
-pub async fn alter(call: &AdminCall, request: proto::AlterConsumerRequest) -> Result<live::ConsumerStatus, Error> {
+pub async fn alter(call: &AdminCall, request: proto::AlterConsumerRequest) -> Result<proto::ConsumerStatus, Error> {
     let deadline = call.deadline();
     let consumer = Definition::find_fresh(call, &request.name).await?;
     // As at creation: the nodes write dead letters as themselves, to any keyspace.
@@ -86,8 +86,8 @@ pub async fn alter(call: &AdminCall, request: proto::AlterConsumerRequest) -> Re
 
 pub async fn replay(
     call: &AdminCall,
-    request: live::ReplayConsumerRequest,
-) -> Result<live::ReplayConsumerReply, Error> {
+    request: proto::ReplayConsumerRequest,
+) -> Result<proto::ReplayConsumerReply, Error> {
     let deadline = call.deadline();
     let Definition { row, keyspace, is_keyspace_dropped } = Definition::find_fresh(call, &request.name).await?;
     // The node reads and deletes the dead letters as itself.
@@ -115,11 +115,11 @@ pub async fn replay(
     Box::pin(replay.run(after, duration)).await.map_err(Error::with_unknown_effect)
 }
 
-pub async fn pause(call: &AdminCall, request: proto::ConsumerName) -> Result<live::ConsumerStatus, Error> {
+pub async fn pause(call: &AdminCall, request: proto::ConsumerName) -> Result<proto::ConsumerStatus, Error> {
     set_paused(call, request, true).await
 }
 
-pub async fn resume(call: &AdminCall, request: proto::ConsumerName) -> Result<live::ConsumerStatus, Error> {
+pub async fn resume(call: &AdminCall, request: proto::ConsumerName) -> Result<proto::ConsumerStatus, Error> {
     set_paused(call, request, false).await
 }
 
@@ -127,7 +127,7 @@ async fn set_paused(
     call: &AdminCall,
     request: proto::ConsumerName,
     is_paused: bool,
-) -> Result<live::ConsumerStatus, Error> {
+) -> Result<proto::ConsumerStatus, Error> {
     let deadline = call.deadline();
     let consumer = Definition::find_fresh(call, &request.name).await?;
     call.authorize(&request, &consumer.keyspace).await?;
@@ -136,7 +136,7 @@ async fn set_paused(
 }
 
 /// The status after a change that the map has already.
-async fn changed(call: &AdminCall, name: &str, deadline: Deadline) -> Result<live::ConsumerStatus, Error> {
+async fn changed(call: &AdminCall, name: &str, deadline: Deadline) -> Result<proto::ConsumerStatus, Error> {
     let consumer = Definition::find_local(call, name).map_err(Error::with_unknown_effect)?;
     Ok(status(call, &consumer, deadline).await.map_err(Error::with_unknown_effect)?.into())
 }
@@ -154,7 +154,7 @@ async fn change(call: &AdminCall, change: ConsumerChange) -> Result<(), Error> {
 }
 
 /// Waits until every shard has the consumer's new run, which the map has already.
-async fn started(call: &AdminCall, name: &str, deadline: Deadline) -> Result<live::ConsumerStatus, Error> {
+async fn started(call: &AdminCall, name: &str, deadline: Deadline) -> Result<proto::ConsumerStatus, Error> {
     let consumer = Definition::find_local(call, name).map_err(Error::with_unknown_effect)?;
     let consumers = call.frontend().node.consumers();
     if let Err(cause) = Box::pin(consumers.wait_until_open(consumer.row.id, deadline.time_left())).await {
@@ -167,15 +167,15 @@ async fn started(call: &AdminCall, name: &str, deadline: Deadline) -> Result<liv
     Ok(status(call, &consumer, deadline).await.map_err(Error::with_unknown_effect)?.into())
 }
 
-pub async fn describe(call: &AdminCall, request: proto::ConsumerName) -> Result<live::ConsumerStatus, Error> {
+pub async fn describe(call: &AdminCall, request: proto::ConsumerName) -> Result<proto::ConsumerStatus, Error> {
     let deadline = call.deadline();
     let consumer = Definition::find_fresh(call, &request.name).await?;
     Ok(status(call, &consumer, deadline).await?.into())
 }
 
-pub async fn list(call: &AdminCall, request: proto::ListConsumersRequest) -> Result<live::ListConsumersReply, Error> {
+pub async fn list(call: &AdminCall, request: proto::ListConsumersRequest) -> Result<proto::ListConsumersReply, Error> {
     let consumers = statuses(call, &request).await?;
-    Ok(live::ListConsumersReply { consumers: consumers.into_iter().map(Into::into).collect() })
+    Ok(proto::ListConsumersReply { consumers: consumers.into_iter().map(Into::into).collect() })
 }
 
 /// The consumers of the keyspaces that the caller may list, by name.

@@ -22,7 +22,7 @@ use futures::StreamExt as _;
 use kvorum_api::{
     ReadLevel, ShardId, Version,
     consumer::{ConsumerId, ConsumerState, ShardStatus},
-    live::{TableDifference, VerifyConsumerReply, VerifyConsumerRequest},
+    proto::{TableDifference, VerifyConsumerReply, VerifyConsumerRequest},
 };
 use kvorum_sinks::{Comparison, SinkError, Source, Table, TableRow};
 use std::{collections::BTreeMap, time::Duration};
