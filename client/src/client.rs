@@ -17,10 +17,7 @@ use crate::{
     },
     routing::refresh::Refreshes,
     security::Security,
-    transport::{
-        channel::{AcceptedTypes, ChannelFactory},
-        pool::ConnectionPool,
-    },
+    transport::{channel::ChannelFactory, pool::ConnectionPool},
     txn::ClientIdPool,
     txn::admission::Admissions,
 };
@@ -125,25 +122,6 @@ impl Client {
         if !zone.is_empty() {
             self.inner.pool.name_zone(zone);
         }
-        self
-    }
-
-    /// Accepts the hashes, sets, sorted sets and lists of the Redis protocol in replies, for this client and all its
-    /// clones. Call it before the first read, and check [`Entry::collection`](crate::Entry::collection) before using
-    /// a value: that of a large collection is only a summary.
-    ///
-    /// Without it, reading a collection fails, and watches and writes leave its value out.
-    #[must_use]
-    pub fn with_collections(self) -> Self {
-        self.inner.pool.accept(AcceptedTypes::Collections);
-        self
-    }
-
-    /// As [`Client::with_collections`], and also accepts streams. Check
-    /// [`Collection::is_stream`](crate::Collection::is_stream) before using a collection's `kind`.
-    #[must_use]
-    pub fn with_streams(self) -> Self {
-        self.inner.pool.accept(AcceptedTypes::Streams);
         self
     }
 

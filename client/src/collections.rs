@@ -39,7 +39,7 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{
     Effect, Expiry, ReadAt, ReadLevel, Refused, SessionToken, Stamp, Version,
-    collection::{Kind, StoredKind},
+    collection::Kind,
     proto::{self, collections_client::CollectionsClient},
 };
 use parking_lot::Mutex;
@@ -80,12 +80,6 @@ pub struct Part(proto::CollectionPart);
 impl Part {
     /// At least one element. A list gets them at its end; elsewhere the last element with a name wins.
     pub fn new(key: impl IntoBytes, kind: Kind, elements: Vec<Element>) -> Self {
-        Part::of_stored_kind(key, kind.into(), elements)
-    }
-
-    /// For `kvctl` only.
-    #[doc(hidden)]
-    pub fn of_stored_kind(key: impl IntoBytes, kind: StoredKind, elements: Vec<Element>) -> Self {
         let key = key.into_bytes();
         Part(proto::CollectionPart { key, r#type: kind.name().to_owned(), elements, ..Default::default() })
     }
@@ -133,8 +127,9 @@ impl Keyspace<Cp> {
         at: Option<ReadAt>,
     ) -> Result<Option<CollectionReader>, ClientError> {
         let reader = self.read_collection_or_stream(key, at).await?;
-        if reader.as_ref().is_some_and(|reader| reader.kind == StoredKind::Stream) {
-            return Err(Refused::wrong_type("the key holds a stream: use Redis commands, or `kvctl export`").into());
+        if reader.as_ref().is_some_and(|reader| reader.kind == Kind::Stream) {
+            let problem = "the key holds a stream: use Redis commands, or `kvctl export`".to_owned();
+            return Err(Refused::WrongType { problem }.into());
         }
         Ok(reader)
     }
@@ -156,7 +151,7 @@ impl Keyspace<Cp> {
         if moment.is_unresolved() {
             moment.resolve(&context.inner, ReadScope::of_moment(reply.scope, &node)?);
         }
-        let kind = StoredKind::from_name(&stored.r#type).ok_or_else(|| unexpected_response(&node).without_effect())?;
+        let kind = Kind::from_name(&stored.r#type).ok_or_else(|| unexpected_response(&node).without_effect())?;
         Ok(Some(CollectionReader { context, key, moment, kind, stored, ready: reply.elements, offset: 0 }))
     }
 
@@ -206,7 +201,7 @@ pub struct CollectionReader {
     context: ReadContext,
     key: Bytes,
     moment: ReadMoment,
-    kind: StoredKind,
+    kind: Kind,
     stored: proto::StoredCollection,
     /// The first part, until it is returned.
     ready: Vec<Element>,
@@ -218,13 +213,6 @@ impl CollectionReader {
     /// The collection's type.
     #[must_use]
     pub fn kind(&self) -> Kind {
-        self.kind.released()
-    }
-
-    /// For `kvctl` only.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn stored_kind(&self) -> StoredKind {
         self.kind
     }
 

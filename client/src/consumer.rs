@@ -28,7 +28,10 @@ use crate::{
     routing::refresh::refresh_briefly,
     transport::{channel::Channel, connection::REPLY_BYTES_MAX},
 };
-use kvorum_api::{Retry, live::consumers_client::ConsumersClient, proto};
+use kvorum_api::{
+    Retry,
+    proto::{self, consumers_client::ConsumersClient},
+};
 use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};

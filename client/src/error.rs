@@ -18,6 +18,7 @@ use thiserror::Error;
 
 /// Why a call failed.
 #[derive(Debug, Error)]
+#[non_exhaustive]
 pub enum ClientError {
     /// Rejected by this client; nothing was sent.
     #[error(transparent)]

@@ -75,6 +75,7 @@ const RETRY_DELAY_DEFAULT: Duration = Duration::from_millis(100);
 
 /// The category of a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum FailureKind {
     /// The request is invalid; retrying will not help.
     Request,

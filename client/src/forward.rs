@@ -25,7 +25,7 @@ use bytes::Bytes;
 use kvorum_api::{
     KeyspaceId, ReadAt, ReadLevel, SnapshotId, Stamp, WriteAck,
     frame::{self, Outcome},
-    live, proto,
+    proto,
 };
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -65,7 +65,7 @@ pub struct ForwardedScan<'a> {
     /// `None` reads the present.
     pub snapshot: Option<&'a SnapshotId>,
     /// Its header, level and moment are replaced.
-    pub request: live::ScanRequest,
+    pub request: proto::ScanRequest,
     /// Whether keys that are attached to a lease are left out.
     pub skips_leased: bool,
 }
@@ -185,7 +185,7 @@ impl Client {
         key: Bytes,
         level: ReadLevel,
         within: Duration,
-    ) -> Result<Reply<live::GetReply>, Failure> {
+    ) -> Result<Reply<proto::GetReply>, Failure> {
         let call = ForwardedGet { header, target: Target::Key(key.clone()), key, level };
         Ok(header.run(&self.inner, &call, within).await?.reply)
     }
@@ -197,12 +197,12 @@ impl Client {
         header: &Header,
         scan: ForwardedScan<'_>,
         within: Duration,
-    ) -> Result<(Option<live::ScanReply>, ForwardedRows), Failure> {
+    ) -> Result<(Option<proto::ScanReply>, ForwardedRows), Failure> {
         let call = ShardScan {
             origin: Origin::Forwarded(header),
             target: Target::Placement(scan.placement),
             level: Some(scan.level),
-            request: live::ScanRequest { at: scan.snapshot.map(at_snapshot), ..scan.request },
+            request: proto::ScanRequest { at: scan.snapshot.map(at_snapshot), ..scan.request },
             skips_leased: scan.skips_leased,
             avoided: None,
         };
@@ -219,9 +219,9 @@ impl Client {
         key: Bytes,
         snapshot: &SnapshotId,
         within: Duration,
-    ) -> Result<live::GetReply, Failure> {
+    ) -> Result<proto::GetReply, Failure> {
         let target = Target::Key(key.clone());
-        let get = live::GetRequest { header: None, key, level: None, at: Some(at_snapshot(snapshot)) };
+        let get = proto::GetRequest { header: None, key, level: None, at: Some(at_snapshot(snapshot)) };
         let call = GetAtCall { origin: Origin::Forwarded(header), target, get };
         Ok(header.run(&self.inner, &call, within).await?.reply)
     }
@@ -239,20 +239,20 @@ impl Client {
     }
 }
 
-fn at_snapshot(snapshot: &SnapshotId) -> proto::ReadAt {
-    proto::ReadAt::from(&ReadAt::Snapshot(snapshot.clone()))
+fn at_snapshot(snapshot: &SnapshotId) -> proto::PointInTime {
+    proto::PointInTime::from(&ReadAt::Snapshot(snapshot.clone()))
 }
 
 /// The messages of a forwarded scan.
 #[derive(Debug)]
 pub struct ForwardedRows {
-    messages: Streaming<live::ScanReply>,
+    messages: Streaming<proto::ScanReply>,
     node: Arc<str>,
 }
 
 impl ForwardedRows {
     /// The next message; `None` at the end. Fails if the other node sends nothing for `silence_max`.
-    pub async fn next(&mut self, silence_max: Duration) -> Result<Option<live::ScanReply>, Failure> {
+    pub async fn next(&mut self, silence_max: Duration) -> Result<Option<proto::ScanReply>, Failure> {
         let failure = match tokio::time::timeout(silence_max, self.messages.message()).await {
             Ok(Ok(message)) => return Ok(message),
             Ok(Err(status)) => Failure::from_status(&status, &self.node),
@@ -360,7 +360,7 @@ struct ForwardedGet<'a> {
 }
 
 impl Call for ForwardedGet<'_> {
-    type Reply = Reply<live::GetReply>;
+    type Reply = Reply<proto::GetReply>;
 
     fn keyspace(&self) -> &Arc<str> {
         &self.header.keyspace
@@ -414,7 +414,8 @@ impl Call for ForwardedGet<'_> {
     async fn send(&self, _inner: &Inner, sending: &Attempt) -> Result<Self::Reply, Failure> {
         let header = self.header.to_proto(sending, None);
         let level = Some(level_to_proto(Some(self.level)));
-        let request = with_timeout(live::GetRequest { header, key: self.key.clone(), level, at: None }, sending.budget);
+        let request =
+            with_timeout(proto::GetRequest { header, key: self.key.clone(), level, at: None }, sending.budget);
         let node = &*sending.node.address;
         let reply = sending.node.kv().get(mark_local(request, self.header.is_local_quorum)).await;
         Ok(Reply::Unary(reply.map_err(|status| Failure::from_status(&status, node))?.into_inner()))

@@ -156,7 +156,6 @@ pub fn code_of_client(error: &ClientError) -> u8 {
     match error {
         ClientError::Refused(_) => USAGE,
         ClientError::NotApplied(_) => CONDITION_FAILED,
-        ClientError::Unknown(_) => UNKNOWN,
         ClientError::Failed(failure) if failure.effect == Effect::Unknown => UNKNOWN,
         ClientError::Failed(failure) if matches!(&*failure.reason, "NOT_FOUND" | "LEASE_NOT_FOUND") => NOT_FOUND,
         ClientError::Failed(failure) => match failure.kind {
@@ -164,7 +163,9 @@ pub fn code_of_client(error: &ClientError) -> u8 {
             FailureKind::Denied => DENIED,
             FailureKind::Throttled => THROTTLED,
             FailureKind::Conflict => CONFLICT,
-            FailureKind::Unavailable => UNAVAILABLE,
+            _ => UNAVAILABLE,
         },
+        // This is a write whose outcome is unknown, which is also the safe reading of any new kind of error.
+        _ => UNKNOWN,
     }
 }

@@ -103,7 +103,7 @@ impl<'a> ShardStatuses<'a> {
             Some(leader) => differences.push(format!("led by {leader}, wished {}", shard.leader_wish)),
             None => differences.push(format!("led by nobody known, wished {}", shard.leader_wish)),
         }
-        let spec = keyspace.wish.clone().unwrap_or_default();
+        let spec = keyspace.spec.clone().unwrap_or_default();
         for desired in &shard.replicas {
             let entry = self.of_shard(shard.id).iter().find(|entry| entry.node == desired.node);
             match entry {
@@ -224,7 +224,7 @@ mod tests {
             ..ShardDescription::default()
         };
         let spec = KeyspaceSpec { changes: "keys".to_owned(), leases: Some(false), ..KeyspaceSpec::default() };
-        let keyspace = KeyspaceDescription { wish: Some(spec), ..KeyspaceDescription::default() };
+        let keyspace = KeyspaceDescription { spec: Some(spec), ..KeyspaceDescription::default() };
         let fine =
             [report(1, replica("leader", 4, Some(1), 9, "a")), report(2, replica("follower", 4, Some(1), 9, "a"))];
         assert!(ShardStatuses::of(&fine).differences(&keyspace, &shard).is_empty());

@@ -82,6 +82,7 @@ class Selection(TypedDict, total=False):
     end: Data
     schema: str
     raw: bool
+    collections: bool
     nested: bool
     at: Moment | None
 
@@ -582,8 +583,9 @@ class Keyspace(Resource[_native.Keyspace]):
         """Plans a read over Arrow Flight: the JSON fields as typed columns, by default `_key` and all fields.
 
         The nodes apply `where`, and `schema` declares types as in a query. With `raw` the columns are key, value,
-        version and expires, whatever the values hold. In a CP keyspace all shards are read at one snapshot, or `at`.
-        With `nested`, arrays and objects are Arrow lists and structs instead of JSON text.
+        version and expires, whatever the values hold; `collections` adds the type and count of Redis collections.
+        In a CP keyspace all shards are read at one snapshot, or `at`. With `nested`, arrays and objects are Arrow
+        lists and structs instead of JSON text.
         """
         import_pyarrow()
         from .flight import plan
@@ -592,10 +594,6 @@ class Keyspace(Resource[_native.Keyspace]):
         command: dict[str, object] = {"filter" if name == "where" else name: value for name, value in rows.items()}
         command.update(keyspace=self.name, level=self._level, session=self.session_token, at=_moment(rows.get("at")))
         command["parameters"] = _parameters.to_json(rows.get("parameters")) or None
-        if rows.get("raw") and self._client._settings.collections:
-            command["collections"] = True
-        if rows.get("raw") and self._client._settings.streams:
-            command["streams"] = True
         return plan(self._flight_settings(), command | {"columns": None if columns is None else _listed(columns)})
 
     def _to_arrow(self, columns: Sequence[str] | None = None, **rows: Unpack[Selection]) -> pyarrow.Table:

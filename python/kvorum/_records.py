@@ -48,12 +48,12 @@ class Entry(NamedTuple):
     # Not fields of the tuple, which programs unpack.
     @property
     def collection(self) -> Collection | None:
-        """What it is, if it is a collection. Only a client with `collections=True` gets one."""
+        """What it is, if it is a collection. The value of a large one is only a summary."""
         return self._collection if isinstance(self, _CollectionEntry) else None
 
     @property
     def has_value(self) -> bool:
-        """False if a transaction left the value out, as it does that of a collection without `collections=True`."""
+        """False if a transaction left the value out, as the repeat of one does with a large value."""
         return not isinstance(self, _EntryWithoutValue)
 
 

@@ -28,8 +28,6 @@ struct Settings {
     timeout: Seconds,
     routing: String,
     zone: Option<String>,
-    collections: bool,
-    streams: bool,
     ca: Option<Data>,
     identity: Option<(Data, Data)>,
     token: Option<String>,
@@ -127,16 +125,9 @@ impl Client {
         }
         let endpoints = settings.endpoints;
         let zone = settings.zone.unwrap_or_default();
-        let accepts_collections = settings.collections;
-        let accepts_streams = settings.streams;
         let options = Options { timeout: settings.timeout.0, ..Options::default() };
         Ok(Op::new(async move {
-            let mut client = kvorum_client::Client::connect_secure(endpoints, options, security).await?;
-            if accepts_streams {
-                client = client.with_streams();
-            } else if accepts_collections {
-                client = client.with_collections();
-            }
+            let client = kvorum_client::Client::connect_secure(endpoints, options, security).await?;
             Ok(Client(Owned::new(client.with_routing(routing).with_zone(&zone))))
         }))
     }

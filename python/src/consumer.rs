@@ -143,7 +143,7 @@ fn entry(key: Data, image: Image) -> Deferred {
     let Some(summary) = image.collection else {
         return Deferred::record("Entry", (key, Data(image.value), version, expires, Vec::<Data>::new()));
     };
-    let collection = Deferred::record("Collection", (summary.type_name(), summary.count, summary.is_summary));
+    let collection = Deferred::record("Collection", (summary.kind.name(), summary.count, summary.is_summary));
     Deferred::record("collection_entry", (key, Data(image.value), version, expires, collection))
 }
 

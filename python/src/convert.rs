@@ -174,7 +174,7 @@ pub fn entry(entry: Entry) -> Deferred {
     let expires = expires_ms.map(|ms| ms as f64 / 1e3);
     if let Some(collection) = collection {
         let collection =
-            Deferred::record("Collection", (collection.type_name(), collection.count, collection.is_summary));
+            Deferred::record("Collection", (collection.kind.name(), collection.count, collection.is_summary));
         let fields = (Data(key), Data(value), version.to_string(), expires, collection);
         return Deferred::record("collection_entry", fields);
     }

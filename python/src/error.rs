@@ -8,7 +8,7 @@ use crate::{
     runtime::{self, Owned},
     txn,
 };
-use kvorum_api::error::NamedRefusal;
+use kvorum_api::Refused;
 use kvorum_client::{
     ClientError, Effect, Failure, FailureKind, OperationStatus, RequestId, UnknownWrite, Written,
     cache::{BackendError, CacheError},
@@ -46,7 +46,7 @@ impl Error {
             FailureKind::Denied => "Denied",
             FailureKind::Throttled => "Throttled",
             FailureKind::Conflict => "Conflict",
-            FailureKind::Unavailable => "Unavailable",
+            _ => "Unavailable",
         };
         let mut details = vec![attempts(failure)];
         if let Some(Ok(oldest_ms)) = failure.details().and_then(|(_, all)| all.get("oldest_ms")).map(|it| it.parse()) {
@@ -93,7 +93,7 @@ impl Error {
                 Error::not_applied(error, index, result.status, result.previous.clone().map(convert::entry))
             }
             (None, None) => match error {
-                ClientError::Refused(refused) if refused.named() == Some(NamedRefusal::WrongType) => {
+                ClientError::Refused(Refused::WrongType { .. }) => {
                     Error::new("InvalidRequest", "WRONG_TYPE", error, Vec::new())
                 }
                 _ => Error::new("InvalidRequest", "MALFORMED", error, Vec::new()),

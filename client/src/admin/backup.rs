@@ -9,7 +9,7 @@ use crate::{
     retry::RetryPolicy,
     transport::{channel::Channel, connection::REPLY_BYTES_MAX},
 };
-use kvorum_api::live::{self as proto, backup_client::BackupClient, restores_client::RestoresClient};
+use kvorum_api::proto::{self, backup_client::BackupClient, restores_client::RestoresClient};
 use std::{
     collections::BTreeMap,
     time::{Duration, SystemTime},
@@ -82,9 +82,9 @@ impl Backups {
     pub async fn begin_restore_with(
         &self,
         restore: proto::BeginRestoreRequest,
-        placement: proto::PlacementOptions,
+        placement: proto::Placement,
     ) -> Result<proto::BackupKeyspace, ClientError> {
-        if placement == proto::PlacementOptions::default() {
+        if placement == proto::Placement::default() {
             return self.begin_restore(restore).await;
         }
         let request = proto::BeginPlacedRestoreRequest { restore: Some(restore), placement: Some(placement) };

@@ -2,7 +2,7 @@
 
 use super::{Change, keyspaces_stub};
 use crate::{admin::Admin, error::ClientError, failure::Failure, kv::write::with_timeout, retry::RetryPolicy};
-use kvorum_api::{EvictionPolicy, ShardId, live as proto};
+use kvorum_api::{EvictionPolicy, ShardId, proto};
 use std::{collections::BTreeMap, time::Duration};
 
 /// A change to a keyspace's bound. `None` keeps the current value, and zero removes it.

@@ -8,7 +8,7 @@ use crate::{
     kv::write::with_timeout,
     retry::RetryPolicy,
 };
-use kvorum_api::{live, proto};
+use kvorum_api::proto;
 
 /// A replay ends after so many calls in a row, of a few seconds each, in which the receiver only asks for a pause.
 const IDLE_REPLAY_CALLS_MAX: u32 = 24;
@@ -122,8 +122,8 @@ impl Admin {
         }
     }
 
-    async fn replay_after(&self, name: &str, after: String) -> Result<live::ReplayConsumerReply, ClientError> {
-        let request = live::ReplayConsumerRequest { name: name.to_owned(), after };
+    async fn replay_after(&self, name: &str, after: String) -> Result<proto::ReplayConsumerReply, ClientError> {
+        let request = proto::ReplayConsumerRequest { name: name.to_owned(), after };
         let send = async |channel, budget| stub(channel).replay(with_timeout(request.clone(), budget)).await;
         Ok(self.call(RetryPolicy::Never, send).await?)
     }
@@ -167,8 +167,8 @@ impl Admin {
         &self,
         name: &str,
         cursor: bytes::Bytes,
-    ) -> Result<live::VerifyConsumerReply, ClientError> {
-        let request = live::VerifyConsumerRequest { name: name.to_owned(), cursor };
+    ) -> Result<proto::VerifyConsumerReply, ClientError> {
+        let request = proto::VerifyConsumerRequest { name: name.to_owned(), cursor };
         let send = async |channel, budget| stub(channel).verify(with_timeout(request.clone(), budget)).await;
         // One attempt gets all the time, because the node waits for the consumer.
         self.call(RetryPolicy::Never, send).await.map_err(|failure| failure.without_effect().into())

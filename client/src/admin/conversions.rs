@@ -8,7 +8,7 @@ use crate::{
     kv::write::with_timeout,
     retry::RetryPolicy,
 };
-use kvorum_api::live;
+use kvorum_api::proto;
 use std::time::Duration;
 
 /// What a keyspace becomes, and how. What the spec leaves unset stays as it is.
@@ -24,11 +24,11 @@ use std::time::Duration;
 /// # }
 /// ```
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct ConvertOptions(live::ConvertRequest);
+pub struct ConvertOptions(proto::ConvertRequest);
 
 impl From<KeyspaceSpec> for ConvertOptions {
     fn from(spec: KeyspaceSpec) -> Self {
-        ConvertOptions(live::ConvertRequest { spec: Some(spec), ..Default::default() })
+        ConvertOptions(proto::ConvertRequest { spec: Some(spec), ..Default::default() })
     }
 }
 
@@ -109,8 +109,8 @@ impl ConversionStatus {
         self.id != 0 && !["done", "cancelled"].contains(&self.stage.as_str())
     }
 
-    fn read(status: live::ConversionStatus) -> Self {
-        let live::ConversionStatus { id, stage, copied_bytes, total_bytes, lag_changes, detail, pause_ms, age_ms } =
+    fn read(status: proto::ConversionStatus) -> Self {
+        let proto::ConversionStatus { id, stage, copied_bytes, total_bytes, lag_changes, detail, pause_ms, age_ms } =
             status;
         ConversionStatus { id, stage, copied_bytes, total_bytes, lag_changes, detail, pause_ms, age_ms }
     }
@@ -122,7 +122,7 @@ impl Admin {
     /// # Errors
     /// As [`Admin::convert_keyspace`].
     pub async fn plan_conversion(&self, name: &str, options: ConvertOptions) -> Result<ConversionPlan, ClientError> {
-        let request = live::ConvertRequest { name: name.to_owned(), dry_run: true, ..options.0 };
+        let request = proto::ConvertRequest { name: name.to_owned(), dry_run: true, ..options.0 };
         Ok(self.convert(request).await.map_err(Failure::without_effect)?)
     }
 
@@ -132,12 +132,12 @@ impl Admin {
     /// [`crate::FailureKind::Request`] if the keyspace cannot be converted, a node is down or lacks disk space, or
     /// another conversion runs. Otherwise as [`Admin::alter_keyspace`].
     pub async fn convert_keyspace(&self, name: &str, options: ConvertOptions) -> Result<ConversionPlan, ClientError> {
-        Ok(self.convert(live::ConvertRequest { name: name.to_owned(), ..options.0 }).await?)
+        Ok(self.convert(proto::ConvertRequest { name: name.to_owned(), ..options.0 }).await?)
     }
 
-    async fn convert(&self, request: live::ConvertRequest) -> Result<ConversionPlan, Failure> {
+    async fn convert(&self, request: proto::ConvertRequest) -> Result<ConversionPlan, Failure> {
         let send = async |channel, budget| keyspaces_stub(channel).convert(with_timeout(request.clone(), budget)).await;
-        let live::ConvertReply { id, source, changes, refused, disk_bytes, shards } =
+        let proto::ConvertReply { id, source, changes, refused, disk_bytes, shards } =
             self.call(RetryPolicy::Never, send).await?;
         Ok(ConversionPlan { id, source, changes, refused, disk_bytes, shards })
     }
@@ -147,7 +147,7 @@ impl Admin {
     /// # Errors
     /// No node answered, or the name or the id is unknown. Only the running and the last ended one are known.
     pub async fn conversion(&self, name: &str, id: Option<u32>) -> Result<ConversionStatus, ClientError> {
-        let request = live::ConversionRequest { name: name.to_owned(), id: id.unwrap_or(0) };
+        let request = proto::ConversionRequest { name: name.to_owned(), id: id.unwrap_or(0) };
         let send = async |channel, budget| {
             keyspaces_stub(channel).describe_conversion(with_timeout(request.clone(), budget)).await
         };
@@ -160,7 +160,7 @@ impl Admin {
     /// # Errors
     /// As [`Admin::conversion`] and [`Admin::alter_keyspace`].
     pub async fn cancel_conversion(&self, name: &str, id: Option<u32>) -> Result<ConversionStatus, ClientError> {
-        let request = live::ConversionRequest { name: name.to_owned(), id: id.unwrap_or(0) };
+        let request = proto::ConversionRequest { name: name.to_owned(), id: id.unwrap_or(0) };
         let send = async |channel, budget| {
             keyspaces_stub(channel).cancel_conversion(with_timeout(request.clone(), budget)).await
         };
@@ -169,9 +169,9 @@ impl Admin {
 
     /// For `kvctl doctor` only: each node's probe of its shards.
     #[doc(hidden)]
-    pub async fn probe_shards(&self) -> Vec<Result<live::ProbeShardsReply, Failure>> {
+    pub async fn probe_shards(&self) -> Vec<Result<proto::ProbeShardsReply, Failure>> {
         let send = async |channel, budget| {
-            diagnostics_stub(channel).probe_shards(with_timeout(live::ProbeShardsRequest {}, budget)).await
+            diagnostics_stub(channel).probe_shards(with_timeout(proto::ProbeShardsRequest {}, budget)).await
         };
         broadcast(self.inner(), self.timeout(), send).await.into_iter().map(|(_, reply)| reply).collect()
     }

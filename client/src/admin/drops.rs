@@ -8,7 +8,7 @@ use crate::{
     kv::write::with_timeout,
     retry::RetryPolicy,
 };
-use kvorum_api::{live, proto};
+use kvorum_api::proto;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// How to drop a keyspace. By default the drop can be undone, and is refused if it could tear a transaction.
@@ -162,7 +162,7 @@ impl Admin {
     /// As [`Admin::alter_keyspace`].
     pub async fn protect_keyspace(&self, name: &str, protect: bool) -> Result<(), ClientError> {
         let request =
-            live::ChangeKeyspaceRequest { name: name.to_owned(), protect: Some(protect), ..Default::default() };
+            proto::ChangeKeyspaceRequest { name: name.to_owned(), protect: Some(protect), ..Default::default() };
         self.send_keyspace_change(Change::Alter, request).await?;
         Ok(())
     }

@@ -8,7 +8,7 @@ use crate::{
     kv::write::with_timeout,
     retry::RetryPolicy,
 };
-use kvorum_api::{NodeId, RowCachePolicy, WriteOrder, live as proto};
+use kvorum_api::{NodeId, RowCachePolicy, WriteOrder, proto};
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,

@@ -10,8 +10,7 @@ use crate::{
     retry::RetryPolicy,
     snapshot::HistoryOptions,
 };
-use kvorum_api::{Feature, Retry, feature::AUTO_LEADERS_HEADER, live};
-use tonic::metadata::AsciiMetadataValue;
+use kvorum_api::{Feature, Retry, proto};
 
 /// All settings of a new keyspace. What is not set gets its default.
 ///
@@ -72,10 +71,10 @@ impl KeyspaceSettings {
         KeyspaceSettings { is_protected, ..self }
     }
 
-    fn into_request(self, name: &str) -> live::ChangeKeyspaceRequest {
+    fn into_request(self, name: &str) -> proto::ChangeKeyspaceRequest {
         let has_options = self.options != KeyspaceOptions::default();
         let has_placement = self.placement != PlacementOptions::default();
-        live::ChangeKeyspaceRequest {
+        proto::ChangeKeyspaceRequest {
             name: name.to_owned(),
             spec: Some(self.spec),
             options: if has_options { Some(self.options.into_proto()) } else { None },
@@ -122,16 +121,12 @@ impl Admin {
     pub(crate) async fn send_keyspace_change(
         &self,
         change: Change,
-        request: live::ChangeKeyspaceRequest,
+        request: proto::ChangeKeyspaceRequest,
     ) -> Result<KeyspaceDescription, ClientError> {
         let send = async |channel, budget| {
-            let mut request = with_timeout(request.clone(), budget);
+            let request = with_timeout(request.clone(), budget);
             match change {
-                Change::Create => {
-                    // Without the header, a keyspace that names no leader mode gets `spread` instead of the default.
-                    request.metadata_mut().insert(AUTO_LEADERS_HEADER, AsciiMetadataValue::from_static("1"));
-                    keyspaces_stub(channel).create(request).await
-                }
+                Change::Create => keyspaces_stub(channel).create(request).await,
                 Change::Alter => keyspaces_stub(channel).alter(request).await,
             }
         };

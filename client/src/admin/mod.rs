@@ -38,9 +38,8 @@ use crate::{
     retry::{RetryPolicy, RetryStep, next_step, state::RetryState},
     transport::{channel::Channel, connection::REPLY_BYTES_MAX},
 };
-use kvorum_api::{
-    live::{self, admin_client::AdminClient, diagnostics_client::DiagnosticsClient, keyspaces_client::KeyspacesClient},
-    proto,
+use kvorum_api::proto::{
+    self, admin_client::AdminClient, diagnostics_client::DiagnosticsClient, keyspaces_client::KeyspacesClient,
 };
 use status::{NodeReport, cluster_status};
 use std::{sync::Arc, time::Duration};
@@ -55,7 +54,7 @@ pub use indexes::IndexInfo;
 pub use keyspace_options::{KeyspaceOptions, KeyspaceRowCache, RowCacheStats};
 pub(crate) use keyspace_settings::Change;
 pub use keyspace_settings::KeyspaceSettings;
-pub use kvorum_api::live::KeyspaceDescription;
+pub use kvorum_api::proto::KeyspaceDescription;
 pub use kvorum_api::proto::{Capability, KeyspaceSpec, NodeDescription, ShardDescription, ShardReplica};
 pub use kvorum_api::{EvictionPolicy, RowCachePolicy, WriteOrder};
 pub use placement::{LeaderMode, MisplacedReplica, Placement, PlacementOptions, Region, SplitMode};
@@ -198,7 +197,7 @@ impl Admin {
         Ok(self.list_nodes().await?.nodes)
     }
 
-    async fn list_nodes(&self) -> Result<live::ListNodesReply, ClientError> {
+    async fn list_nodes(&self) -> Result<proto::ListNodesReply, ClientError> {
         let request = proto::ListNodesRequest {};
         self.lookup(async |mut admin: Stub, budget| admin.list_nodes(with_timeout(request, budget)).await).await
     }

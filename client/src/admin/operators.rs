@@ -12,7 +12,7 @@ use kvorum_api::{NodeId, OperatorId, ShardId, proto};
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::{Instant, sleep};
 
-pub use kvorum_api::proto::{ChangeReply, ForeseenMove, ListOperatorsRequest, OperatorDescription};
+pub use kvorum_api::proto::{ChangeReply, ListOperatorsRequest, OperatorDescription, PlannedMove};
 
 /// How often an awaited operator is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

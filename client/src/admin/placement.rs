@@ -102,7 +102,7 @@ impl Region {
         Region { prefix: Bytes::copy_from_slice(prefix.as_ref()), zones: zones.into_iter().map(Into::into).collect() }
     }
 
-    fn read(region: proto::Region) -> Self {
+    fn read(region: proto::PrefixRegion) -> Self {
         Region { prefix: region.prefix, zones: region.zones }
     }
 }
@@ -164,15 +164,15 @@ impl PlacementOptions {
     }
 }
 
-impl From<PlacementOptions> for proto::PlacementOptions {
+impl From<PlacementOptions> for proto::Placement {
     fn from(options: PlacementOptions) -> Self {
         let clear_regions = options.regions.as_ref().is_some_and(Vec::is_empty);
         let regions = options.regions.unwrap_or_default().into_iter();
-        proto::PlacementOptions {
+        proto::Placement {
             split: options.split.map(|mode| mode.to_string()),
             split_bytes: options.split_bytes,
             keep_together: options.keep_together,
-            regions: regions.map(|region| proto::Region { prefix: region.prefix, zones: region.zones }).collect(),
+            regions: regions.map(|region| proto::PrefixRegion { prefix: region.prefix, zones: region.zones }).collect(),
             clear_regions,
             leader_zone: options.leader_zone,
             leaders: options.leaders.map(|mode| mode.to_string()),
@@ -180,8 +180,8 @@ impl From<PlacementOptions> for proto::PlacementOptions {
     }
 }
 
-impl From<proto::PlacementOptions> for PlacementOptions {
-    fn from(options: proto::PlacementOptions) -> Self {
+impl From<proto::Placement> for PlacementOptions {
+    fn from(options: proto::Placement) -> Self {
         let has_regions = options.clear_regions || !options.regions.is_empty();
         PlacementOptions {
             split: options.split.as_deref().and_then(SplitMode::parse),
@@ -223,7 +223,7 @@ pub struct Placement {
 }
 
 impl Placement {
-    fn read(placement: proto::KeyspacePlacement) -> Self {
+    fn read(placement: proto::PlacementDescription) -> Self {
         Placement {
             split: SplitMode::parse(&placement.split).unwrap_or_default(),
             split_bytes: placement.split_bytes,
@@ -269,7 +269,7 @@ pub struct MisplacedReplica {
 }
 
 impl MisplacedReplica {
-    fn read(replica: proto::MisplacedReplica) -> Self {
+    fn read(replica: proto::ReplicaOutsideRegion) -> Self {
         MisplacedReplica {
             shard: ShardId(replica.shard),
             node: NodeId(replica.node),
@@ -328,8 +328,8 @@ impl Admin {
     /// # Errors
     /// The shard is unknown or was split.
     pub async fn unpin_leader(&self, shard: ShardId) -> Result<bool, ClientError> {
-        let request = proto::UnpinLeaderRequest { shard: shard.0 };
-        let reply: proto::UnpinLeaderReply = self
+        let request = proto::UnpinRequest { shard: shard.0 };
+        let reply: proto::UnpinReply = self
             .change(async |mut admin: Stub, budget| admin.unpin_leader(with_timeout(request, budget)).await)
             .await?;
         Ok(reply.was_pinned)
@@ -357,7 +357,7 @@ impl Admin {
     }
 
     async fn list_placements(&self, keyspace: &str) -> Result<BTreeMap<String, Placement>, ClientError> {
-        let request = proto::ListPlacementsRequest { keyspace: keyspace.to_owned() };
+        let request = proto::PlacementsRequest { keyspace: keyspace.to_owned() };
         let send = async |channel, budget| {
             keyspaces_stub(channel).list_placements(with_timeout(request.clone(), budget)).await
         };

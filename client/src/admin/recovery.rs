@@ -11,7 +11,7 @@ use crate::{
 use kvorum_api::{NodeId, proto};
 
 pub use kvorum_api::proto::{
-    ListTornReply, RecoverRequest, RecoveryDescription, RecoveryForecast, RescuedShard, ShardForecast,
+    ListTornReply, RecoverRequest, RecoveredShard, RecoveryDescription, RecoveryPlan, ShardRecoveryPlan,
     SurvivingReplica, TornKey, TornTransaction,
 };
 
@@ -20,7 +20,7 @@ impl Admin {
     ///
     /// # Errors
     /// No node responded, or a node id is unknown.
-    pub async fn plan_recovery(&self, lost: &[NodeId]) -> Result<RecoveryForecast, ClientError> {
+    pub async fn plan_recovery(&self, lost: &[NodeId]) -> Result<RecoveryPlan, ClientError> {
         let request = proto::ForeseeRecoveryRequest { lost: lost.iter().map(|node| node.0).collect() };
         self.lookup_once(async |mut admin: Stub, budget| {
             admin.foresee_recovery(with_timeout(request.clone(), budget)).await

@@ -2,7 +2,7 @@
 
 use super::{status::broadcast, stub};
 use crate::{admin::Admin, failure::Failure, kv::write::with_timeout};
-use kvorum_api::live;
+use kvorum_api::proto;
 
 /// One node's answer.
 #[derive(Debug)]
@@ -33,19 +33,19 @@ pub struct ScrubProgress {
 impl Admin {
     /// Begins a scrub on every node, in place of one that is under way. A node repairs the damage that it finds.
     pub async fn start_scrub(&self) -> Vec<ScrubReport> {
-        self.scrub(live::ScrubRequest { start: true }).await
+        self.scrub(proto::ScrubRequest { start: true }).await
     }
 
     /// The newest scrub of every node.
     pub async fn scrub_status(&self) -> Vec<ScrubReport> {
-        self.scrub(live::ScrubRequest { start: false }).await
+        self.scrub(proto::ScrubRequest { start: false }).await
     }
 
-    async fn scrub(&self, request: live::ScrubRequest) -> Vec<ScrubReport> {
+    async fn scrub(&self, request: proto::ScrubRequest) -> Vec<ScrubReport> {
         let send = async |channel, budget| stub(channel).scrub(with_timeout(request, budget)).await;
         let mut reports = Vec::new();
         for (address, reply) in broadcast(self.inner(), self.timeout(), send).await {
-            let progress = reply.map(|live::ScrubReply { node, state, verified_bytes, total_bytes, problems }| {
+            let progress = reply.map(|proto::ScrubReply { node, state, verified_bytes, total_bytes, problems }| {
                 ScrubProgress { node, state, verified_bytes, total_bytes, problems }
             });
             reports.push(ScrubReport { address: address.to_string(), progress });

@@ -68,8 +68,8 @@ impl Admin {
     /// [`crate::FailureKind::Request`] for a key outside the shard or inside a kept-together prefix, an AP shard, and
     /// a keyspace with too many shards. Nothing has changed then.
     pub async fn split_shard(&self, shard: ShardId, options: SplitOptions) -> Result<Split, ClientError> {
-        let request = proto::SplitShardRequest { shard: shard.0, at: options.at, dry_run: options.is_dry_run };
-        let reply: proto::SplitShardReply = self
+        let request = proto::SplitRequest { shard: shard.0, at: options.at, dry_run: options.is_dry_run };
+        let reply: proto::SplitReply = self
             .change(async |mut admin: Stub, budget| admin.split_shard(with_timeout(request.clone(), budget)).await)
             .await?;
         Ok(Split { keyspace: reply.keyspace, point: reply.point, operator: reply.operator, children: reply.children })

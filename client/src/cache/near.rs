@@ -217,7 +217,7 @@ pub(super) fn record_of(reply: GetReply) -> Result<Record, BackendError> {
         return Err(BackendError::refused(format!(
             "key \"{}\" holds a {}, and a cache holds plain values: read it from the keyspace",
             entry.key.escape_ascii(),
-            collection.type_name()
+            collection.kind.name()
         )));
     }
     // The server's clock at the reply, rounded up. Counted from the start of the read, the rest can only be too short.

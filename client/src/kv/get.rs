@@ -29,7 +29,7 @@ use bytes::Bytes;
 use kvorum_api::{
     Effect, Mode, ReadLevel, Refused,
     frame::{Body, Outcome},
-    live, proto,
+    proto,
 };
 use std::{
     future::IntoFuture,
@@ -333,7 +333,7 @@ impl Call for Get {
     async fn send(&self, inner: &Inner, attempt: &Attempt) -> Result<Self::Reply, Failure> {
         let header = inner.header(&self.context.keyspace, attempt.epoch(), self.session_token(attempt));
         let level = Some(level_to_proto(self.context.level_sent(attempt.elapsed)));
-        let request = live::GetRequest { header: Some(header), key: self.key.clone(), level, at: None };
+        let request = proto::GetRequest { header: Some(header), key: self.key.clone(), level, at: None };
         let node = &*attempt.node.address;
         let is_local = self.context.is_local_quorum;
         let reply = attempt.node.kv().get(mark_local(with_timeout(request, attempt.budget), is_local)).await;

@@ -12,7 +12,7 @@ use super::{
     write::{Batch, Identity, Write, WriteContext},
 };
 use crate::{client::Inner, options::finite, routing::refresh::refresh_briefly};
-use kvorum_api::{ReadLevel, live};
+use kvorum_api::{ReadLevel, proto};
 use std::{marker::PhantomData, sync::Arc, time::Duration};
 
 /// Marks a CP keyspace: replicated by Raft, linearizable.
@@ -164,7 +164,7 @@ impl<M> Keyspace<M> {
     /// # }
     /// ```
     pub fn scan(&self) -> Scan {
-        Scan { context: self.read_context(), request: live::ScanRequest::default(), at: None }
+        Scan { context: self.read_context(), request: proto::ScanRequest::default(), at: None }
     }
 
     /// Stores a value.

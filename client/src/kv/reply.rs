@@ -5,7 +5,7 @@ use bytes::Bytes;
 use kvorum_api::{
     Actor, Effect, KeyspaceId, LogPosition, Mode, NodeId, ReadLevel, Receipt, Refused, SessionToken, ShardId, Stamp,
     StartCount, Version, VersionVector, WriteAck,
-    collection::{Descriptor, Kind, StoredKind},
+    collection::{Descriptor, Kind},
     frame, proto,
 };
 use std::time::Duration;
@@ -26,12 +26,12 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// What it is, if it is a collection of the Redis protocol. Only a client
-    /// [with collections](crate::Client::with_collections) gets one, and never from a scan of keys only.
+    /// What it is, if it is a collection of the Redis protocol. Check this before using the value, which for a large
+    /// collection is only a summary. A scan of keys only does not tell.
     #[must_use]
     pub fn collection(&self) -> Option<Collection> {
         let Descriptor { kind, count, paging } = self.descriptor()?;
-        Some(Collection { kind: kind.released(), count, is_summary: paging.is_some(), stored_kind: kind })
+        Some(Collection { kind, count, is_summary: paging.is_some() })
     }
 
     /// Its value, for a caller that would not see [`Entry::collection`].
@@ -40,10 +40,13 @@ impl Entry {
     /// The value is only the summary of a large collection.
     pub fn whole_value(&self) -> Result<&Bytes, Refused> {
         match self.collection() {
-            Some(Collection { stored_kind: kind, count, is_summary: true, .. }) => Err(Refused::wrong_type(format!(
-                "key \"{}\" holds a {kind} of {count} elements, too large to read as a value: use Redis commands",
-                self.key.escape_ascii()
-            ))),
+            Some(Collection { kind, count, is_summary: true }) => {
+                let key = self.key.escape_ascii();
+                let problem = format!(
+                    "key \"{key}\" holds a {kind} of {count} elements, too large to read as a value: use Redis commands"
+                );
+                Err(Refused::WrongType { problem })
+            }
             _ => Ok(&self.value),
         }
     }
@@ -56,31 +59,24 @@ impl Entry {
     }
 }
 
-/// A hash, set, sorted set or list. The value of its entry is JSON: an object of strings for a hash, an array of
-/// `[member, score]` for a sorted set, and else an array of strings.
+/// A hash, set, sorted set, list or stream. The value of its entry is JSON: an object of strings for a hash, an array
+/// of `[member, score]` for a sorted set, and an array of strings for a set or list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Collection {
-    /// Its type, unless it [is a stream](Self::is_stream).
+    /// Its type.
     pub kind: Kind,
     /// The number of its elements.
     pub count: u64,
     /// It is large, so the value has none of the elements.
     pub is_summary: bool,
-    stored_kind: StoredKind,
 }
 
 impl Collection {
-    /// Whether it is a stream. Its `kind` is then `List`, and its value always a summary.
+    /// Whether it is a stream. Its value is then always a summary.
     #[must_use]
     pub fn is_stream(&self) -> bool {
-        self.stored_kind == StoredKind::Stream
-    }
-
-    /// The name that Redis's `TYPE` gives it, also for a stream.
-    #[must_use]
-    pub fn type_name(&self) -> &'static str {
-        if self.is_stream() { self.stored_kind.name() } else { self.kind.name() }
+        self.kind == Kind::Stream
     }
 }
 
@@ -164,8 +160,7 @@ pub struct OperationResult {
     pub number: Option<i64>,
     /// The version of what was written.
     pub version: Option<Version>,
-    /// The key existed, but `previous` is left out: the request was a duplicate and the value was too large to keep, or
-    /// it is a collection and the client does not [accept those](crate::Client::with_collections).
+    /// The key existed, but `previous` is left out: the request was a duplicate and the value was too large to keep.
     pub previous_forgotten: bool,
 }
 

@@ -37,7 +37,7 @@ use crate::{
 use bytes::Bytes;
 use futures::Stream;
 use kvorum_api::{
-    Effect, KeyspaceId, PlacementRange, ReadAt, ReadLevel, Receipt, Refused, Sharding, limits, live, prefix_end, proto,
+    Effect, KeyspaceId, PlacementRange, ReadAt, ReadLevel, Receipt, Refused, Sharding, limits, prefix_end, proto,
 };
 use std::{collections::VecDeque, future::IntoFuture, pin::Pin, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};
@@ -51,7 +51,7 @@ pub const SKIP_LEASED: &str = "kvorum-skip-leased";
 #[derive(Debug)]
 pub struct Scan {
     pub(crate) context: ReadContext,
-    pub(crate) request: live::ScanRequest,
+    pub(crate) request: proto::ScanRequest,
     pub(crate) at: Option<ReadAt>,
 }
 
@@ -305,7 +305,7 @@ impl Cursor {
 #[derive(Debug)]
 pub struct ScanStream {
     context: ReadContext,
-    request: live::ScanRequest,
+    request: proto::ScanRequest,
     sharding: Sharding,
     /// The keyspace id from the first response.
     keyspace: Option<KeyspaceId>,
@@ -326,7 +326,7 @@ struct OpenShard {
     node: std::sync::Arc<str>,
     /// The same node, unless it may have forwarded the scan.
     served_at: Option<std::sync::Arc<str>>,
-    messages: Streaming<live::ScanReply>,
+    messages: Streaming<proto::ScanReply>,
     shard: u64,
     target: Target,
 }
@@ -413,7 +413,7 @@ impl ScanStream {
     /// so no entry is repeated even if the map has gone back to before a split.
     async fn open_shard(&mut self, shard: u64, target: Target, broken: Option<Address>) -> Result<(), ClientError> {
         let limit = self.remaining.unwrap_or(0);
-        let mut request = live::ScanRequest { shard, limit, at: self.moment.request(), ..self.request.clone() };
+        let mut request = proto::ScanRequest { shard, limit, at: self.moment.request(), ..self.request.clone() };
         if let Some(position) = self.position.key() {
             request.after = position.clone();
         }
@@ -482,7 +482,7 @@ impl ScanStream {
         }
     }
 
-    fn accept_message(&mut self, message: live::ScanReply) -> Result<(), ClientError> {
+    fn accept_message(&mut self, message: proto::ScanReply) -> Result<(), ClientError> {
         let Some(open) = &self.open else { return Ok(()) };
         if message.receipt.is_some() {
             match meta_from(message.receipt, &open.node) {
@@ -540,15 +540,15 @@ pub(crate) struct ShardScan<'a> {
     pub(crate) origin: Origin<'a>,
     pub(crate) target: Target,
     pub(crate) level: Option<ReadLevel>,
-    pub(crate) request: live::ScanRequest,
+    pub(crate) request: proto::ScanRequest,
     pub(crate) skips_leased: bool,
     pub(crate) avoided: Option<Address>,
 }
 
 /// A scan that a node has started.
 pub(crate) struct OpenScan {
-    pub(crate) first: Option<live::ScanReply>,
-    pub(crate) messages: Streaming<live::ScanReply>,
+    pub(crate) first: Option<proto::ScanReply>,
+    pub(crate) messages: Streaming<proto::ScanReply>,
 }
 
 impl Call for ShardScan<'_> {
@@ -599,7 +599,7 @@ impl Call for ShardScan<'_> {
             Origin::Own(_) | Origin::Forwarded(_) => Bytes::new(),
         };
         let header = self.origin.header(attempt, token);
-        let request = live::ScanRequest { header, level: Some(level_to_proto(level)), ..self.request.clone() };
+        let request = proto::ScanRequest { header, level: Some(level_to_proto(level)), ..self.request.clone() };
         let mut request = mark_local(Request::new(request), self.origin.is_local_quorum());
         if self.skips_leased {
             request.metadata_mut().insert(SKIP_LEASED, MetadataValue::from_static("1"));

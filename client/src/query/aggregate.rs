@@ -178,7 +178,7 @@ impl Aggregate {
     async fn run(self) -> Result<Aggregated, Failure> {
         let deadline = self.timeout.map(|timeout| Instant::now() + timeout);
         let reading = if self.at.is_some() { self.reading.for_moment() } else { self.reading };
-        let at = self.at.as_ref().map(proto::ReadAt::from);
+        let at = self.at.as_ref().map(proto::PointInTime::from);
         let request = proto::SelectRequest { query: Some(self.request), at, parameters: self.parameters };
         let (messages, node) = QueryCall::to_coordinator(reading.clone(), request, deadline).collect().await?;
         let mut columns = Vec::new();

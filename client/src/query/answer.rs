@@ -170,19 +170,14 @@ impl fmt::Display for Warning {
     }
 }
 
-/// For `kvd` and `kvctl` only: the warnings for the counts of a summary.
+/// For `kvd` and `kvctl` only: the warning about `count` values that are not JSON, if there are any.
 #[must_use]
-pub fn skipped_warnings(not_json: u64, mismatches: &[proto::TypeMismatch]) -> Vec<proto::QueryWarning> {
-    let mut warnings = Vec::new();
-    if not_json > 0 {
-        let message = format!("values that are not JSON, whose fields count as null: {not_json}");
-        warnings.push(proto::QueryWarning { message, values: not_json, ..Default::default() });
+pub fn not_json_warning(count: u64) -> Option<proto::QueryWarning> {
+    if count == 0 {
+        return None;
     }
-    for proto::TypeMismatch { column, r#type: kind, values } in mismatches {
-        let message = format!("values of `{column}` that are not {kind} and count as null: {values}");
-        warnings.push(proto::QueryWarning { message, column: column.clone(), values: *values, example: String::new() });
-    }
-    warnings
+    let message = format!("values that are not JSON, whose fields count as null: {count}");
+    Some(proto::QueryWarning { message, values: count, ..Default::default() })
 }
 
 /// Values that a query treated as null because it could not read them.

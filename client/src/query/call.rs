@@ -18,8 +18,7 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{
     Mode, ReadLevel,
-    live::{self, sql_client::SqlClient},
-    proto,
+    proto::{self, sql_client::SqlClient},
 };
 use parking_lot::Mutex;
 use rand::Rng as _;
@@ -256,7 +255,7 @@ impl<Q: QueryRequest> QueryCall<Q> {
     }
 }
 
-impl QueryRequest for live::ShardTaskRequest {
+impl QueryRequest for proto::ShardTaskRequest {
     type Reply = proto::ShardTaskReply;
 
     const IS_SHARD_TASK: bool = true;
@@ -281,7 +280,7 @@ impl Client {
         &self,
         keyspace: &str,
         placement: Bytes,
-        request: live::ShardTaskRequest,
+        request: proto::ShardTaskRequest,
         preferred: Option<&str>,
         timeout: Duration,
     ) -> Result<Vec<proto::ShardTaskReply>, Failure> {

@@ -19,7 +19,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::Stream;
-use kvorum_api::{ReadAt, Receipt, live, proto};
+use kvorum_api::{ReadAt, Receipt, proto};
 use std::{collections::VecDeque, pin::Pin};
 use tokio::time::Instant;
 
@@ -29,7 +29,7 @@ use tokio::time::Instant;
 #[derive(Debug)]
 pub struct FilteredScan {
     reading: ReadContext,
-    request: live::FilterRequest,
+    request: proto::FilterRequest,
     parameters: Vec<proto::QueryParameter>,
     at: Option<ReadAt>,
 }
@@ -37,7 +37,8 @@ pub struct FilteredScan {
 impl Scan {
     /// Only rows for which this SQL expression over their JSON fields is true; empty = all rows.
     pub fn filter(self, expression: impl Into<String>) -> FilteredScan {
-        let request = live::FilterRequest { scan: Some(self.request), filter: expression.into(), ..Default::default() };
+        let request =
+            proto::FilterRequest { scan: Some(self.request), filter: expression.into(), ..Default::default() };
         FilteredScan { reading: self.context, request, parameters: Vec::new(), at: self.at }
     }
 
@@ -117,7 +118,7 @@ impl IntoFuture for FilteredScan {
 pub struct FilteredStream {
     reading: ReadContext,
     /// Asks for the entries that have not been returned.
-    request: live::FilterRequest,
+    request: proto::FilterRequest,
     parameters: Vec<proto::QueryParameter>,
     moment: ReadMoment,
     replies: Option<Replies<proto::FilterRowsReply>>,
@@ -159,7 +160,7 @@ impl FilteredStream {
     }
 
     async fn open(&mut self) -> Result<(), Failure> {
-        let request = live::FilterRowsRequest {
+        let request = proto::FilterRowsRequest {
             filter: Some(self.request.clone()),
             at: self.moment.request(),
             parameters: self.parameters.clone(),
@@ -258,7 +259,7 @@ fn is_keepalive(message: &proto::FilterRowsReply) -> bool {
     message.scope.is_none() && message.filter.as_ref().is_none_or(|filter| *filter == proto::FilterReply::default())
 }
 
-impl QueryRequest for live::FilterRowsRequest {
+impl QueryRequest for proto::FilterRowsRequest {
     type Reply = proto::FilterRowsReply;
 
     fn prepare(&mut self, reading: &ReadContext, sending: &Attempt) {

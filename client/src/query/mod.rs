@@ -27,7 +27,7 @@ mod parameter;
 
 pub use aggregate::{Aggregate, Distribution, Executor};
 #[doc(hidden)]
-pub use answer::skipped_warnings;
+pub use answer::not_json_warning;
 pub use answer::{Aggregated, Mismatch, ShardReport, Skipped, Value, Warning};
 #[doc(hidden)]
 pub use call::read_receipt;

@@ -15,7 +15,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::{BoxFuture, try_join_all};
-use kvorum_api::{ReadAt, ReadLevel, Receipt, live, proto};
+use kvorum_api::{ReadAt, ReadLevel, Receipt, proto};
 use std::sync::Arc;
 
 /// Gets of a multi-get that are in flight together.
@@ -27,7 +27,7 @@ const GETS_AT_ONCE: usize = 64;
 pub struct GetAt {
     context: ReadContext,
     key: Bytes,
-    at: Option<proto::ReadAt>,
+    at: Option<proto::PointInTime>,
 }
 
 /// The response to a get at a moment.
@@ -45,7 +45,7 @@ pub struct GetAtReply {
 impl Get {
     /// Reads the key as it was at a snapshot or a time. Any replica serves that. Set the timeout before this call.
     pub fn at(self, at: impl Into<ReadAt>) -> GetAt {
-        GetAt::new(self.context, self.key, Some(proto::ReadAt::from(&at.into())))
+        GetAt::new(self.context, self.key, Some(proto::PointInTime::from(&at.into())))
     }
 }
 
@@ -79,7 +79,7 @@ impl<M> Keyspace<M> {
 }
 
 impl GetAt {
-    fn new(context: ReadContext, key: Bytes, at: Option<proto::ReadAt>) -> Self {
+    fn new(context: ReadContext, key: Bytes, at: Option<proto::PointInTime>) -> Self {
         GetAt { context: context.for_moment(), key, at }
     }
 
@@ -88,7 +88,7 @@ impl GetAt {
         let context = &self.context;
         let target = Target::Key(self.key.clone());
         let get =
-            live::GetRequest { header: None, key: self.key, level: Some(level_to_proto(context.level)), at: self.at };
+            proto::GetRequest { header: None, key: self.key, level: Some(level_to_proto(context.level)), at: self.at };
         let call = GetAtCall { origin: Origin::Own(context), target, get };
         let response = run(&context.inner, &call, context.timeout).await;
         let response = response.map_err(|error| error.failure.without_effect())?;
@@ -113,11 +113,11 @@ impl IntoFuture for GetAt {
 pub(crate) struct GetAtCall<'a> {
     pub(crate) origin: Origin<'a>,
     pub(crate) target: Target,
-    pub(crate) get: live::GetRequest,
+    pub(crate) get: proto::GetRequest,
 }
 
 impl Call for GetAtCall<'_> {
-    type Reply = live::GetReply;
+    type Reply = proto::GetReply;
 
     fn keyspace(&self) -> &Arc<str> {
         self.origin.keyspace()
@@ -140,7 +140,7 @@ impl Call for GetAtCall<'_> {
     }
 
     async fn send(&self, _inner: &Inner, attempt: &Attempt) -> Result<Self::Reply, Failure> {
-        let request = live::GetRequest { header: self.origin.header(attempt, Bytes::new()), ..self.get.clone() };
+        let request = proto::GetRequest { header: self.origin.header(attempt, Bytes::new()), ..self.get.clone() };
         let reply = attempt.node.kv().get(with_timeout(request, attempt.budget)).await;
         Ok(reply.map_err(|status| Failure::from_status(&status, &attempt.node.address))?.into_inner())
     }

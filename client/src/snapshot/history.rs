@@ -16,7 +16,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use kvorum_api::{ReadLevel, ShardId, live, proto};
+use kvorum_api::{ReadLevel, ShardId, proto};
 use std::{sync::Arc, time::Duration};
 
 /// A change to a keyspace's history settings. `None` keeps the current value.
@@ -42,8 +42,8 @@ impl HistoryOptions {
         HistoryOptions { bytes_max: Some(bytes_max), ..self }
     }
 
-    pub(crate) fn into_proto(self) -> live::HistoryOptions {
-        live::HistoryOptions { keep_ms: self.keep.map(millis), bytes_max: self.bytes_max }
+    pub(crate) fn into_proto(self) -> proto::HistoryOptions {
+        proto::HistoryOptions { keep_ms: self.keep.map(millis), bytes_max: self.bytes_max }
     }
 }
 
@@ -90,7 +90,7 @@ impl Admin {
         options: HistoryOptions,
     ) -> Result<HistorySettings, ClientError> {
         let history = Some(options.into_proto());
-        let request = live::ChangeKeyspaceRequest { name: keyspace.to_owned(), history, ..Default::default() };
+        let request = proto::ChangeKeyspaceRequest { name: keyspace.to_owned(), history, ..Default::default() };
         let altered = self.send_keyspace_change(Change::Alter, request).await?;
         Ok(HistorySettings::read(altered.history.unwrap_or_default()))
     }

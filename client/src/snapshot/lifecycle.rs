@@ -125,7 +125,7 @@ impl CreateSnapshot {
 
     /// Takes it of an earlier moment that is still kept, instead of the present.
     pub fn at(mut self, at: impl Into<ReadAt>) -> Self {
-        self.request.at = Some(proto::ReadAt::from(&at.into()));
+        self.request.at = Some(proto::PointInTime::from(&at.into()));
         self
     }
 

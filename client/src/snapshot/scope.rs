@@ -34,7 +34,7 @@ pub struct ReadScope {
 }
 
 impl ReadScope {
-    pub(crate) fn read(scope: proto::ReadScope) -> Self {
+    pub(crate) fn read(scope: proto::Scope) -> Self {
         ReadScope {
             across_shards: scope.across_shards,
             snapshot: scope.snapshot.parse().ok(),
@@ -44,7 +44,7 @@ impl ReadScope {
     }
 
     /// The scope of a read at a moment. A reply that names no snapshot may be of the present, so it is an error.
-    pub(crate) fn of_moment(scope: Option<proto::ReadScope>, node: &str) -> Result<Self, Failure> {
+    pub(crate) fn of_moment(scope: Option<proto::Scope>, node: &str) -> Result<Self, Failure> {
         match scope.map(ReadScope::read) {
             Some(scope) if scope.snapshot.is_some() => Ok(scope),
             Some(_) | None => Err(unexpected_response(node).without_effect()),
@@ -68,8 +68,8 @@ impl ReadMoment {
     }
 
     /// What the next request names; `None` for the present.
-    pub(crate) fn request(&self) -> Option<proto::ReadAt> {
-        self.at.as_ref().map(proto::ReadAt::from)
+    pub(crate) fn request(&self) -> Option<proto::PointInTime> {
+        self.at.as_ref().map(proto::PointInTime::from)
     }
 
     pub(crate) fn scope(&self) -> &ReadScope {

@@ -4,6 +4,7 @@
 
 use super::{
     progress::{Progress, limit_unsent_bytes},
+    rolling_upgrade,
     tls::{self, TlsError, host_of},
 };
 use crate::{
@@ -12,7 +13,7 @@ use crate::{
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
-use kvorum_api::{Refused, collection, zone::ZONE};
+use kvorum_api::{Refused, zone::ZONE};
 use std::{future::ready, io, net::IpAddr, time::Duration};
 use tokio::{net::TcpStream, time::timeout};
 use tonic::{
@@ -29,19 +30,10 @@ pub type Channel = InterceptedService<tonic::transport::Channel, CommonMetadata>
 #[derive(Clone, Debug, Default)]
 struct Authorization(Option<AsciiMetadataValue>);
 
-/// The types that replies may have. Each variant includes the earlier ones.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum AcceptedTypes {
-    Plain,
-    Collections,
-    Streams,
-}
-
 /// The metadata of every request.
 #[derive(Clone, Debug)]
 pub struct CommonMetadata {
     authorization: Authorization,
-    accepted: AcceptedTypes,
     zone: Option<BinaryMetadataValue>,
 }
 
@@ -50,12 +42,7 @@ impl Interceptor for CommonMetadata {
         if let Some(value) = &self.authorization.0 {
             request.metadata_mut().insert("authorization", value.clone());
         }
-        if self.accepted >= AcceptedTypes::Collections {
-            request.metadata_mut().insert(collection::HEADER, AsciiMetadataValue::from_static("1"));
-        }
-        if self.accepted == AcceptedTypes::Streams {
-            request.metadata_mut().insert(collection::STREAMS_HEADER, AsciiMetadataValue::from_static("1"));
-        }
+        rolling_upgrade::add_opt_ins(request.metadata_mut());
         if let Some(zone) = &self.zone {
             request.metadata_mut().insert_bin(ZONE, zone.clone());
         }
@@ -94,7 +81,6 @@ pub(crate) struct ChannelFactory {
     connector: Option<Connector>,
     authorization: Authorization,
     connect_timeout: Duration,
-    pub(crate) accepted: AcceptedTypes,
     /// The zone that every request names.
     pub(crate) zone: Option<String>,
 }
@@ -111,7 +97,7 @@ impl ChannelFactory {
             (None, None) => None,
         };
         let authorization = security.credentials.as_ref().map(Authorization::new).transpose()?.unwrap_or_default();
-        Ok(ChannelFactory { connector, authorization, connect_timeout, accepted: AcceptedTypes::Plain, zone: None })
+        Ok(ChannelFactory { connector, authorization, connect_timeout, zone: None })
     }
 
     pub(crate) fn with_token(self, token: String) -> Result<Self, Refused> {
@@ -171,7 +157,7 @@ impl ChannelFactory {
         };
         let authorization = self.authorization.clone();
         let zone = self.zone.as_ref().map(|zone| BinaryMetadataValue::from_bytes(zone.as_bytes()));
-        let metadata = CommonMetadata { authorization, accepted: self.accepted, zone };
+        let metadata = CommonMetadata { authorization, zone };
         InterceptedService::new(channel, metadata)
     }
 }

@@ -26,9 +26,8 @@ use crate::{
     },
     watch::connection::WatchConnection,
 };
-use kvorum_api::{
-    live::{kv_client::KvClient, snapshots_client::SnapshotsClient},
-    proto::{self, kv_stream_client::KvStreamClient},
+use kvorum_api::proto::{
+    self, kv_client::KvClient, kv_stream_client::KvStreamClient, snapshots_client::SnapshotsClient,
 };
 use parking_lot::Mutex;
 use std::{

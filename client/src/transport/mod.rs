@@ -9,6 +9,7 @@ pub(crate) mod lazy_channel;
 pub(crate) mod limiter;
 pub(crate) mod pool;
 pub(crate) mod progress;
+mod rolling_upgrade;
 pub(crate) mod send_window;
 pub(crate) mod single_flight;
 pub(crate) mod stream;

@@ -13,7 +13,7 @@
 
 use super::{
     breaker::BreakerFailure,
-    channel::{AcceptedTypes, Channel, ChannelFactory},
+    channel::{Channel, ChannelFactory},
     connection::{Connection, Handshake},
     stream::{Stream, StreamContext},
     tasks::Tasks,
@@ -173,7 +173,6 @@ impl ConnectionPool {
     ) -> Result<(), Refused> {
         let mut known = self.known.lock();
         let mut channels = replace(known.channels.clone())?;
-        channels.accepted = known.channels.accepted;
         channels.zone.clone_from(&known.channels.zone);
         for address in known.endpoints.iter() {
             channels.check(address)?;
@@ -184,20 +183,12 @@ impl ConnectionPool {
         Ok(())
     }
 
-    /// Replaces every connection, because a stream keeps the metadata that it was opened with.
-    pub(crate) fn accept(&self, types: AcceptedTypes) {
-        let mut known = self.known.lock();
-        if known.channels.accepted < types {
-            known.channels.accepted = types;
-            known.nodes.clear();
-        }
-    }
-
     pub(crate) fn prefer_zone(&self, zone: &str) {
         self.known.lock().zones.set_own(zone);
     }
 
-    /// Also names the zone in every request. Replaces every connection, as [`ConnectionPool::accept`] does.
+    /// Also names the zone in every request. Replaces every connection, because a stream keeps the metadata that it
+    /// was opened with.
     pub(crate) fn name_zone(&self, zone: &str) {
         let mut known = self.known.lock();
         known.zones.set_own(zone);

@@ -22,7 +22,7 @@ use crate::{
     retry::{Attempt, Call, RetryPolicy, request_id::CLIENT_BYTES, run, state::CallFailure},
     routing::{selector::Route, shard_map::Target},
 };
-use kvorum_api::{Effect, ReadLevel, Retry, SessionToken, Stamp, live, proto};
+use kvorum_api::{Effect, ReadLevel, Retry, SessionToken, Stamp, proto};
 use parking_lot::Mutex;
 use rand::Rng as _;
 use std::{fmt, sync::Arc, time::Duration};
@@ -166,7 +166,7 @@ impl CommitCall {
     }
 
     /// Returns the request, and whether it was sent before.
-    fn request(&self, inner: &Inner) -> (live::TransactRequest, bool) {
+    fn request(&self, inner: &Inner) -> (proto::TransactRequest, bool) {
         let mut progress = self.progress.lock();
         if progress.id.is_none() && self.has_own_id() {
             progress.id = Some(inner.txn_ids.take(inner));
@@ -174,12 +174,12 @@ impl CommitCall {
         progress.sends += 1;
         // The other requests of a client id that the caller gave are not known, so the shard may evict none.
         let lowest_unanswered = |id: RequestId| if self.has_own_id() { id.sequence } else { 1 };
-        let request = live::TransactRequest {
+        let request = proto::TransactRequest {
             operations: self.transaction.operations.clone(),
             request_id: progress.id.map(|id| id.to_proto(lowest_unanswered(id))),
             stamp: inner.pool.stamp().0,
             reservation: progress.reservation.clone(),
-            at: self.transaction.at.as_ref().map(proto::ReadAt::from),
+            at: self.transaction.at.as_ref().map(proto::PointInTime::from),
         };
         (request, progress.sends > 1)
     }
@@ -189,8 +189,8 @@ impl CommitCall {
         &self,
         inner: &Inner,
         attempt: &Attempt,
-        request: live::TransactRequest,
-    ) -> Result<(live::TransactReply, Option<ReadScope>), Failure> {
+        request: proto::TransactRequest,
+    ) -> Result<(proto::TransactReply, Option<ReadScope>), Failure> {
         let node = &*attempt.node.address;
         let mut request = with_timeout(request, attempt.budget);
         crate::trace::add_to(request.metadata_mut(), &inner.options);
@@ -209,7 +209,7 @@ impl CommitCall {
 
 impl Call for CommitCall {
     /// The failure is the transaction's final outcome.
-    type Reply = Result<(live::TransactReply, Option<ReadScope>), Failure>;
+    type Reply = Result<(proto::TransactReply, Option<ReadScope>), Failure>;
 
     fn keyspace(&self) -> &Arc<str> {
         &self.destination.keyspace

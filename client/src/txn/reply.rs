@@ -5,7 +5,7 @@ use crate::{
     Entry, ReadScope, RequestId,
     kv::reply::{entry_from, status_from, version_from},
 };
-use kvorum_api::{Version, live, proto};
+use kvorum_api::{Version, proto};
 
 /// The response to a transaction that committed.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -31,8 +31,7 @@ pub struct Committed {
 pub struct TxnResult {
     /// Gets: the entry. Writes: the previous entry, on request.
     pub entry: Option<Entry>,
-    /// `entry` has only its version: the request was a duplicate and the value was too large to keep, or it is a
-    /// collection and the client does not [accept those](crate::Client::with_collections).
+    /// `entry` has only its version: the request was a duplicate and the value was too large to keep.
     pub value_forgotten: bool,
     /// Increments: the new value.
     pub number: Option<i64>,
@@ -42,7 +41,7 @@ pub struct TxnResult {
 }
 
 pub(super) fn outcome_from(
-    reply: live::TransactReply,
+    reply: proto::TransactReply,
     request_id: Option<RequestId>,
     scope: Option<ReadScope>,
 ) -> Result<Committed, Box<NotCommitted>> {

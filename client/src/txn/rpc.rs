@@ -10,7 +10,7 @@ use crate::{
 };
 use kvorum_api::{
     IN_DOUBT_HEADER, ReadLevel, Retry,
-    live::{leases_client::LeasesClient, txn_client::TxnClient},
+    proto::{leases_client::LeasesClient, txn_client::TxnClient},
 };
 use std::{
     marker::PhantomData,

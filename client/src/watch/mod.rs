@@ -193,7 +193,6 @@ pub enum Image {
     /// Nothing.
     Absent,
     /// The change was replayed from the changelog, and the keyspace's `changes` setting does not keep this side.
-    /// Or it is a collection, and the client does not [accept those](crate::Client::with_collections).
     NotKept,
     /// The watch did not request it.
     NotRequested,

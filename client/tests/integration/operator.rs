@@ -21,11 +21,11 @@ async fn keyspace_is_created_used_altered_and_dropped() {
     let admin = client.admin();
     let spec = KeyspaceSpec { shards: 8, shard_by: "hash".to_owned(), ..KeyspaceSpec::default() };
     let created = admin.create_keyspace("carts", spec.clone()).await.unwrap();
-    assert_eq!((created.name.as_str(), created.wish), ("carts", Some(spec.clone())));
+    assert_eq!((created.name.as_str(), created.spec), ("carts", Some(spec.clone())));
     client.keyspace("carts").put("a", "1").await.unwrap();
     assert_eq!(admin.keyspaces(&["carts"]).await.unwrap().len(), 1);
     assert_eq!(admin.keyspaces(&[]).await.unwrap().len(), 3);
-    assert_eq!(admin.alter_keyspace("carts", spec.clone()).await.unwrap().wish, Some(spec.clone()));
+    assert_eq!(admin.alter_keyspace("carts", spec.clone()).await.unwrap().spec, Some(spec.clone()));
 
     let error = admin.create_keyspace("carts", spec.clone()).await.unwrap_err();
     assert_eq!((error.effect(), error.failure().unwrap().kind), (Effect::None, FailureKind::Conflict));

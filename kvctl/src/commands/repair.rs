@@ -10,7 +10,7 @@ use crate::{
 };
 use kvorum_api::{
     ShardId,
-    proto::{ApartStatus, ReplicaStatus},
+    proto::{PeerRepairStatus, ReplicaStatus},
 };
 use kvorum_client::admin::Admin;
 use serde_json::{Value, json};
@@ -60,7 +60,7 @@ async fn start(admin: &Admin, output: &Output, args: &RepairStart) -> anyhow::Re
 struct ReplicaPair<'a> {
     node: u64,
     replica: &'a ReplicaStatus,
-    other: &'a ApartStatus,
+    other: &'a PeerRepairStatus,
 }
 
 async fn status(admin: &Admin, output: &Output, args: &RepairStatus) -> anyhow::Result<ExitCode> {
@@ -109,7 +109,7 @@ async fn status(admin: &Admin, output: &Output, args: &RepairStatus) -> anyhow::
 }
 
 /// Describes a replica's repair state towards one peer.
-fn state_text(other: &ApartStatus, bytes: Option<u64>) -> String {
+fn state_text(other: &PeerRepairStatus, bytes: Option<u64>) -> String {
     let state = match other.compared_bytes {
         Some(compared) => match bytes.filter(|bytes| *bytes > 0) {
             // The size is an estimate, and new rows arrive during the repair.
@@ -147,14 +147,14 @@ mod tests {
 
     #[test]
     fn repair_state_is_described() {
-        let text = |other: ApartStatus| state_text(&other, Some(200));
-        let peer = ApartStatus::default();
-        assert_eq!(text(ApartStatus { equal: true, ..peer.clone() }), "in sync");
-        assert_eq!(text(ApartStatus { owed_keys: 3, ..peer.clone() }), "3 hinted keys pending");
-        let repairing = ApartStatus { doubted: true, compared_bytes: Some(50), ..peer.clone() };
+        let text = |other: PeerRepairStatus| state_text(&other, Some(200));
+        let peer = PeerRepairStatus::default();
+        assert_eq!(text(PeerRepairStatus { equal: true, ..peer.clone() }), "in sync");
+        assert_eq!(text(PeerRepairStatus { owed_keys: 3, ..peer.clone() }), "3 hinted keys pending");
+        let repairing = PeerRepairStatus { doubted: true, compared_bytes: Some(50), ..peer.clone() };
         assert_eq!(text(repairing.clone()), "full repair: 25 %");
-        assert_eq!(text(ApartStatus { compared_bytes: Some(900), ..repairing }), "full repair: 99 %");
-        let failed = ApartStatus { doubted: true, failure: "node 3 is lost".to_owned(), ..peer.clone() };
+        assert_eq!(text(PeerRepairStatus { compared_bytes: Some(900), ..repairing }), "full repair: 99 %");
+        let failed = PeerRepairStatus { doubted: true, failure: "node 3 is lost".to_owned(), ..peer.clone() };
         assert_eq!(text(failed), "full repair pending (node 3 is lost)");
         assert_eq!(text(peer), "may be out of sync");
     }

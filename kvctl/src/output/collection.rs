@@ -40,7 +40,7 @@ pub fn whole_value(entry: &Entry) -> Option<&[u8]> {
 pub fn add_value(document: &mut Value, [about, content]: [&str; 2], entry: &Entry) {
     document[content] = bytes_json(&entry.value);
     if let Some(collection @ Collection { count, is_summary, .. }) = entry.collection() {
-        document[about] = json!({ "type": collection.type_name(), "count": count, "summary": is_summary });
+        document[about] = json!({ "type": collection.kind.name(), "count": count, "summary": is_summary });
         if is_summary {
             document[content] = Value::Null;
         }

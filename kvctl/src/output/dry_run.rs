@@ -6,7 +6,7 @@ use crate::{
     commands::operator::format_task,
     output::Output,
 };
-use kvorum_client::admin::operators::{ChangeReply, ForeseenMove};
+use kvorum_client::admin::operators::{ChangeReply, PlannedMove};
 use serde_json::{Value, json};
 use std::process::ExitCode;
 
@@ -47,7 +47,7 @@ pub fn show(output: &Output, reply: &ChangeReply) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn move_json(planned: &ForeseenMove) -> Value {
+fn move_json(planned: &PlannedMove) -> Value {
     json!({
         "shard": planned.shard,
         "keyspace": planned.keyspace,

@@ -13,7 +13,7 @@ impl Keyspaces for FakeNode {
         list_drops(ListDropsRequest) -> ListDropsReply = Ok(proto::ListDropsReply::default());
         list_indexes(ListIndexesRequest) -> ListIndexesReply = Ok(proto::ListIndexesReply::default());
         list_options(ListOptionsRequest) -> ListOptionsReply = Ok(proto::ListOptionsReply::default());
-        list_placements(ListPlacementsRequest) -> ListPlacementsReply = Ok(proto::ListPlacementsReply::default());
+        list_placements(PlacementsRequest) -> PlacementsReply = Ok(proto::PlacementsReply::default());
         zone_lag(ZoneLagRequest) -> ZoneLagReply = Ok(proto::ZoneLagReply::default());
         cancel_conversion(ConversionRequest) -> ConversionStatus = Err(unserved());
         convert(ConvertRequest) -> ConvertReply = Err(unserved());
@@ -57,7 +57,7 @@ impl Keyspaces for FakeNode {
         }
         world.keyspaces.push((request.name.clone().leak(), "cp"));
         world.revision += 1;
-        Ok(Response::new(proto::KeyspaceDescription { wish: request.spec, ..describe(&world, &request.name) }))
+        Ok(Response::new(proto::KeyspaceDescription { spec: request.spec, ..describe(&world, &request.name) }))
     }
 
     async fn alter(
@@ -67,7 +67,7 @@ impl Keyspaces for FakeNode {
         let request = request.into_inner();
         let world = self.world.lock();
         require_keyspace(&world, &request.name)?;
-        Ok(Response::new(proto::KeyspaceDescription { wish: request.spec, ..describe(&world, &request.name) }))
+        Ok(Response::new(proto::KeyspaceDescription { spec: request.spec, ..describe(&world, &request.name) }))
     }
 
     async fn drop(&self, request: Request<proto::DropWithRequest>) -> Result<Response<proto::DropWithReply>, Status> {

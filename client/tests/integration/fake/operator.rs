@@ -13,8 +13,8 @@ impl Admin for FakeNode {
     fixed_results! {
         list_torn(ListTornRequest) -> ListTornReply = Ok(proto::ListTornReply { known: true, ..Default::default() });
         scrub(ScrubRequest) -> ScrubReply = Err(unserved());
-        split_shard(SplitShardRequest) -> SplitShardReply = Err(unserved());
-        unpin_leader(UnpinLeaderRequest) -> UnpinLeaderReply = Err(unserved());
+        split_shard(SplitRequest) -> SplitReply = Err(unserved());
+        unpin_leader(UnpinRequest) -> UnpinReply = Err(unserved());
     }
 
     async fn node_status(
@@ -159,7 +159,7 @@ impl Admin for FakeNode {
     async fn foresee_recovery(
         &self,
         request: Request<proto::ForeseeRecoveryRequest>,
-    ) -> Result<Response<proto::RecoveryForecast>, Status> {
+    ) -> Result<Response<proto::RecoveryPlan>, Status> {
         Ok(Response::new(recovery::forecast(&request.into_inner().lost)))
     }
 
@@ -223,7 +223,7 @@ impl Admin for FakeNode {
 
 /// The reply to a dry run of a move.
 fn dry_run_reply(request: &proto::MoveReplicaRequest) -> proto::ChangeReply {
-    let one = proto::ForeseenMove {
+    let one = proto::PlannedMove {
         shard: request.shard,
         keyspace: "default".to_owned(),
         task: "move".to_owned(),

@@ -4,7 +4,7 @@ use kvorum_api::proto;
 
 const WRITTEN_MS: u64 = 1_700_000_000_000;
 
-pub fn forecast(lost: &[u64]) -> proto::RecoveryForecast {
+pub fn forecast(lost: &[u64]) -> proto::RecoveryPlan {
     let survivor = proto::SurvivingReplica {
         node: 1,
         replica: 11,
@@ -14,7 +14,7 @@ pub fn forecast(lost: &[u64]) -> proto::RecoveryForecast {
         written_ms: WRITTEN_MS,
         chosen: true,
     };
-    let shard = |shard, outcome: &str, survivors| proto::ShardForecast {
+    let shard = |shard, outcome: &str, survivors| proto::ShardRecoveryPlan {
         shard,
         keyspace: "default".to_owned(),
         fate: outcome.to_owned(),
@@ -22,7 +22,7 @@ pub fn forecast(lost: &[u64]) -> proto::RecoveryForecast {
         lost: lost.len() as u32,
         survivors,
     };
-    proto::RecoveryForecast {
+    proto::RecoveryPlan {
         survivors: vec![1],
         in_the_way: vec!["node 1 cannot declare node 2 lost yet".to_owned()],
         shards: vec![shard(1, "lost", vec![survivor]), shard(2, "gone", Vec::new())],
@@ -31,7 +31,7 @@ pub fn forecast(lost: &[u64]) -> proto::RecoveryForecast {
 }
 
 pub fn description(lost: Vec<u64>) -> proto::RecoveryDescription {
-    let shard = proto::RescuedShard {
+    let shard = proto::RecoveredShard {
         shard: 1,
         keyspace: "default".to_owned(),
         from_node: Some(1),
@@ -44,6 +44,6 @@ pub fn description(lost: Vec<u64>) -> proto::RecoveryDescription {
         voters: 3,
         lost: 2,
     };
-    let empty = proto::RescuedShard { shard: 2, from_node: None, replica: 41, ..shard.clone() };
+    let empty = proto::RecoveredShard { shard: 2, from_node: None, replica: 41, ..shard.clone() };
     proto::RecoveryDescription { id: "a-1".to_owned(), lost, at_ms: WRITTEN_MS + 90_000, shards: vec![shard, empty] }
 }

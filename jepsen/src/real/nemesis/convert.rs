@@ -126,7 +126,7 @@ impl Convert {
         administrator.ensure_keyspace(CONVERTED, SHARDS).await?;
         let admin = administrator.client.admin();
         let keyspace = admin.keyspaces(&[CONVERTED]).await?.pop().context("the keyspace is not listed")?;
-        let mut is_ap = keyspace.wish.as_ref().is_some_and(|spec| spec.mode == "ap");
+        let mut is_ap = keyspace.spec.as_ref().is_some_and(|spec| spec.mode == "ap");
         if self.target == "cut-replica" && !is_ap {
             let first = Conversion::prepare(cluster, "--mode ap").await?;
             first.begin().await?;

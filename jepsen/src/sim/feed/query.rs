@@ -148,7 +148,7 @@ impl Queries {
 fn task(texts: [&str; 3], level: ReadLevel) -> Result<Task, QueryFailure> {
     let mut clauses = Clauses::default();
     [clauses.aggregates, clauses.filter, clauses.group_by] = texts;
-    let statement = Statement::of_clauses_with(clauses, Statement::TERMS_MAX, &Bindings::default())?;
+    let statement = Statement::of_clauses(clauses, Statement::TERMS_MAX, &Bindings::default())?;
     let plan = Arc::new(Plan::new(statement, &[], None)?);
     Ok(Task { plan, job: Job::Aggregate, kinds: Vec::new(), executor: KernelChoice::Cpu, level, at: None })
 }

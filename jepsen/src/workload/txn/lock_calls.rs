@@ -11,7 +11,7 @@ use crate::{
 };
 use kvorum_api::{
     Effect,
-    live::{LockRequest, UnlockRequest, leases_client::LeasesClient},
+    proto::{LockRequest, UnlockRequest, leases_client::LeasesClient},
 };
 use kvorum_client::Condition;
 use kvorum_server_core::error::{Error, Reason};

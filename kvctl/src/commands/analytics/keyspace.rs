@@ -268,7 +268,7 @@ async fn default_snapshot(globals: &Globals, access: &KeyspaceAccess) -> Result<
     let Ok(keyspace) = find(&access.client.admin(), &globals.keyspace).await else { return Ok(None) };
     let is_linearizable = match globals.level {
         Some(level) => level == ReadLevel::Linearizable,
-        None => keyspace.wish.as_ref().is_some_and(|spec| spec.read_level == ReadLevel::Linearizable.as_str()),
+        None => keyspace.spec.as_ref().is_some_and(|spec| spec.read_level == ReadLevel::Linearizable.as_str()),
     };
     if is_leaderless(&keyspace) || !is_linearizable {
         return Ok(None);
@@ -361,7 +361,7 @@ async fn read_series(
     }
     output.scope(stream.scope());
     not_json += stream.skipped().not_json;
-    for warning in query::skipped_warnings(not_json, &[]) {
+    if let Some(warning) = query::not_json_warning(not_json) {
         warn(&warning.message);
     }
     // Of the others, only the one about large collections has an example but no column.

@@ -14,10 +14,7 @@ use super::{
     progress::Progress,
 };
 use bytes::Bytes;
-use kvorum_api::{
-    live::BackupPageFlag,
-    proto::{self, backup_page::Kind},
-};
+use kvorum_api::proto::{self, BackupPageFlag, backup_page::Kind};
 use kvorum_client::{ClientError, Failure, FailureKind, admin::BackupPages};
 use std::{
     sync::{
@@ -277,7 +274,7 @@ impl ShardCopy {
                 match BackupPageFlag::try_from(page.kind) {
                     Ok(BackupPageFlag::Split) => continue,
                     Ok(BackupPageFlag::End) => return Ok(StreamEnd::Exhausted),
-                    Ok(BackupPageFlag::None | BackupPageFlag::Collections) | Err(_) => {}
+                    Ok(BackupPageFlag::None | BackupPageFlag::Collections | BackupPageFlag::Streams) | Err(_) => {}
                 }
                 let is_resolved = page.kind() == Kind::Resolved;
                 has_changed |= !is_resolved;
@@ -337,7 +334,7 @@ async fn read_ahead<'a>(
 impl State {
     async fn add(&mut self, mut page: proto::BackupPage, shared: &CopyContext) -> anyhow::Result<()> {
         let collections_flag = i32::from(BackupPageFlag::Collections);
-        let streams_flag = kvorum_api::collection::BACKUP_PAGE_STREAMS;
+        let streams_flag = i32::from(BackupPageFlag::Streams);
         let has_collections = page.kind & collections_flag != 0;
         let has_streams = page.kind & streams_flag != 0;
         page.kind &= !(collections_flag | streams_flag);

@@ -117,7 +117,7 @@ impl<'a> Loader<'a> {
         keyspace: &proto::KeyspaceDescription,
         routes: Vec<proto::Shard>,
     ) -> Self {
-        let spec = keyspace.wish.clone().unwrap_or_default();
+        let spec = keyspace.spec.clone().unwrap_or_default();
         Loader {
             cluster,
             destination,

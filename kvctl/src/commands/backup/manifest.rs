@@ -65,7 +65,7 @@ pub struct KeyspaceBackup {
     pub created_ms: u64,
     /// An encoded `BackupSettings`.
     pub settings: Base64,
-    /// An encoded `PlacementOptions`.
+    /// An encoded `Placement`.
     #[serde(default)]
     pub placement: Base64,
     /// Whether it refuses drops.

@@ -165,7 +165,7 @@ mod tests {
             key: text[..1].to_owned().into(),
             version: version.to_bytes().to_vec().into(),
             values: vec![text.to_owned().into()],
-            collection: Descriptor { kind: collection::StoredKind::List, count: 1, paging: Some(paging) }.encode(),
+            collection: Descriptor { kind: collection::Kind::List, count: 1, paging: Some(paging) }.encode(),
             generation: number(1),
             page: number(2),
             removed: vec![number(2)],

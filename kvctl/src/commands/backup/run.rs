@@ -537,7 +537,7 @@ fn encoded_placement(placement: &Placement) -> Base64 {
     if placement.splits > 0 && placement.split == SplitMode::Off {
         options = options.split(SplitMode::Manual);
     }
-    Base64(proto::PlacementOptions::from(options).encode_to_vec().into())
+    Base64(proto::Placement::from(options).encode_to_vec().into())
 }
 
 /// The start of a backup that builds on `parent`, without an id.

@@ -3,7 +3,7 @@
 //! **Invariant.** The cluster is healthy only if every node reports so in the same sample. An unreachable node blocks
 //! the restart of any other.
 
-use kvorum_api::proto::{ApartStatus, NodeStatusReply, ReplicaStatus};
+use kvorum_api::proto::{NodeStatusReply, PeerRepairStatus, ReplicaStatus};
 use kvorum_client::admin::{Admin, NodeDescription};
 use std::collections::BTreeMap;
 
@@ -143,7 +143,7 @@ impl HealthSnapshot {
 fn pending_repair(shard: u64, replicas: &[(u64, &ReplicaStatus)]) -> Option<String> {
     replicas.iter().find_map(|(node, replica)| {
         let mut others = replica.reconciling.iter().flat_map(|reconciling| &reconciling.others);
-        let needs_full_repair = |other: &ApartStatus| other.doubted || other.compared_bytes.is_some();
+        let needs_full_repair = |other: &PeerRepairStatus| other.doubted || other.compared_bytes.is_some();
         let lagging = others.find(|other| needs_full_repair(other) || other.owed_keys > LAG_MAX)?;
         let what = if needs_full_repair(lagging) {
             "has an unfinished full repair with".to_owned()
@@ -162,7 +162,7 @@ pub fn leads_metadata(status: &NodeStatusReply) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_api::proto::ReconcilingStatus;
+    use kvorum_api::proto::RepairStatus;
 
     fn replica(shard: u64, role: &str, applied: u64, committed: u64) -> ReplicaStatus {
         ReplicaStatus {
@@ -211,8 +211,8 @@ mod tests {
         let ap_shard = snapshot(vec![vec![replica(1, "replica", 9_000, 0)], vec![replica(1, "replica", 10, 0)]]);
         assert_eq!(ap_shard.problem(), None, "an ap shard needs no leader");
         let with_hints = |owed_keys, doubted| {
-            let others = vec![ApartStatus { node: 2, owed_keys, doubted, ..ApartStatus::default() }];
-            let reconciling = Some(ReconcilingStatus { others, ..ReconcilingStatus::default() });
+            let others = vec![PeerRepairStatus { node: 2, owed_keys, doubted, ..PeerRepairStatus::default() }];
+            let reconciling = Some(RepairStatus { others, ..RepairStatus::default() });
             snapshot(vec![vec![ReplicaStatus { reconciling, ..replica(1, "replica", 10, 10) }]])
         };
         assert_eq!(with_hints(3, false).problem(), None, "a few hints are normal under load");

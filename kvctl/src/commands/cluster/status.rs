@@ -91,7 +91,7 @@ async fn zone_lag_ms(client: &Client, reports: &[NodeReport]) -> BTreeMap<String
 }
 
 fn warn_of_few_replicas(keyspace: &KeyspaceDescription) {
-    if keyspace.wish.as_ref().is_some_and(|spec| spec.replicas == 1) {
+    if keyspace.spec.as_ref().is_some_and(|spec| spec.replicas == 1) {
         let name = &keyspace.name;
         print_stderr(&format!(
             "warning: keyspace {name} has 1 replica and is lost with one node, though the cluster could hold \

@@ -58,7 +58,7 @@ async fn raised_defaults(admin: &Admin, status: &UpgradeReply) -> Result<Vec<Str
     let mut raised = Vec::new();
     for keyspace in admin.keyspaces(&[]).await? {
         let name = keyspace.name;
-        let spec = keyspace.wish.unwrap_or_default();
+        let spec = keyspace.spec.unwrap_or_default();
         let undo = format!("to keep it, run `kvctl keyspace alter {name}");
         let is_by_zone = options.get(&name).is_some_and(|options| options.zone_replicas.is_some());
         if spec.replicas == 1 && !is_by_zone {

@@ -133,7 +133,7 @@ pub async fn read(client: &Client, caller: WhoAmIReply) -> Result<State, ClientE
         let placement = placements.remove(&description.name).unwrap_or_default();
         let has_grown = placement.splits > 0 || !placement.regions.is_empty();
         let settings = Settings {
-            spec: description.wish.clone().unwrap_or_default(),
+            spec: description.spec.clone().unwrap_or_default(),
             options: options.remove(&description.name).unwrap_or_default(),
             protect: Some(drops.protected.contains(&description.name)),
             history: history::options_of(histories.remove(&description.name).unwrap_or_default()),

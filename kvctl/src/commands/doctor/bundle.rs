@@ -82,7 +82,7 @@ fn keyspace_json(keyspace: &KeyspaceSample, description: Option<&KeyspaceDescrip
             "pending_hints": it.pending_hints, "full_repairs": it.full_repairs, "repair_failure": it.repair_failure,
         })
     };
-    let settings = description.and_then(|description| description.wish.as_ref()).map(|it| {
+    let settings = description.and_then(|description| description.spec.as_ref()).map(|it| {
         json!({
             "shard_by": it.shard_by, "read_level": it.read_level, "write_ack": it.write_ack, "merge": it.merge,
             "changes": it.changes, "leases": it.leases, "value_bytes_max": it.value_bytes_max,

@@ -74,11 +74,11 @@ impl RowReader<'_> {
         let Some(mut reader) = opened else { return Ok(None) };
         // In the present, this version may be newer than the scan's.
         whole.expires_ms = reader.expires_ms();
-        whole.elements = Spool::new(reader.stored_kind());
+        whole.elements = Spool::new(reader.kind());
         loop {
             match reader.next().await {
                 Ok(Some(elements)) => {
-                    if reader.stored_kind() == Kind::Stream {
+                    if reader.kind() == Kind::Stream {
                         for element in &elements {
                             to_record(element)?;
                         }

@@ -9,7 +9,7 @@
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use kvorum_api::collection::StoredKind as Kind;
+use kvorum_api::collection::Kind;
 use kvorum_client::collections::Element;
 use kvorum_collections::{Consumer, Group, PendingEntry, StreamEntry, StreamHeader, StreamId, StreamRecord};
 use serde::{Deserialize, Serialize};

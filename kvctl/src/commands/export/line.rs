@@ -19,7 +19,7 @@
 use super::elements;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use kvorum_api::{collection::StoredKind as Kind, limits};
+use kvorum_api::{collection::Kind, limits};
 use kvorum_client::collections::Element;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;

@@ -71,7 +71,7 @@ pub struct Source<'a> {
 
 /// The level that reads a majority, if the keyspace's own level does not.
 fn raised_level(keyspace: &KeyspaceDescription) -> Option<ReadLevel> {
-    let own = keyspace.wish.as_ref()?.read_level.as_str();
+    let own = keyspace.spec.as_ref()?.read_level.as_str();
     match own {
         "session" | "one" | "local_quorum" if is_leaderless(keyspace) => Some(ReadLevel::Quorum),
         "session" | "local" | "bounded" if !is_leaderless(keyspace) => Some(ReadLevel::Linearizable),

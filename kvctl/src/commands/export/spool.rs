@@ -6,7 +6,7 @@
 //! **Invariant.** The parts depend only on the elements and their order.
 
 use anyhow::Context as _;
-use kvorum_api::{collection::StoredKind as Kind, proto::CollectionPart};
+use kvorum_api::{collection::Kind, proto::CollectionPart};
 use kvorum_client::collections::Element;
 use prost::Message as _;
 use std::{fs::File, io::Write as _, ops::Range, os::unix::fs::FileExt as _};

@@ -33,7 +33,7 @@ pub fn first_part(row: &Row, collection: &RowCollection) -> Part {
 }
 
 fn part_of(row: &Row, collection: &RowCollection, index: usize, elements: Vec<Element>) -> Part {
-    let part = Part::of_stored_kind(row.key.clone(), collection.elements.kind, elements);
+    let part = Part::new(row.key.clone(), collection.elements.kind, elements);
     match collection.total {
         Some(total) if index + 1 == collection.elements.part_count() => part.total(total),
         Some(_) | None => part,

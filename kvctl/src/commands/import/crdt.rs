@@ -44,7 +44,7 @@ impl CrdtWriter {
             rule: super::rule_of(Some(described)),
             ack,
             removal_ack: removal_ack(described, ack),
-            value_bytes_max: described.wish.as_ref().map_or(u64::MAX, |spec| spec.value_bytes_max),
+            value_bytes_max: described.spec.as_ref().map_or(u64::MAX, |spec| spec.value_bytes_max),
             permits: Semaphore::new(in_flight_max),
             is_replica_down: AtomicBool::new(false),
         }

@@ -16,7 +16,7 @@ pub struct ShardGrouping {
 impl ShardGrouping {
     /// Without a description, assumes a single shard.
     pub fn of(keyspace: Option<&KeyspaceDescription>) -> Self {
-        let sharding = keyspace.and_then(|keyspace| Sharding::parse(&keyspace.wish.as_ref()?.shard_by));
+        let sharding = keyspace.and_then(|keyspace| Sharding::parse(&keyspace.spec.as_ref()?.shard_by));
         let mut starts: Vec<Bytes> = keyspace
             .map(|keyspace| keyspace.shards.iter().map(|shard| shard.start.clone()).collect())
             .unwrap_or_default();
@@ -49,7 +49,7 @@ mod tests {
         let shards = PlacementRange::of_hashes(8).into_iter();
         let shards = shards.map(|range| ShardDescription { start: range.start, ..ShardDescription::default() });
         let keyspace = KeyspaceDescription {
-            wish: Some(KeyspaceSpec { shard_by: "hash".to_owned(), ..KeyspaceSpec::default() }),
+            spec: Some(KeyspaceSpec { shard_by: "hash".to_owned(), ..KeyspaceSpec::default() }),
             shards: shards.collect(),
             ..KeyspaceDescription::default()
         };

@@ -383,7 +383,7 @@ pub fn is_row_error(error: &ClientError) -> bool {
             failure.effect == Effect::None
                 && matches!(failure.reason.as_str(), "OVER_LIMIT" | "KEY_EMPTY" | "MALFORMED")
         }
-        ClientError::NotApplied(_) | ClientError::Unknown(_) => false,
+        _ => false,
     }
 }
 

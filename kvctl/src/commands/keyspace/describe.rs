@@ -120,7 +120,7 @@ pub fn write_ack(spec: &KeyspaceSpec) -> &str {
 
 /// The keyspace's settings on one line.
 pub fn spec_text(keyspace: &KeyspaceDescription) -> String {
-    let spec = keyspace.wish.clone().unwrap_or_default();
+    let spec = keyspace.spec.clone().unwrap_or_default();
     let shards = keyspace.shards.len();
     let leases = if spec.leases == Some(true) { ", leases" } else { "" };
     let changes = if spec.changes.is_empty() { String::new() } else { format!(", changes {}", spec.changes) };
@@ -157,7 +157,7 @@ pub fn range_text(keyspace: &KeyspaceDescription, shard: &ShardDescription) -> S
 
 /// A shard's bound for display: a key under range sharding, a hexadecimal hash under hash sharding.
 pub fn point_text(keyspace: &KeyspaceDescription, point: &[u8]) -> String {
-    if keyspace.wish.as_ref().is_some_and(|spec| spec.shard_by == "hash") {
+    if keyspace.spec.as_ref().is_some_and(|spec| spec.shard_by == "hash") {
         return point.iter().take(2).map(|byte| format!("{byte:02x}")).collect();
     }
     escaped(point)
@@ -232,7 +232,7 @@ fn node_text(replica: &ShardReplica) -> String {
 
 /// A keyspace as JSON. With `statuses` it includes the state of the replicas.
 pub fn keyspace_json(keyspace: &KeyspaceDescription, statuses: Option<&ShardStatuses<'_>>) -> Value {
-    let spec = keyspace.wish.clone().unwrap_or_default();
+    let spec = keyspace.spec.clone().unwrap_or_default();
     let shard = |shard: &ShardDescription| {
         let mut document = shard_json(shard);
         if let Some(statuses) = statuses {
@@ -303,7 +303,7 @@ mod tests {
     #[test]
     fn ranges_are_keys_or_hashes() {
         let keyspace = |shard_by: &str| KeyspaceDescription {
-            wish: Some(KeyspaceSpec { shard_by: shard_by.to_owned(), ..KeyspaceSpec::default() }),
+            spec: Some(KeyspaceSpec { shard_by: shard_by.to_owned(), ..KeyspaceSpec::default() }),
             ..KeyspaceDescription::default()
         };
         let shard = |start: &'static [u8], end: Option<&'static [u8]>| ShardDescription {

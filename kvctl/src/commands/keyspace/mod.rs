@@ -44,17 +44,17 @@ pub async fn run(globals: &Globals, output: &Output, command: Keyspace) -> anyho
 }
 
 pub fn is_leaderless(keyspace: &KeyspaceDescription) -> bool {
-    keyspace.wish.as_ref().is_some_and(|spec| spec.mode == Mode::Ap.as_str())
+    keyspace.spec.as_ref().is_some_and(|spec| spec.mode == Mode::Ap.as_str())
 }
 
 /// The keyspace's merge rule, unless it is last-writer-wins. Import and export treat other rules specially.
 pub fn merge_rule(keyspace: &KeyspaceDescription) -> Option<&str> {
-    keyspace.wish.as_ref().map(|spec| spec.merge.as_str()).filter(|rule| !["", MergeRule::Lww.as_str()].contains(rule))
+    keyspace.spec.as_ref().map(|spec| spec.merge.as_str()).filter(|rule| !["", MergeRule::Lww.as_str()].contains(rule))
 }
 
 /// The level at which an AP write is acknowledged: `--ack`, or else the keyspace's.
 pub fn effective_ack(keyspace: &KeyspaceDescription, flag: Option<WriteAck>) -> WriteAck {
-    let own = keyspace.wish.as_ref().and_then(|spec| WriteAck::parse(&spec.write_ack));
+    let own = keyspace.spec.as_ref().and_then(|spec| WriteAck::parse(&spec.write_ack));
     flag.or(own).unwrap_or_default()
 }
 
@@ -158,7 +158,7 @@ async fn alter(globals: &Globals, output: &Output, alter: Alter) -> anyhow::Resu
     }
     if changes_bound {
         let keyspace = find(&admin, name).await?;
-        let mode = keyspace.wish.unwrap_or_default().mode;
+        let mode = keyspace.spec.unwrap_or_default().mode;
         let mut after = bound;
         if bound::has_policy(bound) && bound.max_bytes.is_none() && admin.bound_settings(name).await?.max_bytes == 0 {
             after.max_bytes = Some(0);
@@ -239,7 +239,7 @@ async fn list(globals: &Globals, output: &Output) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let rows = keyspaces.iter().map(|keyspace| {
-        let spec = keyspace.wish.clone().unwrap_or_default();
+        let spec = keyspace.spec.clone().unwrap_or_default();
         let ready = keyspace.shards.iter().filter(|shard| shard.state == "ready").count();
         [
             keyspace.name.clone(),
@@ -287,7 +287,7 @@ mod tests {
         ];
         for (own, flag, expected) in cases {
             let spec = proto::KeyspaceSpec { write_ack: own.to_owned(), ..Default::default() };
-            let keyspace = KeyspaceDescription { wish: Some(spec), ..Default::default() };
+            let keyspace = KeyspaceDescription { spec: Some(spec), ..Default::default() };
             assert_eq!(removal_ack(&keyspace, flag), expected, "{own}, {flag:?}");
         }
     }

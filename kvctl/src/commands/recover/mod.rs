@@ -21,7 +21,7 @@ use kvorum_client::{
     admin::{
         Admin,
         recovery::{
-            RecoverRequest, RecoveryDescription, RecoveryForecast, RescuedShard, ShardForecast, SurvivingReplica,
+            RecoverRequest, RecoveredShard, RecoveryDescription, RecoveryPlan, ShardRecoveryPlan, SurvivingReplica,
         },
     },
 };
@@ -114,7 +114,7 @@ async fn show(admin: &Admin, output: &Output, recoveries: &[RecoveryDescription]
     Ok(())
 }
 
-fn outcome_text(shard: &ShardForecast) -> String {
+fn outcome_text(shard: &ShardRecoveryPlan) -> String {
     let lost = shard.lost;
     let voters = shard.voters;
     match shard.fate.as_str() {
@@ -131,7 +131,7 @@ fn survivor_text(survivor: &SurvivingReplica) -> String {
     format!("node {} ({}.{}{chosen})", survivor.node, survivor.term, survivor.index)
 }
 
-fn missing_text(shard: &ShardForecast) -> String {
+fn missing_text(shard: &ShardRecoveryPlan) -> String {
     match (shard.fate.as_str(), shard.survivors.iter().find(|survivor| survivor.chosen)) {
         ("gone", _) => "everything: drop the keyspace with --force --now, or execute with --begin-empty".to_owned(),
         (_, Some(chosen)) => missing_since(chosen.node, chosen.written_ms),
@@ -139,7 +139,7 @@ fn missing_text(shard: &ShardForecast) -> String {
     }
 }
 
-fn loss_text(shard: &RescuedShard) -> String {
+fn loss_text(shard: &RecoveredShard) -> String {
     shard.from_node.map_or_else(|| "everything".to_owned(), |node| missing_since(node, shard.written_ms))
 }
 
@@ -152,7 +152,7 @@ fn time_text(ms: u64) -> String {
     if ms == 0 { "never".to_owned() } else { format!("{} UTC", timestamp::format((ms * 1_000) as i64)) }
 }
 
-fn forecast_json(forecast: &RecoveryForecast) -> Value {
+fn forecast_json(forecast: &RecoveryPlan) -> Value {
     let survivor = |survivor: &SurvivingReplica| {
         json!({
             "node": survivor.node,

@@ -193,7 +193,7 @@ impl Unary {
         });
         let stamp = request_id.first_sent;
         let request_id = Some(request_id);
-        let request = proto::TransactRequest { operations: operations.into(), request_id, stamp, reservation: None };
+        let request = proto::TransactRequest { operations: operations.into(), request_id, stamp, ..Default::default() };
         let reply = primary.transact(request).await.map_err(|status| reason(&status))?.into_inner();
         self.map.stamp.fetch_max(reply.stamp, Ordering::Relaxed);
         if reply.committed { Ok(()) } else { Err("not found".to_owned()) }
@@ -229,7 +229,7 @@ impl Unary {
     async fn get_one(&self, number: u64) -> Result<bool, String> {
         let key = key(number);
         let mut leader = self.leader_of(&key);
-        let request = proto::GetRequest { header: Some(self.header(false)), key, level: self.read_level() };
+        let request = proto::GetRequest { header: Some(self.header(false)), key, level: self.read_level(), at: None };
         let reply = leader.get(request).await.map_err(|status| reason(&status))?.into_inner();
         self.observe(reply.receipt.as_ref());
         Ok(reply.entry.is_some())

@@ -59,7 +59,7 @@ pub async fn set_leaders(target: &Target, leaders: LeaderMode) -> Result<()> {
 
 /// The placement of the target's keyspace.
 pub async fn placement_of(target: &Target) -> Result<Placement> {
-    Ok(admin(target).await?.placement(&target.keyspace).await?.unwrap_or_default())
+    Ok(admin(target).await?.placement(&target.keyspace).await?)
 }
 
 async fn admin(target: &Target) -> Result<Admin> {

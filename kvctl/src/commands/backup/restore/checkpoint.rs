@@ -9,7 +9,7 @@ use crate::{
     commands::backup::{Cluster, loader::ShardPosition},
     exit::{Conflict, Incomplete},
 };
-use kvorum_api::{live, proto};
+use kvorum_api::proto;
 use kvorum_client::{ClientError, Condition, Version};
 use parking_lot::Mutex;
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
@@ -113,9 +113,8 @@ impl<'a> Checkpoint<'a> {
 
     pub async fn create(cluster: &'a Cluster, request: Request<'_>, saved: RestoreState) -> anyhow::Result<Self> {
         let spec = proto::KeyspaceSpec { value_bytes_max: VALUE_BYTES_MAX, ..Default::default() };
-        let settings = live::BackupSettings { spec: Some(spec), options: None };
-        let keyspace =
-            temporary::create(cluster, &name_of(request), settings, proto::PlacementOptions::default()).await?;
+        let settings = proto::BackupSettings { spec: Some(spec), options: None };
+        let keyspace = temporary::create(cluster, &name_of(request), settings, proto::Placement::default()).await?;
         let saved = Mutex::new(RestoreState { run: new_run(), ..saved });
         Ok(Checkpoint { cluster, keyspace, version: Mutex::new(None), saved })
     }

@@ -37,7 +37,10 @@ use crate::{
 use checkpoint::{Checkpoint, RestoreState, SavedKeyspace};
 use choice::{Choice, Request};
 use indicatif::HumanCount;
-use kvorum_api::{live, proto::KeyspaceDescription, text::plural};
+use kvorum_api::{
+    proto::{self, KeyspaceDescription},
+    text::plural,
+};
 use kvorum_client::{
     ClientError, FailureKind,
     admin::{KeyspaceOptions, KeyspaceSpec, WriteOrder},
@@ -256,7 +259,7 @@ impl<'a> Restore<'a> {
             // The regions add the boundaries that the keyspace had not been split at yet.
             spec.shards = 0;
         }
-        let settings = live::BackupSettings { spec: Some(spec), options: Some(options) };
+        let settings = proto::BackupSettings { spec: Some(spec), options: Some(options) };
         let keyspace = Box::pin(placement::create(self.cluster, name, settings, &wanted)).await?;
         let saved = SavedKeyspace {
             id: keyspace.id,
@@ -391,7 +394,7 @@ fn can_continue(keyspace: &KeyspaceDescription, name: &str, saved: &SavedKeyspac
         return saved.is_loaded();
     }
     // Batches beyond the checkpoint are sent again, and a counter would count twice.
-    let has_counters = keyspace.wish.as_ref().is_some_and(|spec| spec.merge == "counter");
+    let has_counters = keyspace.spec.as_ref().is_some_and(|spec| spec.merge == "counter");
     keyspace.name.starts_with(temporary::PREFIX)
         && temporary::incarnations(keyspace) == saved.incarnations
         && (saved.is_loaded() || !has_counters)

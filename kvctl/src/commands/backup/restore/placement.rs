@@ -11,9 +11,8 @@ use crate::{
 };
 use kvorum_api::{
     limits::{REPLICAS_DEFAULT, SPLIT_BYTES_MAX},
-    live,
     placement::zone_counts,
-    proto::{self, KeyspaceDescription, PlacementOptions},
+    proto::{self, KeyspaceDescription, Placement},
 };
 use kvorum_client::{ClientError, FailureKind};
 use prost::Message as _;
@@ -46,8 +45,8 @@ pub async fn options(
     name: &str,
     args: &RestoreBackup,
     spec: &mut proto::KeyspaceSpec,
-) -> anyhow::Result<live::KeyspaceOptions> {
-    let mut options = live::BackupSettings::decode(backup.settings.0.clone())?.options.unwrap_or_default();
+) -> anyhow::Result<proto::KeyspaceOptions> {
+    let mut options = proto::BackupSettings::decode(backup.settings.0.clone())?.options.unwrap_or_default();
     if backup.has_strict_regions && !args.without_regions {
         options.strict_regions = Some(true);
     }
@@ -80,7 +79,7 @@ pub async fn check_regions(
     active_nodes: u32,
 ) -> anyhow::Result<()> {
     for (backup, name) in &choice.keyspaces {
-        let regions = PlacementOptions::decode(backup.placement.0.clone())?.regions;
+        let regions = Placement::decode(backup.placement.0.clone())?.regions;
         if regions.is_empty() {
             continue;
         }
@@ -103,7 +102,7 @@ pub async fn check_regions(
 }
 
 /// Why the active `nodes` cannot hold a region, and the fix.
-fn region_problem(region: &proto::Region, nodes: &[proto::NodeDescription], replicas: u32) -> Option<String> {
+fn region_problem(region: &proto::PrefixRegion, nodes: &[proto::NodeDescription], replicas: u32) -> Option<String> {
     if let Some(zone) = region.zones.iter().find(|zone| nodes.iter().all(|node| node.zone != **zone)) {
         return Some(format!("no active node is in zone {zone:?}: add one"));
     }
@@ -119,8 +118,8 @@ fn region_problem(region: &proto::Region, nodes: &[proto::NodeDescription], repl
 pub async fn create(
     cluster: &Cluster,
     name: &str,
-    settings: live::BackupSettings,
-    wanted: &PlacementOptions,
+    settings: proto::BackupSettings,
+    wanted: &Placement,
 ) -> anyhow::Result<KeyspaceDescription> {
     let mut first_refusal = None;
     let least = regions_only(wanted);
@@ -158,18 +157,18 @@ pub fn is_refusal(error: &ClientError) -> bool {
 }
 
 /// Default leaders take `Restores/BeginPlaced`, but a Rego policy may allow only `Backup/BeginRestore`.
-fn is_default_denied(placement: &PlacementOptions, error: &ClientError) -> bool {
-    *placement == PlacementOptions { leaders: Some("auto".to_owned()), ..PlacementOptions::default() }
+fn is_default_denied(placement: &Placement, error: &ClientError) -> bool {
+    *placement == Placement { leaders: Some("auto".to_owned()), ..Placement::default() }
         && error.failure().is_some_and(|failure| failure.reason == "DENIED")
 }
 
-fn regions_only(wanted: &PlacementOptions) -> PlacementOptions {
-    PlacementOptions { regions: wanted.regions.clone(), ..PlacementOptions::default() }
+fn regions_only(wanted: &Placement) -> Placement {
+    Placement { regions: wanted.regions.clone(), ..Placement::default() }
 }
 
 /// The settings to try, in order: all, then without the leader zone, and last only the regions.
-fn fallbacks(wanted: &PlacementOptions) -> Vec<PlacementOptions> {
-    let without_leader_zone = PlacementOptions { leader_zone: None, ..wanted.clone() };
+fn fallbacks(wanted: &Placement) -> Vec<Placement> {
+    let without_leader_zone = Placement { leader_zone: None, ..wanted.clone() };
     let mut distinct = Vec::new();
     for placement in [wanted.clone(), without_leader_zone, regions_only(wanted)] {
         if !distinct.contains(&placement) {
@@ -179,7 +178,7 @@ fn fallbacks(wanted: &PlacementOptions) -> Vec<PlacementOptions> {
     distinct
 }
 
-fn left_out(wanted: &PlacementOptions, given: &PlacementOptions) -> String {
+fn left_out(wanted: &Placement, given: &Placement) -> String {
     let flags = [
         ("--split", wanted.split != given.split),
         ("--keep-together", wanted.keep_together != given.keep_together),
@@ -208,15 +207,15 @@ mod tests {
 
     #[test]
     fn regions_are_never_given_up() {
-        let wanted = PlacementOptions {
+        let wanted = Placement {
             split: Some("auto".to_owned()),
-            regions: vec![proto::Region { prefix: "eu/".into(), zones: vec!["a".to_owned()] }],
+            regions: vec![proto::PrefixRegion { prefix: "eu/".into(), zones: vec!["a".to_owned()] }],
             leader_zone: Some("a".to_owned()),
-            ..PlacementOptions::default()
+            ..Placement::default()
         };
         let lost: Vec<String> = fallbacks(&wanted).iter().map(|given| left_out(&wanted, given)).collect();
         assert_eq!(lost, ["", "--leader-zone", "--split, --leader-zone"]);
         assert!(fallbacks(&wanted).iter().all(|given| given.regions == wanted.regions));
-        assert_eq!(fallbacks(&PlacementOptions::default()).len(), 1);
+        assert_eq!(fallbacks(&Placement::default()).len(), 1);
     }
 }

@@ -12,7 +12,7 @@ use crate::{
 };
 use kvorum_api::{
     placement::zone_counts,
-    proto::{BackupSettings, KeyspaceSpec, PlacementOptions},
+    proto::{BackupSettings, KeyspaceSpec, Placement},
 };
 use prost::Message as _;
 use std::mem::take;
@@ -22,7 +22,7 @@ pub struct Target {
     /// The backup's entry, without the settings that are left out.
     pub backup: KeyspaceBackup,
     pub spec: KeyspaceSpec,
-    pub placement: PlacementOptions,
+    pub placement: Placement,
     /// The settings that the new mode or sharding does not have.
     pub left_out: Vec<&'static str>,
 }
@@ -67,7 +67,7 @@ impl Target {
         let mut target = Target {
             backup: backup.clone(),
             spec: BackupSettings::decode(backup.settings.0.clone())?.spec.unwrap_or_default(),
-            placement: PlacementOptions::decode(backup.placement.0.clone())?,
+            placement: Placement::decode(backup.placement.0.clone())?,
             left_out: Vec::new(),
         };
         // A backup reads the counts by name, so just after a conversion it may have noted those of the successor.

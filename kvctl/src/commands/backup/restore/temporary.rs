@@ -9,10 +9,7 @@ use crate::{
     exit::Conflict,
     output::Output,
 };
-use kvorum_api::{
-    live,
-    proto::{self, KeyspaceDescription},
-};
+use kvorum_api::proto::{self, KeyspaceDescription};
 use kvorum_client::ClientError;
 use tokio::time::{Instant, sleep};
 
@@ -23,10 +20,10 @@ pub const PREFIX: &str = "restoring-";
 pub async fn create(
     cluster: &Cluster,
     name: &str,
-    settings: live::BackupSettings,
-    placement: proto::PlacementOptions,
+    settings: proto::BackupSettings,
+    placement: proto::Placement,
 ) -> Result<KeyspaceDescription, ClientError> {
-    let request = live::BeginRestoreRequest { name: name.to_owned(), settings: Some(settings) };
+    let request = proto::BeginRestoreRequest { name: name.to_owned(), settings: Some(settings) };
     let created = Box::pin(cluster.backups.begin_restore_with(request, placement)).await?;
     let describe = |shard: &proto::Shard| proto::ShardDescription {
         id: shard.id,
@@ -36,7 +33,7 @@ pub async fn create(
     Ok(KeyspaceDescription {
         name: created.name,
         id: created.id,
-        wish: created.settings.and_then(|settings| settings.spec),
+        spec: created.settings.and_then(|settings| settings.spec),
         shards: created.shards.iter().map(describe).collect(),
         ..Default::default()
     })

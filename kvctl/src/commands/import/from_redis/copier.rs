@@ -18,7 +18,7 @@ use crate::{
     output::escaped,
 };
 use bytes::Bytes;
-use kvorum_api::{collection::StoredKind as Kind, limits::KEY_BYTES_MAX};
+use kvorum_api::{collection::Kind, limits::KEY_BYTES_MAX};
 use kvorum_client::collections::Element;
 use redis::{Cmd, Pipeline, Value};
 use std::{mem, sync::Arc, time::Duration};

@@ -2,7 +2,7 @@
 
 use super::connection::error_text;
 use bytes::Bytes;
-use kvorum_api::collection::StoredKind as Kind;
+use kvorum_api::collection::Kind;
 use kvorum_client::collections::Element;
 use redis::{Cmd, Value};
 

@@ -71,7 +71,7 @@ pub async fn run(globals: &Globals, output: &Output, import: &Import, url: &str)
         let name = &globals.keyspace;
         return Err(Usage(format!("{name} merges by {rule}: copy a Redis into a keyspace of mode cp")).into());
     }
-    let spec = target.described.as_ref().and_then(|described| described.wish.as_ref());
+    let spec = target.described.as_ref().and_then(|described| described.spec.as_ref());
     let value_bytes_max = spec.map_or(VALUE_BYTES_CEILING as u64, |spec| spec.value_bytes_max);
     let report = Report::start(output, Input::Redis { keys }, import.errors.as_deref())?;
     let checkpointer = Arc::new(Checkpointer::begin(None, ImportPosition::default()));
