@@ -15,12 +15,7 @@ use kvorum_server_core::{
     acceptor::{Acceptor, HTTP2_PREFACE_BYTES},
     config::Config,
     os::open_files::OpenFiles,
-    peer::{
-        inbound::FRAME_BYTES_MAX,
-        join::JoinHandler,
-        service::PeerService,
-        transport::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
-    },
+    peer::join::JoinHandler,
     services::ServerContext,
     tls::{self, NodeTls},
 };
@@ -57,7 +52,12 @@ pub enum ListenError {
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum HTTP/2 streams on one peer connection; each lane uses one.
+/// HTTP/2 stream window, large enough to send a large request without waiting for a window update.
+const STREAM_WINDOW_BYTES: u32 = 4 << 20;
+/// HTTP/2 connection window.
+const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
+
+/// Maximum HTTP/2 streams on one connection to the peer port, which serves only probes and join requests by gRPC.
 const PEER_STREAMS_MAX: u32 = 16;
 
 /// The largest HTTP/2 frame from a client. Each frame costs a system call at both ends, but is charged to the memory
@@ -228,9 +228,6 @@ pub async fn serve_peers(
     join_handler: Arc<JoinHandler>,
 ) -> Result<(), ListenError> {
     let ListenerContext { context, tls, stop, .. } = with;
-    let peer = PeerServer::new(PeerService::new(context.frontend.node.clone(), join_handler, stop.clone()))
-        .max_decoding_message_size(FRAME_BYTES_MAX)
-        .max_encoding_message_size(FRAME_BYTES_MAX);
     let handle = move |envelope| {
         let node = context.frontend.node.clone();
         async move { node.handle(envelope).await }
@@ -240,7 +237,7 @@ pub async fn serve_peers(
     let incoming = acceptor.handshakes(move |socket| tls.peer.clone().accept(socket));
     server(PEER_STREAMS_MAX)
         .layer(decode_error_layer())
-        .add_service(peer)
+        .add_service(PeerServer::from_arc(join_handler))
         .add_service(proto::discovery_server::DiscoveryServer::new(discovery))
         .serve_with_incoming_shutdown(
             kvorum_server_core::peer::acceptor::demultiplex(incoming, peer_tls, handle, stop.clone()),
