@@ -13,7 +13,8 @@ use std::sync::{
 /// Fixed per-request overhead charged on top of the payload: headers, tasks, bookkeeping.
 pub const REQUEST_BYTES_MIN: u64 = 1 << 10;
 
-/// A larger request, such as a batch of an import, leaves the last eighth of the bytes to point requests and leases.
+/// The largest request that may use the last eighth of the byte limit. That part is kept for point requests and leases,
+/// so that large requests, such as the batches of an import, cannot starve them.
 const POINT_BYTES_MAX: u64 = 64 << 10;
 
 /// The limits of one node, and how much of each is in use.
@@ -27,9 +28,9 @@ pub struct Admission {
 #[derive(Debug)]
 pub struct Permit {
     admission: Arc<Admission>,
-    /// 0 unless it counts as a request.
+    /// The bytes charged to the request limit; 0 if the permit holds only a slot.
     bytes: u64,
-    /// The place that it holds among scans, watches, queries or lock waiters.
+    /// The limit in which the permit holds one slot: that of scans, watches, queries or lock waiters.
     slot: Option<Resource>,
 }
 
@@ -57,7 +58,8 @@ impl Admission {
         let (limit, max) = self.limits[Resource::RequestBytes as usize];
         let used = self.used(Resource::RequestBytes);
         let spared = max / 8;
-        // The largest request may need all of the limit, and gets it on a quiet node.
+        // The largest request may need the whole limit, so the reserve is not enforced while at most an eighth of the
+        // limit is in use. Otherwise such a request could never be admitted.
         if used > spared && used.saturating_add(bytes) > max - spared {
             return Err(Refused::Overloaded { limit, max });
         }

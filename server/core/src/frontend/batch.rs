@@ -39,10 +39,10 @@ pub struct AdmittedCall {
     /// The id chosen by the client.
     pub id: u64,
     op: Op,
-    /// Its encoded size in the frame; 0 if it is held.
+    /// The call's encoded size in the frame; 0 if the call is held.
     pub bytes: usize,
-    /// Whether it only waits for the end of a pause. Then it does not count against the limits of its stream, which
-    /// other keyspaces share.
+    /// Whether the call is held by a conversion, usually until its pause ends. A held call does not count against the
+    /// limits of its stream, so that it cannot block the calls to other keyspaces on that stream.
     pub is_held: bool,
     /// When its frame was read.
     started: Instant,
@@ -125,8 +125,8 @@ struct Frame<'a> {
     calls: usize,
 }
 
-/// The table for a frame of `bytes` bytes whose keyspace this node does not know. The wait is admitted as one request,
-/// and is taken off the deadlines of the calls.
+/// Waits for a routing table for a frame of `bytes` bytes whose keyspace this node does not know. The wait is admitted
+/// as one request, and its duration is subtracted from the deadlines of the calls.
 ///
 /// # Errors
 /// As [`Frontend::admit`] and [`Frontend::table_with`].
@@ -168,7 +168,8 @@ pub fn start_calls(
     let open = || -> Result<_, Error> {
         let table = table?;
         let authorizer = caller.authorizer()?;
-        // Otherwise the lookup would tell which keyspaces exist.
+        // Visibility is checked before the lookup, whose error would otherwise reveal which keyspaces exist to a caller
+        // without a grant.
         authorizer.require_visible(&request.keyspace)?;
         let mut header = RequestHeader {
             keyspace: request.keyspace,
@@ -284,7 +285,8 @@ impl Frame<'_> {
             Body::Batch { request, operations } => (request, Mutations::Batch(operations)),
         };
         let id = parts.map(|parts| self.request_id(parts, mutations.as_slice()));
-        // An id is refused before any redirect, after which a released client would keep it.
+        // A request id that the keyspace no longer accepts is refused before routing. A client drops its id only if its
+        // first attempt gets that refusal, so it would keep the id after a redirect.
         if must_wait || (id.is_some() && recall::refuses_ids(&self.resolved.keyspace.row)) {
             let operations = mutations.as_slice();
             let key = operations.first().map(Operation::key).cloned().unwrap_or_default();
@@ -374,8 +376,9 @@ impl Frame<'_> {
         Work { origin, calls, future: Box::pin(future) }
     }
 
-    /// Answers a call that a conversion keeps from running, after the pause if it `must_wait`. A `write` whose id is
-    /// no longer taken gets its stored outcome, if there is one. Every other call is refused.
+    /// Answers a call that cannot run because of a conversion. With `must_wait`, the answer is delayed until the pause
+    /// ends. A `write` whose request id the keyspace no longer accepts gets its stored outcome, if there is one. Every
+    /// other call is refused.
     #[cold]
     fn hold(
         &self,
@@ -484,8 +487,9 @@ struct ConversionWrites {
 }
 
 impl ConversionWrites {
-    /// Repeats what the shard refuses while this node's map shows no pause. That map may lag, and a released client
-    /// that resent a write would keep its id after the swap.
+    /// Runs the writes, and repeats those that the shard refused as paused once the shard reopens. This node's map may
+    /// not show the pause yet. The refusal is not returned at once, because a client that resends a write keeps its
+    /// request id after the swap, and an AP keyspace refuses ids.
     async fn run(
         self,
         keyspace: &Keyspace,
@@ -572,8 +576,8 @@ impl Work {
         self.calls.iter().flatten().map(|call| call.bytes).sum()
     }
 
-    /// The completion if it needs no waiting, as is usual for gets that one replica serves. Otherwise the work goes on
-    /// with [`Work::run`].
+    /// Returns the completion of gets that are ready without waiting, as is usual when one replica serves them.
+    /// Otherwise returns the work, which the caller continues with [`Work::run`].
     pub fn try_complete_now(mut self) -> Result<Completion, Work> {
         let is_read = self.calls.iter().flatten().next().is_some_and(|call| call.op == Op::Get);
         if is_read && let Some(outcomes) = (&mut self.future).now_or_never() {
@@ -657,7 +661,7 @@ impl Completion {
             elapsed: now.duration_since(call.started),
             count,
         };
-        // They started together, so all that succeeded are recorded at once.
+        // The calls of a frame share their start time, so all successful ones are recorded as one group.
         let mut succeeded = self.calls.iter().flatten().count() as u64;
         let mut record_failure = |call: &AdmittedCall, error: &Error| {
             succeeded -= 1;
@@ -670,7 +674,8 @@ impl Completion {
                     match outcome {
                         Ok(outcome) => respond(call, Ok(&Response { id: call.id, outcome })),
                         Err(mut error) => {
-                            // Only a held call can have a request id there, from before a conversion.
+                            // An AP keyspace does not deduplicate writes, so the error must not promise that a retry is
+                            // safe. Only a held call can have a request id there, from before a conversion.
                             if keyspace.row.mode == Mode::Ap && !call.is_held {
                                 error = error.without_deduplication();
                             }
@@ -680,7 +685,7 @@ impl Completion {
                     }
                 }
             }
-            // Reuse one response struct, which is as large as most values.
+            // One response struct is reused for all calls, because the struct is as large as most values.
             Outcomes::Values(entries, wire_receipt) => {
                 let outcome = Outcome::Found { delivered: *wire_receipt, entry: None, context: Bytes::new() };
                 let mut response = Response { id: 0, outcome };

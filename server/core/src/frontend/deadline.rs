@@ -26,7 +26,7 @@ pub struct Deadline {
 }
 
 impl Deadline {
-    /// For a request of `bytes` bytes that arrived at `started`, and whose caller waits for `timeout`.
+    /// The deadline of a request of `bytes` bytes that arrived at `started`, and whose caller waits for `timeout`.
     #[inline]
     pub fn new(started: Instant, timeout: Option<Duration>, bytes: usize, limits: &Limits) -> Self {
         let total = Deadline::total(timeout, bytes, limits);
@@ -34,7 +34,8 @@ impl Deadline {
         Deadline { shard_timeout: total - margin, expires_at: started + (total - margin / 2) }
     }
 
-    /// For a scan or a query, which holds a snapshot until then.
+    /// The deadline of a scan or a query. `scan_timeout_max` bounds it, because the request holds a snapshot while it
+    /// runs.
     pub fn of_stream(timeout: Option<Duration>, limits: &Limits) -> Self {
         let total = timeout.unwrap_or(Duration::MAX).min(limits.scan_timeout_max);
         Deadline { shard_timeout: total, expires_at: Instant::now() + total }

@@ -43,7 +43,8 @@ pub struct Write {
     pub epoch: u64,
     /// How many replicas must acknowledge it (AP).
     pub ack: WriteAck,
-    /// Whether it is a batch across shards, which runs as a transaction. `route` is then that of its first key.
+    /// Whether the write is a batch across shards, which runs as a transaction. `route` then leads to the shard of the
+    /// first key.
     pub spans_shards: bool,
 }
 
@@ -52,7 +53,7 @@ pub struct WriteCall {
     /// The request id, which makes retries idempotent.
     pub id: Option<RequestId>,
     pub mutations: Mutations,
-    /// The user that change records name.
+    /// The user that is recorded as the author in change records.
     pub author: Option<Arc<str>>,
     /// The client's epoch of the shard; 0 if unknown.
     pub epoch: u64,
@@ -141,7 +142,8 @@ impl Frontend {
         let keys = command.operations.iter().map(kvorum_storage::Operation::key);
         let (route, spans_shards) = match resolved.keyspace.shard_of_all(keys) {
             Ok(route) => (route, false),
-            // The caller cannot know where the shards end, since that may change at any time.
+            // Shards of this keyspace may split at any time, so the caller cannot keep a batch within one shard. The
+            // batch runs as a transaction instead of being refused.
             Err(_) if row.options.layout.allows_splits() => {
                 (resolved.keyspace.shard_of(command.operations[0].key()), true)
             }
@@ -170,7 +172,8 @@ impl Frontend {
         }
         match route.replicator() {
             Ok(replicator) => Ok(replicator),
-            // This node may be the last to apply the seal of the parent.
+            // The shard comes from a split, and this node may be the last to apply the parent's seal. Other nodes may
+            // already serve the shard, so the request is sent there.
             Err(NotLocal::NotCreatedYet) if route.row.parent.is_some() => Err(RouteError::Elsewhere(None)),
             Err(NotLocal::NotCreatedYet) => Err(RouteError::NotCreatedYet),
             Err(NotLocal::Elsewhere) => Err(RouteError::Elsewhere(self.redirect_hint(&resolved.table, &route.row))),
@@ -255,7 +258,7 @@ impl Write {
         } else {
             replicator.write(command, context)
         };
-        // The shard enforces its own timeout and knows the write's effect; this one covers a shard that hangs.
+        // The shard enforces its own timeout and knows the write's effect. The timeout here covers a shard that hangs.
         let written =
             timeout_at(deadline.expires_at, writing).await.unwrap_or_else(|_| Err(deadline.write_error(shard)))?;
         response::written(written, resolved.keyspace_id())

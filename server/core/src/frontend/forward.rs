@@ -37,10 +37,10 @@ use std::{
 pub struct ForwardedWrite {
     pub op: Op,
     pub bytes: usize,
-    /// Already bound to the caller.
+    /// The request id, whose client part is already bound to the caller.
     pub id: Option<RequestId>,
     pub ack: Option<WriteAck>,
-    /// The user that change records name.
+    /// The user that is recorded as the author in change records.
     pub author: Option<Arc<str>>,
     pub operations: Vec<Operation>,
 }
@@ -54,9 +54,10 @@ pub struct Forwarder {
     client: OnceLock<Client>,
     /// The revision of the map that the client's endpoints come from.
     revision: AtomicU64,
-    /// Held while they are replaced.
+    /// Held while the client is created or its endpoints are replaced.
     updating: Mutex<()>,
-    /// Separate from the node's own: nodes whose permits all wait for each other could not serve the second hop.
+    /// Limits the forwarded requests, separately from the node's own admission. With shared permits, two nodes could
+    /// use all of theirs to wait for each other, and neither could admit the second hop.
     admission: Arc<Admission>,
 }
 
@@ -64,7 +65,7 @@ pub struct Forwarder {
 #[must_use]
 pub fn can_forward_write(error: &WriteError) -> bool {
     match error {
-        // An attempt with no time left would only put the effect in doubt.
+        // A write that timed out is not forwarded: an attempt with no time left would only make its effect unknown.
         WriteError::Refused(_) | WriteError::Paused { .. } | WriteError::DeadlineExceeded { .. } => false,
         WriteError::Stopped { why, .. } if why == zone::OTHER_ZONE => false,
         WriteError::NoQuorum { why, .. } => why == dispatch::REPLICA_NOT_READY,
@@ -91,7 +92,7 @@ pub fn can_forward_past_read(error: &Error) -> bool {
 }
 
 impl Forwarder {
-    /// For this node. Opens no connection.
+    /// Creates the forwarder of `node`. No connection is opened yet.
     #[must_use]
     pub fn new(node: NodeId, config: &Config) -> Self {
         let limits = &config.limits;
@@ -112,7 +113,7 @@ impl Forwarder {
         }
     }
 
-    /// Sets how other nodes are reached. They trust its requests, which this node has authorized.
+    /// Sets how other nodes are reached. Those nodes trust forwarded requests, because this node has authorized them.
     #[must_use]
     pub fn with_connector(self, connector: Connector) -> Self {
         Forwarder { security: Security::default().connector(connector), ..self }

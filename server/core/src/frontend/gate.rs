@@ -35,29 +35,31 @@ pub enum Intent<'a> {
     },
     /// Any other access to data.
     Data(Need<'a>),
-    /// What needs a grant but touches no data, so that only its denial is audited.
+    /// An action that needs a grant but touches no data, so that only its denial is audited.
     Grant(Need<'a>),
     /// A read that is the caller's whole stream, which ends if the grant is revoked.
     Stream(Need<'a>),
     /// One of many reads on a stream, which ends if the grant that allows it is revoked.
     Subscription(Need<'a>),
-    /// What needs the right to read at least one key of this keyspace.
+    /// An action that needs the right to read at least one key of this keyspace.
     ReadSome(&'a str),
-    /// What needs the right to write at least one key of this keyspace.
+    /// An action that needs the right to write at least one key of this keyspace.
     WriteSome(&'a str),
 }
 
 /// What a request holds while it runs.
 #[derive(Clone, Copy, Debug)]
 pub enum Cost {
-    /// Gets or writes that arrived together. Each counts for the user, but all are one request for the node.
+    /// Gets or writes that arrived together. Each counts against the user's limits, but together they count as one
+    /// request against the node's.
     Requests {
         count: u64,
         bytes: usize,
     },
     Scan,
     Query,
-    /// A watch that this node runs for its caller. Each node counts the subscriptions that it gets from it.
+    /// A watch that this node runs for its caller. It uses only the user's share here, because each node that serves
+    /// one of its shards admits that subscription separately.
     Watch {
         shards: u64,
     },
@@ -95,8 +97,8 @@ impl Pass {
         Ok(())
     }
 
-    /// Releases the node's capacity, for a scan that is not read, or a request that goes on at another node. The
-    /// forwarder has limits of its own.
+    /// Releases the node's capacity while the client of a scan is not reading, or when a request is forwarded.
+    /// Forwarded requests are bounded by the forwarder's own limits.
     pub fn release_permit(&mut self) {
         self.permit = None;
     }
@@ -200,8 +202,8 @@ impl Frontend {
         }
     }
 
-    /// A poisoned node calls no peer, so it cannot refresh or change the cluster map. This turns an error that may
-    /// be due to that into one that sends the caller to another node.
+    /// Replaces `MetadataUnavailable` with an error that sends the caller to another node, if this node is poisoned. A
+    /// poisoned node calls no peer, so it cannot refresh or change the cluster map, and a retry here would fail again.
     #[must_use]
     pub fn blame_poison(&self, error: Error) -> Error {
         if error.is(&Reason::MetadataUnavailable)
@@ -234,7 +236,8 @@ impl Frontend {
         };
         let pass = self.admit(authorizer, [intent], cost);
         let pass = pass.inspect_err(|error| self.record_refusal(authorizer, op, header, count, error))?;
-        // The request holds its pass meanwhile, so even a scan that may take an hour waits only briefly.
+        // The request holds its pass while it waits for the routing table. The wait is therefore short even for a scan
+        // with a long deadline, which would otherwise hold capacity without doing any work.
         let wait_max = match cost {
             Cost::Requests { .. } => deadline.shard_timeout,
             _ => deadline.shard_timeout.min(self.limits.request_timeout_default),
@@ -264,7 +267,8 @@ impl Frontend {
 #[inline]
 fn authorize(authorizer: &Authorizer<'_>, intent: Intent<'_>) -> Result<(), Denial> {
     match intent {
-        // Otherwise a request that names no key would learn whether the keyspace exists.
+        // A request that names no key still needs a grant in the keyspace. Otherwise its caller would learn whether the
+        // keyspace exists.
         Intent::Read { keyspace, keys: [] } | Intent::Write { keyspace, operations: [] } => {
             authorizer.require_visible(keyspace)?;
         }

@@ -94,7 +94,8 @@ impl Frontend {
         reserved
     }
 
-    /// Ends a reservation once `count` gets have read `bytes`. The adapter charges the reply that it makes of them.
+    /// Ends a memory reservation once `count` gets have read `bytes`. The protocol adapter charges the reply that it
+    /// builds from the values.
     #[inline]
     pub(crate) fn settle_values(
         &self,
@@ -137,7 +138,7 @@ impl Frontend {
                 Ok(outcome) => Ok(Reply::Framed(outcome)),
                 Err(error) if header.epoch == 0 && can_forward_read(&error) => {
                     pass.release_permit();
-                    // It was validated before the key was routed.
+                    // `prepare_get` validated the level before it routed the key.
                     let level = level.unwrap_or(resolved.keyspace.row.read_level);
                     observation.shard = Some(resolved.keyspace.shard_of_key(&key));
                     Box::pin(self.forwarder.get(&resolved, key.clone(), level, deadline)).await
@@ -315,7 +316,7 @@ impl MultiGet<'_> {
         }
     }
 
-    /// Leaves a key to another node, if that can help.
+    /// Marks a key to be forwarded, or returns `error` if no other node could serve the key either.
     fn defer(&mut self, index: usize, error: ReadError) -> Result<(), ReadError> {
         if !can_forward_read(&error) {
             return Err(error);

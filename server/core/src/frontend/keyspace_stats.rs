@@ -17,7 +17,8 @@ use std::{
     time::Duration,
 };
 
-/// Upper bounds in microseconds. Fewer than a node's, since every keyspace has them.
+/// The upper bounds of the latency buckets, in microseconds. There are fewer than in the node's histograms, because
+/// every keyspace has its own series.
 const BUCKETS_US: [u64; 9] = [500, 1_000, 2_500, 10_000, 25_000, 100_000, 250_000, 1_000_000, 5_000_000];
 
 const KINDS: [&str; 2] = ["read", "write"];
@@ -44,15 +45,15 @@ pub enum Outcome {
 pub struct KeyspaceStats {
     /// Reads, then writes.
     kinds: [KindStats; 2],
-    /// What a get returns.
+    /// The estimated size of what one get returns.
     pub value_size: SizeEstimate,
-    /// What a transaction with a scan returns for each of its reads.
+    /// The estimated size of what one read returns in a transaction with a scan.
     pub range_size: SizeEstimate,
     hits: AtomicU64,
     misses: AtomicU64,
 }
 
-/// The reads of a key that found it, and that did not, while its keyspace had a bound.
+/// The hits and misses of key reads, counted only while the keyspace has a size bound.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Lookups {
     pub(crate) hits: u64,
@@ -63,7 +64,7 @@ record!(Lookups { hits, misses });
 
 #[derive(Debug, Default)]
 struct KindStats {
-    /// Not cumulative; the last has no bound.
+    /// The count of each latency bucket, not cumulative. The last bucket has no upper bound.
     buckets: [AtomicU64; BUCKETS_US.len() + 1],
     sum_us: AtomicU64,
     /// By [`Outcome`].
@@ -76,7 +77,8 @@ impl KeyspaceStats {
         let stats = &self.kinds[usize::from(!matches!(op, Op::Get | Op::Scan))];
         let us = elapsed.as_micros() as u64;
         stats.outcomes[outcome as usize].fetch_add(count, Relaxed);
-        // Redirects are immediate, and would hide the latency of real work.
+        // Refusals such as redirects are immediate. They are left out of the histogram, where they would hide the
+        // latency of real work.
         if outcome != Outcome::Refused {
             let mut bucket = 0;
             while bucket < BUCKETS_US.len() && us > BUCKETS_US[bucket] {

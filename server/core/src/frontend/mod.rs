@@ -69,23 +69,24 @@ use telemetry::Telemetry;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
-/// Fewer rows cost less to convert than to hand to another thread.
+/// The smallest page that is processed on a background thread. A smaller page costs less to convert than to hand to
+/// another thread.
 const BULK_ROWS_MIN: usize = 256;
 
 /// State shared by all request handlers.
 pub struct Frontend {
     pub node: Arc<Node>,
-    /// Judges a request before anything is looked up for it.
+    /// Authorizes a request before anything is looked up for it.
     pub access: Arc<Access>,
     pub router: Router,
     pub admission: Arc<Admission>,
     pub memory: Arc<ClientMemory>,
     internal_account: Arc<Account>,
-    /// The threads for bulk work, which those of requests preempt.
+    /// The threads for bulk work, which request threads preempt.
     background: Blocking,
     /// Reaches shards on other nodes.
     pub forwarder: Forwarder,
-    /// What other nodes say about themselves.
+    /// The state that other nodes report about themselves by gossip.
     pub gossip: GossipState,
     /// Observes requests by keyspace.
     pub telemetry: Telemetry,
@@ -99,7 +100,7 @@ pub struct Frontend {
     clock_offset_max: Duration,
     /// Scan and stream tasks, awaited at graceful shutdown.
     pub tasks: TaskTracker,
-    /// Read by every request, which must not take the lock of `drain_signal`.
+    /// A copy of the value of `drain_signal`, so that the check in every request takes no lock.
     is_draining: AtomicBool,
     drain_signal: watch::Sender<bool>,
     /// Set once the map has had the minimum feature version, so that a request need not look at the map for that.
@@ -173,7 +174,8 @@ impl Frontend {
         async move { drop(signal.wait_for(|is_draining| *is_draining).await) }
     }
 
-    /// How early to try a node, by gossip and by this node's own handshakes, which also work without UDP.
+    /// Ranks a node as a target for requests. Gossip decides the rank, but a node counts as dead unless this node's own
+    /// handshakes, which also work without UDP, show it to be alive.
     #[must_use]
     pub fn rank(&self, node: NodeId) -> Rank {
         if self.node.liveness().is_alive(node) { self.gossip.view().rank(node) } else { Rank::Dead }
@@ -186,7 +188,8 @@ impl Frontend {
         let mut candidates: Vec<NodeId> = std::iter::once(row.preferred_leader).chain(holders).collect();
         candidates.retain(|node| ![self.id, NO_NODE].contains(node));
         let best = candidates.iter().min_by_key(|node| match self.rank(**node) {
-            // An idle follower would only redirect to the busy leader.
+            // The preferred leader is not ranked lower for being busy, because an idle follower would only redirect the
+            // client to it.
             Rank::Busy if **node == row.preferred_leader => Rank::Good,
             rank => rank,
         })?;

@@ -18,10 +18,11 @@ use kvorum_consensus::metadata::ClusterMap;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
-/// A hold ends so long before the deadline, so that the caller learns that the request had no effect.
+/// How long before its deadline a held request is answered, so that the caller learns that the request had no effect
+/// instead of timing out.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(250);
-/// How often a replica is tried that is still closed although the map has reopened it.
+/// The delay between attempts on a replica that is still closed although the map shows no pause.
 const REOPEN_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How the wait for a pause ended.
@@ -47,8 +48,8 @@ impl PauseEnd {
     }
 }
 
-/// Whether a request must wait. An `epoch` above those of all shards is that of their successors: the caller knows of
-/// a swap that this node does not.
+/// Whether a request must wait for a conversion: the keyspace is paused, or `epoch` is above the epochs of all its
+/// shards. Such an epoch belongs to the new shards, so the caller has seen a swap that this node has not.
 #[inline]
 pub(super) fn must_wait(keyspace: &Keyspace, epoch: u64) -> bool {
     keyspace.row.is_converting()
@@ -108,8 +109,8 @@ impl Frontend {
         self.successor_of(keyspace).map_or(PauseEnd::Reopened, PauseEnd::Replaced)
     }
 
-    /// Holds a request that has failed with `error`, if a conversion of `keyspace` is the cause. `None` if the error
-    /// stands; otherwise the request can be repeated.
+    /// Holds a request that failed with `error` until the pause ends, if a conversion of `keyspace` may be the cause.
+    /// Returns `None` if the caller should report the error, and `Some` if it can repeat the request.
     pub fn hold<'a>(
         &'a self,
         keyspace: &'a Keyspace,

@@ -21,13 +21,15 @@ use kvorum_storage::{RequestId, WriteCommand};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Whether clients may send ids because they take the keyspace for CP, which it no longer is.
+/// Whether the keyspace was converted from CP to AP. Clients that still take it for CP send request ids, which it must
+/// refuse.
 #[inline]
 pub(crate) fn refuses_ids(keyspace: &KeyspaceRow) -> bool {
     keyspace.mode == Mode::Ap && keyspace.options.convert.was_cp
 }
 
-/// The one error after which a released client fetches the mode, and sends the write without an id.
+/// The refusal of a request id. It is the only error after which a client fetches the keyspace's mode and resends the
+/// write without an id.
 #[cold]
 pub(super) fn id_refused() -> WriteError {
     let why = "the keyspace was converted to ap, which does not deduplicate requests: leave the request id or \
@@ -58,7 +60,8 @@ pub(super) async fn write_many(
     let started = Instant::now();
     let mut recalls = Vec::with_capacity(commands.len());
     for command in &commands {
-        // An old shard that does not answer must leave time for the other commands.
+        // The lookup gets half of the timeout, so that an old shard that does not answer leaves time for the other
+        // commands.
         recalls.push(stored_result(node, keyspace, command, context.timeout / 2));
     }
     let recalled = join_all(recalls).await;
@@ -74,8 +77,8 @@ pub(super) async fn write_many(
     recalled.into_iter().filter_map(|stored| stored.transpose().or_else(|| written.next())).collect()
 }
 
-/// Answers a write to a keyspace that [`refuses_ids`]: with its stored outcome, or else with the refusal. That has no
-/// effect if the write is known not to have been applied.
+/// Answers a write to a keyspace that [`refuses_ids`]: with its stored outcome, or else with the refusal. The refusal
+/// reports `Effect::None` only if the write is known not to have been applied.
 pub(super) async fn settle(
     frontend: &Frontend,
     row: &KeyspaceRow,
@@ -84,7 +87,8 @@ pub(super) async fn settle(
     deadline: Deadline,
 ) -> Result<Outcome, Error> {
     let command = validate::batch(Some(id), operations, row)?;
-    // An older id may have been applied by a predecessor that is no longer listed.
+    // A missing outcome proves that the write was not applied only if its id is recent. An older id may have been
+    // applied by a predecessor that is no longer listed.
     let is_recent = frontend.node.stamp().ms().saturating_sub(id.first_sent.ms()) < Predecessor::KEEP_MS / 2;
     match stored_result(&frontend.node, row, &command, deadline.time_left() / 2).await {
         Ok(Some(stored)) => Ok(response::written(stored, row.id)?),

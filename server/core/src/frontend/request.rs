@@ -1,4 +1,4 @@
-//! The typed requests that every adapter makes of what it parsed.
+//! The typed requests into which every protocol adapter converts what it has parsed.
 
 use super::Locality;
 use crate::observability::metrics::Op;
@@ -33,14 +33,15 @@ impl RequestHeader {
     }
 
     /// Raises the stamp to that of the session, so that a write gets a higher version than anything that the session
-    /// has seen. A read does without, so a token from a time of wrong clocks still serves it.
+    /// has seen. Reads skip this step, so that a token issued while clocks were wrong does not make them fail the clock
+    /// check.
     pub(super) fn include_session_stamp(&mut self) {
         if let Some(token) = &self.session {
             self.stamp = self.stamp.max(token.stamp);
         }
     }
 
-    /// Its size, for admission.
+    /// The header's size in bytes, for admission.
     pub fn bytes(&self) -> usize {
         self.keyspace.len() + self.trace.len() + self.session.as_ref().map_or(0, |token| token.encode().len())
     }
@@ -74,7 +75,7 @@ pub struct GetRequest {
 
 #[derive(Clone, Debug)]
 pub struct MultiGetRequest<'a> {
-    /// A session of another keyspace counts as none.
+    /// The header. A session token of another keyspace is ignored, not refused.
     pub header: RequestHeader,
     pub keys: &'a [Bytes],
     pub level: Option<ReadLevel>,
@@ -87,9 +88,9 @@ pub struct WriteRequest {
     pub operations: Vec<Operation>,
     /// Makes retries idempotent (CP).
     pub id: Option<RequestId>,
-    /// How many replicas must acknowledge it (AP); `None` selects the keyspace's default.
+    /// How many replicas must acknowledge the write (AP); `None` selects the keyspace's default.
     pub ack: Option<WriteAck>,
-    /// Its label in metrics and traces.
+    /// The write's label in metrics and traces.
     pub op: Op,
 }
 
@@ -102,7 +103,7 @@ impl WriteRequest {
         WriteRequest { header, operations, id: None, ack: None, op }
     }
 
-    /// Its size, for admission and for its default timeout.
+    /// The size of the operations in bytes, for admission and for the default timeout.
     pub fn bytes(&self) -> usize {
         self.operations.iter().map(operation_bytes).sum()
     }

@@ -73,7 +73,7 @@ impl Frontend {
         Ok(table)
     }
 
-    /// The routing table, with all that this node knows now.
+    /// Rebuilds the routing table from this node's current routing map, and returns it.
     pub fn refresh_routes(&self) -> Arc<RoutingTable> {
         self.router.update(&self.node.metadata().routing_map());
         self.router.table()
@@ -150,8 +150,9 @@ impl Frontend {
         })
     }
 
-    /// A lone replica's estimate of the time is behind a correct stamp, and it must still serve AP keyspaces. Only a
-    /// session is promised that its writes follow what it has seen.
+    /// Whether a stamp that is too far ahead may be ignored instead of refused. A lone replica only estimates the time,
+    /// so a correct stamp can look too far ahead, yet the node must still serve AP keyspaces. A session's stamp is
+    /// never ignored, because a session is promised that its writes follow what it has seen.
     fn may_ignore_stamp(&self, table: &RoutingTable, header: &RequestHeader) -> bool {
         let Ok(keyspace) = table.keyspace(&header.keyspace) else { return false };
         if keyspace.row.mode != Mode::Ap || !self.node.is_time_estimated() {
@@ -237,8 +238,8 @@ impl ResolvedRequest {
 /// has copied every write that the old token names to all new replicas, so the new token needs no entries. In CP its
 /// floor still makes a replica catch up with its leader, since a follower may not have applied the copies.
 ///
-/// A client retries only one refusal of its token, and can meet several nodes on the other side of a swap. So if its
-/// map or this node's is merely behind, the error says that.
+/// A client retries only one refusal of its token, but can meet several nodes on the other side of a swap. So if the
+/// client's map or this node's map is merely behind, the error is `StaleEpoch` or `Paused`, not a refusal of the token.
 #[cold]
 fn converted_session(
     token: &SessionToken,
@@ -250,7 +251,8 @@ fn converted_session(
     let fix = "begin a new session, or pass a token from a response of this keyspace";
     let is_predecessor = match table.map.keyspaces.get(&token.keyspace) {
         Some(row) => row.origin() == requested.origin() && row.id < requested.id,
-        // Of a keyspace that was purged, only the id tells whether it lay between two conversions.
+        // The token's keyspace was purged, so it counts as a predecessor if its id lies between the ids of the origin
+        // and of the requested keyspace.
         None => (requested.origin()..requested.id).contains(&token.keyspace),
     };
     let first = &keyspace.shards()[0].row;

@@ -12,18 +12,19 @@ use kvorum_api::{Effect, Retry, backoff::Backoff, proto};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Short throughout, because a new leader is usually there within an election timeout.
+/// The delays between attempts. They stay short, because a new leader is usually elected within an election timeout.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(100));
 
-/// An attempt with less time would turn a clear refusal into a timeout whose effect is unknown.
+/// The least time that must be left for another attempt. With less, a clear refusal could turn into a timeout whose
+/// effect is unknown.
 const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(250);
 
 /// What a write does when a quota, an overload or a full disk refuses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Throttling {
-    /// It waits, as part of a bulk load should.
+    /// The write waits and is repeated, which suits a bulk load.
     Wait,
-    /// It fails, so that an interactive client sees the overload.
+    /// The write fails, so that an interactive client sees the overload.
     Fail,
 }
 

@@ -107,15 +107,15 @@ impl ShardRoute {
 }
 
 impl Keyspace {
-    /// Whether it has `max_bytes`.
+    /// Whether the keyspace has a `max_bytes` bound.
     #[inline]
     #[must_use]
     pub fn is_bounded(&self) -> bool {
         self.row.options.bound.bytes_max > 0
     }
 
-    /// Its id, if it comes from a conversion. That may have changed the order of its keys, so a cursor of a scan must
-    /// include this.
+    /// The keyspace's id, if the keyspace results from a conversion. A conversion may change the order of keys, so a
+    /// scan cursor must include this id to be recognized as stale.
     #[must_use]
     pub fn converted_id(&self) -> Option<KeyspaceId> {
         self.row.options.convert.origin.map(|_| self.row.id)
@@ -262,8 +262,9 @@ impl RoutingTable {
         self.map.serving_descendants(shard).into_iter().filter_map(|row| self.route_to(row.shard)).collect()
     }
 
-    /// The revision to give a client with the shards. A seal that the map lacks counts as one step, so that a client
-    /// does not replace the children with their parent from another node. Every change of the map takes at least two.
+    /// The revision that a client gets with the list of shards. A seal that the map has not recorded yet adds one, so
+    /// that the client does not replace the children with their parent from another node's list. The sum cannot collide
+    /// with a later revision, because every change of the map adds at least two.
     #[must_use]
     pub fn routing_revision(&self) -> u64 {
         let has_unrecorded_seal = self.map.splits.values().any(|split| split.sealed_ms == 0);

@@ -112,7 +112,8 @@ impl ScanSpec {
         ShardScan { route: route.clone(), range: ScanRange { start, end, ..self.range.clone() } }
     }
 
-    /// The parts of those of `routes` that are within the bounds, in scan order. If none is, the first one's.
+    /// Returns the parts of the scan in those `routes` that overlap its bounds, in scan order. If no route overlaps
+    /// them, returns an empty part in the first route.
     #[must_use]
     pub fn parts_in(&self, routes: &[&Arc<ShardRoute>]) -> Vec<ShardScan> {
         let mut parts: Vec<ShardScan> = routes.iter().map(|route| self.part_in(route)).collect();

@@ -31,7 +31,8 @@ use tokio::time::Instant;
 
 const SLOW_LINES_PER_SECOND_MAX: u64 = 10;
 
-/// A caller that leaves after this long has probably timed out, before an overloaded node could report it.
+/// A request that is cancelled after this long counts as an error: its caller has probably timed out before an
+/// overloaded node could report the timeout.
 const CANCELLED_AS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Samples traces and logs slow requests.
@@ -62,7 +63,7 @@ struct RateLimit {
 struct Window {
     began: Instant,
     admitted: u64,
-    /// Since the last that was admitted.
+    /// The events refused since the last admitted one.
     refused: u64,
 }
 
@@ -71,7 +72,8 @@ impl RateLimit {
         RateLimit { per_second_max, window: Mutex::new(Window { began: Instant::now(), admitted: 0, refused: 0 }) }
     }
 
-    /// `None` beyond the limit; otherwise how many were refused since the last that was admitted.
+    /// Admits an event and returns how many were refused since the last admitted one, or `None` if the limit is
+    /// reached.
     fn admit(&self) -> Option<u64> {
         let mut window = self.window.lock();
         if window.began.elapsed() >= Duration::from_secs(1) {
@@ -113,7 +115,8 @@ impl Telemetry {
         Telemetry { slow_after, slow_lines: RateLimit::new(SLOW_LINES_PER_SECOND_MAX), sampler }
     }
 
-    /// Decides whether a request is traced. Returns its span and the context to pass on, unless that stays as it is.
+    /// Decides whether a request is traced. Returns its span and the trace context to pass on, or `None` if the request
+    /// keeps its own context.
     #[inline]
     pub fn sample(&self, caller: &Caller, op: Op, request: &ResolvedRequest) -> Option<(Span, String)> {
         self.sampler.as_ref()?.sample(caller, op, request)
@@ -138,7 +141,7 @@ impl Telemetry {
 
     fn record_as(&self, group: RequestGroup<'_>, span: &mut Span, code: Code, error: Option<&Error>) {
         let outcome = classify(code, error, group.elapsed);
-        // The node that forwarded it counts it.
+        // A forwarded request is counted by the node that forwarded it, so that it is not counted twice.
         if !is_node(group.caller) {
             group.keyspace.stats.record(group.op, outcome, group.elapsed, group.count);
         }
@@ -186,7 +189,7 @@ impl Sampler {
         let parent = match TraceContext::parse(request.trace.as_bytes()) {
             Some(parent) if parent.is_sampled => parent,
             Some(_) => return None,
-            // The node that forwarded it has decided.
+            // The node that forwarded a request has already made the sampling decision.
             None if is_node(caller) || self.one_in == 0 => return None,
             None if !self.seen.fetch_add(1, Relaxed).is_multiple_of(self.one_in) => return None,
             None => {
@@ -216,7 +219,7 @@ fn is_node(caller: &Caller) -> bool {
     matches!(caller.credential, Credential::Node(_))
 }
 
-/// Whether an error is about its caller, although its code is that of a fault of the cluster.
+/// Whether the caller caused an error whose status code would otherwise count as a failure of the cluster.
 fn is_callers_own(error: &Error) -> bool {
     error.is_over_share()
         || matches!(
@@ -250,7 +253,7 @@ pub struct Observation<'a> {
     started: Instant,
     span: Span,
     pub shard: Option<ShardId>,
-    /// How many requests it stands for; 0 once they are recorded.
+    /// The number of requests that the observation covers; 0 once they are recorded.
     pub count: u64,
 }
 

@@ -39,7 +39,8 @@ impl Frontend {
         let authorizer = caller.authorizer()?;
         if let Some(id) = &mut id {
             id.client = authorizer.bind_client(id.client, &operations);
-            // The first attempt's stamp is checked too: one from the future would outlive the deduplication window.
+            // The stamp of the first attempt must pass the clock check too, because a request id from the future would
+            // outlive the deduplication window.
             header.stamp = header.stamp.max(id.first_sent);
         }
         header.include_session_stamp();

@@ -108,7 +108,8 @@ pub fn entry(entry: Entry) -> frame::Entry {
     let Some(state) = entry.crdt() else {
         let value = entry.value.unwrap_or_default();
         let values = match entry.collection {
-            // A scan of keys only has emptied the value, and the descriptor would then pass for an element of a set.
+            // A keys-only scan has emptied the value. The descriptor is then left out, because a client would mistake
+            // it for an element of a set.
             Some(descriptor) if !value.is_empty() => vec![descriptor.encode()],
             _ => Vec::new(),
         };

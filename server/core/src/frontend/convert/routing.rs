@@ -1,4 +1,5 @@
-//! What a client that routes by itself is told about a shard: in a handshake, and when its epoch is stale.
+//! Routing information about a shard, sent to a client that routes by itself: in a handshake, and when its epoch is
+//! stale.
 
 use crate::{
     error::Error,
@@ -73,7 +74,8 @@ pub fn snapshot_error(error: SnapshotError, table: &RoutingTable) -> Error {
     }
 }
 
-/// Without an entry the client fetches the whole map, as it must if the shard was sealed after `table` was built.
+/// Attaches the shard's routing entry to `error`, unless the shard is unknown or has children. Without an entry the
+/// client fetches the whole map, which it needs if the shard was sealed after `table` was built.
 fn with_entry(error: Error, table: &RoutingTable, id: ShardId) -> Error {
     match table.route_to(id).filter(|route| route.row.children.is_none()) {
         Some(route) => error.with_detail("shard_entry", BASE64.encode(shard(table, route).encode_to_vec())),

@@ -156,7 +156,7 @@ pub fn read_level(level: ReadLevel) -> proto::ReadLevel {
     proto::ReadLevel { kind: kind.into(), staleness_ms_max }
 }
 
-/// All of a scan but its timeout and `skips_leased`, which travel as metadata.
+/// Converts a scan request, except for its timeout and `skips_leased`, which are sent as metadata.
 #[must_use]
 pub fn scan(request: &ScanRequest) -> proto::ScanRequest {
     proto::ScanRequest {

@@ -8,7 +8,8 @@ use kvorum_api::{
 use kvorum_consensus::metadata::KeyspaceRow;
 use kvorum_storage::{Condition, Operation, RequestId, WriteCommand};
 
-/// The year 2001. A time to live just above `i64::MAX`, meant as "for ever", must not pass for a time in 1970.
+/// The earliest absolute expiry that a `ttl_ms` may encode, in the year 2001. Without this bound, a time to live just
+/// above `i64::MAX`, meant as "for ever", would be read as a time in 1970.
 const EXPIRES_MS_MIN: u64 = 1_000_000_000_000;
 
 /// Validates a key and returns its placement key.
@@ -253,7 +254,7 @@ pub fn check_write_supported(command: &WriteCommand, keyspace: &KeyspaceRow) -> 
         );
     };
     if keyspace.merge != MergeRule::Lww {
-        // Already checked against the merge rule during conversion.
+        // `crdt::operation` has already checked the operation against the merge rule.
         return Ok(());
     }
     let (condition, return_previous) = match operation {
