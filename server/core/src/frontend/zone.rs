@@ -23,7 +23,7 @@ pub struct Locality {
 }
 
 impl Locality {
-    /// Gives the receipt of a read its true level.
+    /// Labels the receipt of a read as `local_quorum` if the read ran at that level. The shard reports it as `quorum`.
     pub fn label(&self, receipt: Option<&mut proto::Receipt>) {
         if self.is_local_quorum
             && let Some(receipt) = receipt
