@@ -1,4 +1,5 @@
-//! What the tasks of one node share about one attempt of a conversion, which its target names.
+//! The state that the tasks of one node share about one attempt of a conversion. The target keyspace's id identifies
+//! the attempt.
 
 use super::wire::{Failure, Report};
 use crate::metadata::{ClusterMap, Conversion, ConversionStep, KeyspaceRow, ShardRow};
@@ -18,19 +19,21 @@ use tokio::{
     time::Instant,
 };
 
-/// Steps that a node runs at once. They bound its memory, whatever the number of shards.
+/// The most scan steps and change steps that a node runs at once for an attempt. These limits bound the node's memory,
+/// whatever the number of shards.
 const SCAN_STEPS_MAX: usize = 4;
 const CHANGE_STEPS_MAX: usize = 16;
 
 pub(super) struct Attempt {
-    /// The first map here that had the attempt. The shards and replicas of both keyspaces stay as it shows them.
+    /// The first cluster map on this node that listed the attempt. It stays valid for routing, because neither keyspace
+    /// moves or splits during a conversion.
     pub(super) map: Arc<ClusterMap>,
     pub(super) source: KeyspaceRow,
     pub(super) target: KeyspaceRow,
-    /// In placement order.
+    /// The shards of the target, in placement order.
     target_shards: Vec<ShardRow>,
     pub(super) copiers: BTreeMap<ShardId, Arc<CopierHandle>>,
-    /// Held while a copier claims the target, so that the node sends one command for all.
+    /// Held while a copier claims the target, so that the node sends one claim command for all its copiers.
     pub(super) claiming: tokio::sync::Mutex<()>,
     /// [`Conversion::rate`] as last read.
     rate: AtomicU64,
@@ -38,7 +41,7 @@ pub(super) struct Attempt {
     pub(super) scanners: AtomicU32,
     pub(super) scan_permits: Semaphore,
     pub(super) change_permits: Semaphore,
-    /// The start count that each node's loaders last gave.
+    /// The start count that each node last reported for its loaders. A loader refuses a batch with another count.
     pub(super) loader_starts: Mutex<BTreeMap<NodeId, u64>>,
     /// See [`Report::setback`].
     pub(super) setback: Mutex<Option<String>>,
@@ -57,7 +60,7 @@ pub(super) struct CopierState {
     pub(super) copied_bytes: u64,
     pub(super) estimated_bytes: u64,
     pub(super) lag_changes: u64,
-    /// The target has every change from before this. `None` while the copier is idle.
+    /// The target has every change from before this time. `None` while the copier is idle.
     pub(super) behind_since: Option<Instant>,
     pub(super) steps: u64,
     /// When the rate allows the next piece of a pass.
@@ -98,14 +101,15 @@ impl Attempt {
         })
     }
 
-    /// Its state in `map`, unless it has ended.
+    /// Returns the attempt's step and conversion in `map`, or a failure if the attempt has ended.
     pub(super) fn state_in(&self, map: &ClusterMap) -> Result<(ConversionStep, Conversion), Failure> {
         let row = map.keyspaces.get(&self.source.id);
         let state = row.and_then(|row| row.conversion_step().zip(row.options.convert.conversion.clone()));
         state.filter(|(step, _)| step.target == self.target.id).ok_or_else(|| Failure::retry("the attempt has ended"))
     }
 
-    /// Adopts a changed rate, and ends the waits for the old one: after a large row they can take minutes.
+    /// Adopts a changed rate limit, and ends the copiers' waits that were computed from the old rate. After a large row
+    /// such a wait can take minutes.
     pub(super) fn follow_rate(&self, map: &ClusterMap) {
         let Ok((_, Conversion { rate, .. })) = self.state_in(map) else { return };
         if self.rate.swap(rate, Ordering::Relaxed) != rate {

@@ -16,7 +16,8 @@ use kvorum_api::{NodeId, ReplicaId};
 use kvorum_storage::journal::NODE_GROUP;
 use std::{collections::BTreeSet, time::Duration};
 
-/// The time for an answer to arrive, so that a call which times out at its receiver says what it waited for.
+/// The extra time that a caller waits for an answer. A call that times out at its receiver can then still report what
+/// it was waiting for.
 const ANSWER_MARGIN: Duration = Duration::from_millis(100);
 
 pub(super) fn call(node: &Participant, to: NodeId, call: Call, timeout: Duration) -> BoxFuture<'_, Response> {
@@ -60,12 +61,14 @@ pub(super) fn call_each<'a>(
     nodes.iter().map(|to| call(node, *to, request.clone(), timeout)).collect()
 }
 
-/// The nodes that a conversion needs. One without a replica in the map may still serve one that was moved away.
+/// The nodes that a conversion needs: all that are not being forgotten. A node without a replica in the map counts too,
+/// because it may still serve a replica that was moved away.
 pub(super) fn required_nodes(map: &ClusterMap) -> BTreeSet<NodeId> {
     map.nodes.values().filter(|row| row.state != NodeState::Forgetting).map(|row| row.node).collect()
 }
 
-/// The sum of the reports of all nodes with a replica. One that gives none counts as an obstacle, and as copying.
+/// Sums the reports of all nodes with a replica of the source or the target. A node that returns no report counts as an
+/// obstacle and as still copying, so that the copy is not taken for complete.
 pub(super) async fn gather(node: &Participant, step: ConversionStep, scanners: u32, timeout: Duration) -> Report {
     let map = node.metadata.map();
     let nodes = &map.nodes_of(step.source) | &map.nodes_of(step.target);

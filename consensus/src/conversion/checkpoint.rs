@@ -1,11 +1,12 @@
 //! The checkpoint from which a copier continues after a restart of its node.
 //!
-//! It is a local row in the engine of the source's replica, so a crash never leaves it ahead of the rows.
+//! The checkpoint is a local row in the engine of the source's replica, so a crash never leaves it ahead of the rows.
 //!
 //! A snapshot install, a rebuild or a late write of an earlier attempt can erase it. A new scan would then miss the
 //! deletes of keys that were already sent, so the map records which process of each node was the first to send.
 //!
-//! **Invariant.** Only that process begins a scan, and once for each shard: it keeps the checkpoint in memory too.
+//! **Invariant.** Only the process that claimed the target begins a scan, and only once for each shard. That process
+//! also keeps the checkpoint in memory, so an erased row does not make it scan again.
 
 use super::{attempt::Attempt, driver::command, participant::Participant, wire::Failure};
 use crate::{context::NodeContext, durability::poison_if_fatal, metadata::ConvertCommand};
@@ -30,7 +31,7 @@ pub(super) struct Checkpoint {
     pub(super) copied_bytes: u64,
     /// The first change that the target may lack.
     pub(super) next_seq: u64,
-    /// AP: the replica's vector before that change.
+    /// For an AP source, the replica's version vector before the change `next_seq`.
     pub(super) vector: VersionVector,
 }
 
@@ -72,7 +73,7 @@ impl Checkpoints {
         Ok(stored.filter(|stored| stored.target == target))
     }
 
-    /// Does not flush.
+    /// Writes the checkpoint to the engine. It is not durable until the engine is flushed.
     pub(super) async fn save(&self, shard: ShardId, checkpoint: Checkpoint) -> Result<(), Failure> {
         let context = self.context.clone();
         let write = move || -> Result<(), Failure> {

@@ -15,7 +15,7 @@ use kvorum_api::{Feature, KeyspaceId, NodeId, ShardId};
 use kvorum_storage::fence::Fence;
 use std::time::Duration;
 
-/// A shorter page is the last.
+/// The most client ids in one page. A shorter page is the last of its list.
 const PAGE_CLIENTS: usize = 16_384;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -64,7 +64,7 @@ async fn list_from_any(node: &Participant, sources: &[NodeId], shard: ShardId, f
     false
 }
 
-/// `None` if the list is too long to keep.
+/// Fetches all pages of a shard's client list from the node `source`. Returns `None` if the list is too long to keep.
 async fn list_from(
     node: &Participant,
     source: NodeId,

@@ -33,18 +33,21 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 const CHANGES_BYTES_MAX: usize = 1 << 20;
 
-/// Changes go first, but after this many steps a pass gets one.
+/// Changes have priority over the scan. After this many change steps a pass gets one step, so that steady writes cannot
+/// starve it.
 const CHANGE_STEPS_IN_A_ROW: usize = 3;
 
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Each failed read begins the comparison anew, which the driver takes for progress. These end that after 10 minutes.
+/// The copier cancels the conversion after this many failures, which take about 10 minutes. The driver's stall timer
+/// would not do so: each failed read restarts the comparison, and the driver counts its steps as progress.
 const FAILURES_MAX: u32 = 30;
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
-/// Copies until it is aborted, or has a failure that only the driver can deal with.
+/// Runs the copier until its task is aborted, or until a failure that makes the driver restart or cancel the
+/// conversion.
 pub(super) async fn run(sender: Sender) {
     let estimated_bytes = sender.node.estimate_bytes(&sender.attempt.map, sender.shard).await;
     sender.handle.state.lock().estimated_bytes = estimated_bytes;
@@ -76,14 +79,14 @@ pub(super) async fn run(sender: Sender) {
 struct Copier<'a> {
     sender: &'a Sender,
     replica: LocalReplica,
-    /// The replica's, from before it caught up.
+    /// The replica's count of snapshot installs, read before the replica caught up.
     install_count: u64,
     feed: Subscription,
-    /// What the target has acknowledged.
+    /// The progress of the copy, as far as the target has acknowledged it.
     checkpoint: Checkpoint,
     /// Where the second pass continues; `None` after its end.
     compare_from: Option<Bytes>,
-    /// Keys that differ in the target, until a change explains it.
+    /// The keys whose rows differ in the target. A key is removed when a change of that key explains the difference.
     suspects: BTreeSet<Bytes>,
 }
 
@@ -124,7 +127,9 @@ impl<'a> Copier<'a> {
         }
         let checkpoint = match resumed {
             Some(checkpoint) => {
-                // AP needs both: its changelog may have begun anew, and a change may leave the vector as it was.
+                // An AP source needs both the seq and the vector to resume, so the earlier position is used. Its
+                // changelog may have begun anew, which invalidates the seq, and a change may leave the vector as it
+                // was.
                 let Checkpoint { next_seq, vector, .. } = checkpoint.clone();
                 let located = feed.blocking(move |source| source.locate(next_seq, &vector)).await?;
                 feed.seek(located.next_seq.min(next_seq));
@@ -157,7 +162,8 @@ impl<'a> Copier<'a> {
         self.sender.handle.state.lock()
     }
 
-    /// Must follow each read. A rebuild may install older rows, and replay changes that the feed has already passed.
+    /// Fails if the replica has installed a snapshot since the copier opened it. Call this after each read, because a
+    /// rebuild may install older rows, and then replay changes that the feed has already passed.
     fn check_not_replaced(&self) -> Result<(), Failure> {
         if self.replica.install_count() == self.install_count {
             return Ok(());

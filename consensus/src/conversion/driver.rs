@@ -5,10 +5,10 @@
 //!                         └────────┴────────┴─▶ Resume          after a failure, or at the limit of the pause
 //! ```
 //!
-//! It acts only on the metadata leader, and keeps nothing durable.
+//! The driver acts only on the metadata leader, and keeps no durable state.
 //!
-//! **Invariant.** It swaps only a pause that it began, after every replica has answered each step of that pause. The
-//! map refuses the swap if the source has reopened meanwhile, so a second driver does no harm.
+//! **Invariant.** A driver swaps only in a pause that it began, after every replica has answered each step of that
+//! pause. The map refuses the swap if the source has reopened meanwhile, so a second driver does no harm.
 
 use super::{
     attempt::Attempt,
@@ -27,17 +27,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Short at first, for a lost message. It doubles each time that it passes, for a slow disk.
+/// The timeout of `Prepare` starts short, so that a lost message costs little. It doubles each time that it expires, so
+/// that a slow disk can finish its flush.
 const PREPARE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const PREPARE_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
-/// The copiers may lag by this fraction of the pause's limit when it begins.
+/// A pause begins only if the copiers lag by at most the pause's time limit divided by this.
 const LAG_DIVISOR: u64 = 3;
 
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(16);
 
-/// A conversion is cancelled beyond any of these.
+/// A conversion is cancelled when it exceeds any of these limits: failed pauses, restarts, and time without progress.
 const PAUSES_MAX: u32 = 10;
 const RESTARTS_MAX: u32 = 3;
 const STALL_MAX: Duration = Duration::from_secs(600);
@@ -167,7 +168,7 @@ impl Driver<'_> {
             return Ok(());
         }
         self.prepare(&required_nodes(&map), step).await?;
-        // A flush can take long.
+        // `Prepare` flushes the engines, which can take long, so the lag is checked again before the pause.
         if !is_ready(&gather(self.node, step, 0, STATUS_TIMEOUT).await, &conversion) {
             return Err(Failure::retry("the copy fell behind just before the pause"));
         }

@@ -37,7 +37,8 @@ impl LocalReplica {
         }
     }
 
-    /// Changes when its rows are replaced without changes. An AP repair records what it changes.
+    /// A counter that changes when a snapshot replaces the replica's rows, which the changelog does not show. It is
+    /// always 0 in AP, because an AP repair records its changes in the changelog.
     pub(super) fn install_count(&self) -> u64 {
         match self {
             LocalReplica::Cp(replica) => replica.shard().install_count(),
@@ -45,7 +46,7 @@ impl LocalReplica {
         }
     }
 
-    /// Waits until it has every write that was acknowledged before. It wakes a hibernated group.
+    /// Waits until the replica has every write that was acknowledged before the call. This wakes a hibernated group.
     pub(super) async fn catch_up(&self, timeout: Duration) -> Result<(), Failure> {
         let level = match self {
             LocalReplica::Cp(_) => ReadLevel::Linearizable,
@@ -55,7 +56,8 @@ impl LocalReplica {
         Ok(())
     }
 
-    /// Fails for an AP replica whose vector does not describe its rows.
+    /// An upper bound on the replica's writes. Fails for an AP replica under repair, whose vector does not describe its
+    /// rows.
     pub(super) fn frontier(&self) -> Result<Frontier, Failure> {
         match self {
             LocalReplica::Cp(replica) => {

@@ -2,7 +2,7 @@
 //!
 //! - `copier`, with `rows`, `sender` and `checkpoint`: one task for each source shard, on a node with a replica of it.
 //! - `driver`: on the metadata leader, pauses the keyspace and swaps it.
-//! - `participant`, `calls`, `wire`: what they ask of other nodes.
+//! - `participant`, `calls`, `wire`: the calls that the copiers and the driver send to other nodes.
 //!
 //! `docs/internals/conversion.md` has the protocol.
 //!
@@ -60,11 +60,11 @@ pub struct Progress {
     /// `copying`, `comparing`, `following` or `paused`; `none` if the keyspace is not being converted.
     pub stage: &'static str,
     pub copied_bytes: u64,
-    /// An estimate until all is copied.
+    /// The bytes to copy in all. This is an estimate until the first pass has ended.
     pub total_bytes: u64,
     /// The changes that are still to be copied.
     pub lag_changes: u64,
-    /// What holds it up; empty if nothing does.
+    /// A description of what holds the conversion up; empty if nothing does.
     pub waits_for: String,
 }
 
@@ -73,7 +73,8 @@ pub struct Conversions {
     node: Arc<Participant>,
     /// The driver and the local copiers of each attempt, by its target.
     tasks: Mutex<BTreeMap<KeyspaceId, JoinSet<()>>>,
-    /// When this process first saw each predecessor. No wall clock can shorten its time.
+    /// When this process first saw each predecessor. The time is monotonic, so that a jump of the wall clock cannot
+    /// release a predecessor early.
     predecessors: Mutex<BTreeMap<KeyspaceId, Instant>>,
     /// The task that lists the clients of predecessors, while one is needed.
     listing: Mutex<JoinSet<()>>,
@@ -103,7 +104,8 @@ impl Conversions {
         }
     }
 
-    /// Looks for what the map cannot show, and returns the estimated bytes of one copy of the keyspace.
+    /// Checks on every node for obstacles to a conversion that the cluster map cannot show. Returns the estimated bytes
+    /// of one copy of the keyspace.
     ///
     /// # Errors
     /// A node is down or its disk is full, or the keyspace holds what a conversion to this mode cannot carry over.
@@ -157,7 +159,8 @@ impl Conversions {
     /// resolved, or on every AP replica.
     ///
     /// # Errors
-    /// `Unavailable`, which names a shard or node that lacks the fence. It gets it later by itself.
+    /// `Unavailable`, which names a shard or node that lacks the fence. The fence still reaches it later, without
+    /// another call.
     pub async fn wait_for_fence(&self, keyspace: KeyspaceId, time_limit: Duration) -> Result<(), AdminError> {
         let deadline = Instant::now() + time_limit;
         let unavailable = |why: String| AdminError::Unavailable {
@@ -178,7 +181,7 @@ impl Conversions {
 
     async fn spread_fence(&self, map: &ClusterMap, row: &KeyspaceRow, deadline: Instant) -> Result<(), Failure> {
         let fence = row.options.convert.fence;
-        // Without a fence the cluster may be below the feature version of these calls.
+        // A keyspace that never had a fence needs no calls, and the cluster's feature version may be too low for them.
         if fence == Fence::default() {
             return Ok(());
         }
@@ -203,7 +206,7 @@ impl Conversions {
         if fence.level() == FenceLevel::Open {
             return Ok(());
         }
-        // Later transactions only read here.
+        // The fence refuses the writes of later transactions, so only the intents that exist now have to be resolved.
         Ok(Box::pin(self.node.transactions.wait_for_intents(shard, time_left(deadline))).await?)
     }
 

@@ -41,7 +41,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long the pause waits for the list of the source's clients. A longer list is completed after the swap.
 const LISTING_TIME_MAX: Duration = Duration::from_millis(100);
 
-/// No call is served for longer, whatever it asks for.
+/// The longest time for which a call is served, whatever timeout its sender requests.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3_600);
 
 pub(super) struct Participant {
@@ -51,7 +51,7 @@ pub(super) struct Participant {
     pub(super) transactions: Arc<Transactions>,
     pub(super) checkpoints: Checkpoints,
     pub(super) boot_nonce: u64,
-    /// By their targets.
+    /// The attempts that this node knows, by their target keyspaces.
     pub(super) attempts: Mutex<BTreeMap<KeyspaceId, Arc<Attempt>>>,
 }
 
@@ -59,7 +59,8 @@ pub(super) fn time_left(deadline: Instant) -> Duration {
     deadline.saturating_duration_since(Instant::now())
 }
 
-/// Polls `check` while it asks for a retry. At the deadline it returns what it was waiting for.
+/// Polls `check` while it returns `Failure::Retry`. At the deadline that failure is returned, which describes what was
+/// still missing.
 async fn wait_for<T>(deadline: Instant, check: impl Fn() -> Result<T, Failure>) -> Result<T, Failure> {
     loop {
         match check() {
@@ -177,7 +178,8 @@ impl Participant {
 
     async fn prepare(&self, step: ConversionStep, deadline: Instant) -> Response {
         let attempt = self.attempt(step.target)?;
-        // Such a replica would not be closed, and would serve reads after a restart with an old map.
+        // A removed replica that is not erased yet would not be closed by the pause, and would serve stale reads after
+        // a restart with an old map.
         if self.replicas.would_erase(&self.metadata.map()) {
             return Err(self.not_yet("erased the replicas that were removed from it"));
         }
@@ -185,11 +187,13 @@ impl Participant {
         if shards.is_empty() {
             return Ok(Answer::Done);
         }
-        // The seal raises the target to this node's time.
+        // The seal raises the target's stamps to this node's time, so a wrong clock would spread to the target's
+        // versions.
         self.check_clock()?;
         self.frontier(&shards)?;
         self.catch_up(&shards, deadline).await?;
-        // So that the drain need not scan for it.
+        // The first call scans the deduplication tables. It is made now, so that the drain need not scan during the
+        // pause.
         self.first_sent_ms(&attempt).await?;
         self.context.flush().await?;
         Ok(Answer::Done)
@@ -239,7 +243,8 @@ impl Participant {
         }
         self.raise_fences(&shards, step.fence, Stamp::default(), deadline).await?;
         if attempt.source.mode == Mode::Cp {
-            // A restarted replica serves local reads before it learns what is committed.
+            // The fence is flushed, because a restarted replica serves local reads before it learns what is committed.
+            // Without the fence on disk it would serve them after the swap.
             self.context.flush().await?;
         }
         self.frontier(&shards).map(Answer::Frontier)
@@ -287,7 +292,8 @@ impl Participant {
         .await
     }
 
-    /// The parent of a split may still hold decisions.
+    /// Checks that the retired shards of the source have no open transactions. The parent of a split may still hold
+    /// commit decisions that other shards wait for.
     fn check_retired_settled(&self, source: KeyspaceId) -> Result<(), Failure> {
         let map = self.metadata.map();
         for row in map.shards.values().filter(|row| row.keyspace == source && row.stage == ShardStage::Retired) {
@@ -350,7 +356,7 @@ impl Participant {
                 replica.catch_up(time_left(deadline)).await?;
                 Mode::Cp
             }
-            // The loader has every write.
+            // The call goes to the shard's loader, which has every copied write and so need not catch up.
             LocalReplica::Ap(_) => Mode::Ap,
         };
         let source = replica.rows();
@@ -391,7 +397,8 @@ impl Participant {
         Ok(Answer::Size(bytes))
     }
 
-    /// Small collections are not counted anywhere, so this scans while it has time. The copier finds the rest.
+    /// Fails if a scan of the shard finds a collection before `until`. A scan is needed because no counter covers small
+    /// collections. The copier refuses any collection that the scan does not reach.
     async fn check_no_collections(&self, shard: &Arc<CpShard>, until: Instant) -> Result<(), Failure> {
         let pool = self.context.env.blocking.background();
         let mut start = Bytes::new();
@@ -420,7 +427,8 @@ fn check_settled(map: &ClusterMap, store: &CpShard) -> Result<(), Failure> {
     let spec = store.spec();
     let is_foreign = |other: &ShardId| match map.shards.get(other) {
         Some(row) => row.keyspace != spec.keyspace && map.drop_of(*other).is_none(),
-        // It may be newer than this map.
+        // A shard that this map does not list may have been created since, so it counts as foreign if its id is that
+        // new.
         None => *other >= map.counters.next_shard,
     };
     for pending in store.pending_transactions() {

@@ -51,7 +51,8 @@ pub(super) fn changed_keys(changes: &Changes) -> ChangedKeys {
     keys
 }
 
-/// The rows from `start` on; none at the end. AP rows are returned even if expired, so that no clock can lose one.
+/// Reads one piece of rows from `start` on; the result is empty at the end of the shard. AP rows are returned even if
+/// expired, so that a wrong clock cannot drop a live row from the copy.
 pub(super) fn scan(source: &dyn ChangeSource, start: Bytes, bytes_max: usize) -> Result<Vec<Row>, StorageError> {
     source.row_snapshot(&ScanRange { start, ..ScanRange::default() }, 0)?.next(bytes_max, PIECE_ROWS_MAX)
 }

@@ -26,17 +26,17 @@ use std::{
 };
 use tokio::time::sleep;
 
-/// Of one try, besides the transfer of its rows.
+/// The timeout of one try, to which the transfer time of its rows is added.
 const TRY_TIMEOUT: Duration = Duration::from_secs(5);
 
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// Keys that it takes and returns are placement keys of the source.
+/// Sends one copier's rows to the target. The keys that its methods take and return are placement keys of the source.
 pub(super) struct Sender {
     pub(super) node: Arc<Participant>,
     pub(super) attempt: Arc<Attempt>,
-    /// Of the source.
+    /// The source shard whose rows are sent.
     pub(super) shard: ShardId,
     pub(super) handle: Arc<CopierHandle>,
     last_sequence: Mutex<u64>,
@@ -48,7 +48,8 @@ impl Sender {
         Sender { node, attempt, shard, handle, last_sequence: Mutex::new(0) }
     }
 
-    /// Returns once all is stored, but for the returned keys, whose rows need a root that the target lacks.
+    /// Sends rows and pages, and waits until the target has stored them. Returns the keys of the rows that the target
+    /// skipped, because they need a root that it lacks.
     pub(super) async fn send(&self, rows: &[CopiedRow], pages: Vec<StoredPage>) -> Result<BTreeSet<Bytes>, Failure> {
         let empty = || CopyBatch { source: self.shard, epoch: 0, sequence: 0, rows: Vec::new(), pages: Vec::new() };
         let mut batches: BTreeMap<ShardId, CopyBatch> = BTreeMap::new();
@@ -83,7 +84,8 @@ impl Sender {
         Ok(differing.iter().flatten().map(|key| self.attempt.source_key(key)).collect())
     }
 
-    /// Tries for as long as that can help. The driver ends a conversion that makes no progress.
+    /// Repeats `one_try` with backoff while it fails with `Failure::Retry`. There is no limit here, because the driver
+    /// cancels a conversion that makes no progress.
     async fn repeat<F>(&self, one_try: impl Fn() -> F) -> Result<Vec<Bytes>, Failure>
     where
         F: Future<Output = Result<Vec<Bytes>, Failure>>,
@@ -100,7 +102,8 @@ impl Sender {
         }
     }
 
-    /// The clock keeps the sequences of a node's later runs above those of its earlier ones.
+    /// Returns the sequence number of the next try. It follows the clock, so that the sequences after a restart of the
+    /// node are above those from before.
     fn next_sequence(&self) -> u64 {
         let mut last = self.last_sequence.lock();
         *last = self.node.context.hlc.now().0.max(*last + 1);
@@ -113,7 +116,8 @@ impl Sender {
 
     async fn load(&self, shard: ShardId, mut batch: CopyBatch) -> Result<Vec<Bytes>, Failure> {
         let (step, _) = self.attempt.state_in(&self.node.metadata.map())?;
-        // A sequence from the future would be above all later ones.
+        // The sequence comes from the clock. One from the future would make the target refuse all later batches as
+        // overtaken.
         self.node.check_clock()?;
         batch.epoch = step.fence.epoch();
         batch.sequence = self.next_sequence();

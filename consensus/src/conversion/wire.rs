@@ -23,7 +23,7 @@ pub(super) enum Call {
         target: KeyspaceId,
         scanners: u32,
     },
-    /// Does what would otherwise lengthen the pause.
+    /// Makes the replicas catch up and flush before the pause, so that this work does not lengthen it.
     Prepare(ConversionStep),
     /// Makes the step's fence durable in the source.
     Close(ConversionStep),
@@ -66,15 +66,15 @@ pub(super) enum Answer {
     Done,
     Status(Report),
     Frontier(Frontier),
-    /// The loader's start count.
+    /// The loader refused the batch for its start count. The value is the current count, for the next try.
     WrongStart(u64),
-    /// One for each key. A row that expires by `time_ms` may be gone.
+    /// One digest for each requested key. A row that expires by `time_ms` may already be gone from the target.
     Digests {
         digests: Vec<u64>,
         time_ms: u64,
     },
     Size(u64),
-    /// In ascending order.
+    /// One page of client ids, in ascending order.
     Clients(Vec<u128>),
 }
 
@@ -96,9 +96,10 @@ pub(super) type Response = Result<Answer, Failure>;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Frontier {
     pub(super) stamp: Stamp,
-    /// Of the request ids in drained CP shards. Apart from `stamp`, so that a fast clock raises no version.
+    /// The highest `first_sent` of the request ids in drained CP shards. It is kept apart from `stamp`, so that a
+    /// client's fast clock cannot raise the target's versions.
     pub(super) first_sent_ms: u64,
-    /// Of AP shards.
+    /// The version vector of each AP shard.
     pub(super) vectors: BTreeMap<ShardId, VersionVector>,
 }
 
@@ -112,13 +113,13 @@ pub(super) struct Report {
     pub(super) copied_bytes: u64,
     pub(super) total_bytes: u64,
     pub(super) lag_changes: u64,
-    /// No change that is still to be copied is older.
+    /// An upper bound on the age of the changes that are still to be copied.
     pub(super) lag_ms: u64,
-    /// Grows while a pass advances.
+    /// A count of steps, which grows while a pass advances. The driver detects a stall by it.
     pub(super) steps: u64,
     /// Whether a copier waits for the rate limit.
     pub(super) is_paced: bool,
-    /// The most severe one.
+    /// The most severe of the current failures.
     pub(super) obstacle: Option<Failure>,
     /// Why the driver's last try to swap failed.
     pub(super) setback: Option<String>,

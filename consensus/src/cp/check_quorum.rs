@@ -7,7 +7,8 @@
 //!
 //! If such a link leaves the leader with a slow way to a majority, such as a voter that needs a snapshot, another
 //! leader may have a fast one. So a leader whose commit index stands still resigns too, if the voter behind that link
-//! could succeed it. It does so only after a commit in its term: its successors must let the slow transfer finish.
+//! could succeed it. This rule applies only after a commit in the leader's term. Otherwise each successor would resign
+//! in turn, and the slow transfer would never finish.
 //!
 //! openraft has no call to step down. A leader resigns by granting its vote in the next term to a replica that does
 //! not exist, which is as safe as any vote that is lost. Any leader of that term overrides it, so a replica that
@@ -36,13 +37,15 @@ pub(super) const NO_CANDIDATE: u64 = u64::MAX;
 pub(super) enum ResignReason {
     #[error("it reaches no majority")]
     NoMajority,
-    /// The other voters are that majority, so they can elect one of themselves.
+    /// The leader cannot replicate, but a majority of other voters answers it, so they can elect one of themselves.
     #[error("a majority answers heartbeats, but entries do not reach it")]
     NoReplication,
-    /// The other voters may be unable to elect one of themselves.
+    /// A voter that the leader needs answers but takes no entries. The other voters may be unable to elect one of
+    /// themselves.
     #[error("entries do not reach a voter that its majority needs")]
     BlockedVoter,
-    /// openraft neither proposes nor sends heartbeats once a transfer has begun.
+    /// A leader transfer did not finish in time. The leader cannot continue, because openraft neither proposes nor
+    /// sends heartbeats once a transfer has begun.
     #[error("a leader transfer failed")]
     TransferFailed,
 }
@@ -51,7 +54,8 @@ pub(super) enum ResignReason {
 pub(super) struct QuorumCheck {
     term: u64,
     leads_since: Instant,
-    /// Counted in checks, so that a pause of the process is not taken for the followers' silence.
+    /// How long the leader has made no progress. Each check adds one heartbeat interval instead of the elapsed time, so
+    /// that a pause of this process is not taken for the followers' silence.
     stalled_for: Duration,
     /// The commit index at the last check.
     committed: u64,
@@ -123,6 +127,6 @@ pub(super) async fn resign(core: &GroupState, raft: &Raft<Types, StateMachine>, 
         last_log_id: Some(LogId::new_term_index(term, u64::MAX)),
         leadership_transfer_from: Some(Vote::new_committed(term, core.replica.0)),
     };
-    // It fails only if the instance has stopped.
+    // The call fails only if the Raft instance has stopped, which ends its leadership too.
     let _ = raft.vote(request).await;
 }

@@ -29,7 +29,8 @@ use tokio::time::{Instant, sleep, timeout};
 /// Timeouts grow to at most two to this power times the configured ones.
 const DOUBLINGS_MAX: u64 = 3;
 
-/// A voter saves its vote and the winner its victory, each behind a sync that is under way.
+/// The syncs that an election may need in a row. A voter saves its vote and the winner saves its victory, and each of
+/// the two writes may first wait for a sync that is under way.
 const SYNCS_PER_ELECTION: u32 = 4;
 
 /// How many maximum election timeouts a replica leaves to the others if it is unfit, or was woken as a follower.
@@ -41,7 +42,7 @@ const EARLY_CAMPAIGN_INTERVAL: Duration = Duration::from_millis(100);
 /// The delay between such campaigns of different replicas, by replica order.
 pub(super) const STAGGER: Duration = Duration::from_millis(50);
 
-/// The terms that such campaigns may use: one more than is needed, for a split vote.
+/// The most terms that early campaigns may use. One is enough unless the vote is split, so one more is allowed.
 const EARLY_TERMS_MAX: u64 = 2;
 
 /// The factor by which timeouts are longer in `term`, after the terms before it that committed nothing.
@@ -73,7 +74,7 @@ pub(super) struct ElectionTimer {
     timeout: Duration,
     started_at: Instant,
     campaigned_at: Option<Instant>,
-    /// The other replicas go first until then, unless a leader makes contact.
+    /// A period in which this replica lets the others campaign first. A message from a leader ends the period.
     deferred: Option<Deferral>,
 }
 
@@ -108,7 +109,8 @@ impl ElectionTimer {
     /// The time of the next campaign if nothing happens before; `None` while a vote is being synced.
     pub(super) fn deadline(&self, core: &GroupState) -> Option<Instant> {
         let (term, _) = core.known_leader();
-        // A resignation, which other replicas may adopt, is no election to wait for.
+        // A leader resigns by a vote for no candidate, which other replicas may adopt. No election follows from such a
+        // vote, so the timer does not wait for one.
         let is_resignation = core.saved_vote().is_some_and(|vote| vote.leader_id.voted_for == NO_CANDIDATE);
         let mut deadline = match core.store.vote_write() {
             VoteWrite::Syncing => return None,
@@ -138,7 +140,8 @@ impl ElectionTimer {
         {
             deadline = deadline.max(deferral.until);
         }
-        // Early campaigns follow a released promise. Overdue timers would all fire in the group's next heartbeat slot.
+        // The timer also waits one timeout after a released promise, while the early campaigns run. Otherwise the
+        // timers of all followers would be overdue, and would fire together in the group's next heartbeat slot.
         if let Some(campaigned_at) = self.campaigned_at.max(core.lease.released_at()) {
             deadline = deadline.max(campaigned_at + self.timeout);
         }
@@ -167,13 +170,13 @@ pub(super) async fn campaign(core: &GroupState, raft: &Raft<Types, StateMachine>
     }
     let (term, _) = core.known_leader();
     if let Ok(_open_vote) = core.lease.begin_vote(term + 1) {
-        // It fails only if the instance has stopped.
+        // The call fails only if the Raft instance has stopped, so the error is ignored.
         let _ = raft.trigger().elect(true).await;
     }
 }
 
-/// Campaigns ahead of the timer until there is another term or leader than the given. It repeats, since the other
-/// replicas may notice the lost leader slightly later.
+/// Campaigns ahead of the election timer until the group has a leader other than `previous` in `term`. The campaign is
+/// repeated, because the other replicas may notice the lost leader slightly later, and refuse to vote until then.
 pub(crate) async fn campaign_until_elected(group: &Group, (term, previous): (u64, Option<ReplicaId>)) {
     let core = &group.core;
     let deadline = Instant::now() + 2 * core.context.timing.election_max;
@@ -201,7 +204,8 @@ pub(crate) async fn campaign_until_elected(group: &Group, (term, previous): (u64
 }
 
 /// The time from a vote to the next early campaign. The candidates of a split vote have voted at the same moment, and
-/// would do so again after equal waits. So each leaves every voter with a lower id the time for a pre-vote.
+/// would split the vote again after equal waits. So a replica adds the time of one pre-vote for each voter with a lower
+/// id.
 fn wait_after_vote(core: &GroupState) -> Duration {
     let mut wait = EARLY_CAMPAIGN_INTERVAL;
     let Some(membership) = core.with_metrics(|metrics| metrics.membership_config.clone()) else { return wait };

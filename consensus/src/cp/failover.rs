@@ -19,19 +19,20 @@ use openraft::raft::TransferLeaderRequest;
 use std::{sync::atomic::Ordering, time::Duration};
 use tokio::time::sleep;
 
-/// The last appends of an exited leader may still renew the promise, so it is ended this often. The first campaign
-/// waits one interval for the other followers.
+/// How many times a follower releases its promise to an exited leader. Once is not enough, because the leader's last
+/// appends may still arrive and renew the promise. The first campaign waits one interval, so that the other followers
+/// can release theirs.
 const RELEASES: u32 = 10;
 const RELEASE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Why a leader's node is taken to have failed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Evidence {
-    /// It refused a connection.
+    /// The node refused a connection.
     Exited,
-    /// It has sent nothing for a few heartbeats.
+    /// The node has sent nothing for a few heartbeats.
     Suspected,
-    /// It answers no handshakes, is poisoned or has restarted. Its appends may still arrive.
+    /// The node answers no handshakes, is poisoned or has restarted. Its appends may still arrive.
     Lost,
 }
 
@@ -39,9 +40,10 @@ pub(crate) enum Evidence {
 pub(crate) async fn replace_leader(group: &Group, rank: u32, evidence: Evidence) {
     let lost = group.core.known_leader();
     if evidence == Evidence::Suspected {
-        // Without a promise its timer is due early, and an unfit replica must not campaign ahead of the others.
+        // An unfit replica keeps its promise. Releasing it would make the election timer due early, and the replica
+        // would campaign ahead of the fit ones.
         let is_electable = group.core.is_electable.load(Ordering::Relaxed);
-        // Only once, since a later append disproves the suspicion.
+        // The promise is released only once, because a later append disproves the suspicion.
         if !is_electable || !release_promise(group, lost).await {
             return;
         }
@@ -70,8 +72,8 @@ async fn release_promise(group: &Group, lost: (u64, Option<ReplicaId>)) -> bool 
     true
 }
 
-/// openraft keeps a promise of its own to the leader of `vote`. It ends, for the rest of the term, when it learns of a
-/// transfer to another replica.
+/// Ends the promise not to vote that openraft itself keeps to the leader of `vote`. openraft drops that promise for the
+/// rest of the term when it learns of a transfer to another replica, so this function reports such a transfer.
 pub(super) async fn release_openraft_promise(group: &Group, vote: Vote) {
     let transfer = TransferLeaderRequest::new(vote, vote.leader_id.voted_for, None);
     let _ = group.call_raft(|raft| async move { raft.handle_transfer_leader(transfer).await }).await;

@@ -376,7 +376,8 @@ pub async fn open_shard(env: &Env, config: &ShardConfig) -> Result<Arc<CpShard>,
         blocking.run(move || CpShard::open(engine, spec)).await?
     };
     match finish_interrupted(journal, engine, blocking, &shard).await {
-        // The shard stays in its install, and the rebuild finishes that.
+        // The install found damaged data. The shard stays in the installing state, and the replica's rebuild finishes
+        // the install.
         Err(StorageError::Damaged(_)) => return Ok(shard),
         finished => finished?,
     }

@@ -1,7 +1,7 @@
 //! Leader transfer.
 //!
 //! **Invariant.** Leadership goes only to a voter that is alive and eligible, and has what was committed a heartbeat
-//! ago. Writes wait while it gets the rest.
+//! ago. Writes wait while the transferee receives the remaining entries.
 
 use super::{
     group::Group,
@@ -77,7 +77,7 @@ async fn wait_for_step_down(group: &Group) {
     }
 }
 
-/// The valid transfer target with the longest log. One that declines comes last.
+/// The valid transfer target with the longest log. A voter that declines transfers is chosen only if there is no other.
 fn best_transferee(core: &GroupState, metrics: &Metrics) -> Option<u64> {
     let matched = metrics.replication.as_ref()?;
     let candidates = metrics.membership_config.voter_ids().filter(|voter| is_transferee(core, metrics, *voter));

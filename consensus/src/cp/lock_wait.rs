@@ -43,10 +43,11 @@ use tokio::{
 /// How often a waiter checks that this replica still leads, and how long one lock may hold up those behind it.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Commands with ranges that a shard has in flight. Each is small in the log, but may read many rows on every replica.
+/// The most commands with key ranges that a shard has in flight. Each is small in the log, but may read many rows on
+/// every replica.
 const RANGE_COMMANDS_MAX: usize = 4;
 
-/// A waiter with more keys is not indexed by them.
+/// The most keys by which a waiter is indexed. A waiter with more keys is checked against every request instead.
 const INDEXED_KEYS_MAX: u32 = 64;
 
 /// The requests that wait for locks or are taking them.
@@ -75,9 +76,10 @@ type Ticket = (Stamp, u64);
 struct Waiter {
     footprint: Footprint,
     signal: watch::Sender<()>,
-    /// The lock that it has waited for in vain.
+    /// The lock that this waiter has waited for in vain. Younger requests may pass the waiter until that lock is
+    /// released.
     stalled_on: Option<Release>,
-    /// Its command is on the way through the log.
+    /// Whether the waiter's command has been proposed to the log.
     is_proposed: bool,
 }
 
@@ -92,7 +94,8 @@ impl Waiter {
     /// Whether a younger request waits behind this one.
     fn holds_up(&self, younger: &Footprint) -> bool {
         let is_stalled = self.stalled_on.as_ref().is_some_and(|lock| !lock.has_fired());
-        // A command without locks is ordered by the log: it only waits for its turn among those that take some.
+        // A command that takes no locks is ordered by the log. It holds up only requests that take locks, and only
+        // until it is proposed.
         let needs_no_turn = self.footprint.hold == Hold::Nothing && (self.is_proposed || younger.hold == Hold::Nothing);
         !is_stalled && !needs_no_turn && self.footprint.conflicts_with(younger)
     }
@@ -103,7 +106,7 @@ impl Waiter {
 struct Waiters {
     all: BTreeMap<Ticket, Waiter>,
     by_key: BTreeSet<(Key, Ticket)>,
-    /// Those with ranges or many keys.
+    /// The waiters with ranges or too many keys, which `by_key` does not list.
     unindexed: BTreeSet<Ticket>,
 }
 
@@ -135,7 +138,8 @@ impl Waiters {
         }
     }
 
-    /// The youngest waiter before `end` that `blocks`, which must imply a conflict with `own`.
+    /// The youngest waiter before `end` for which `blocks` is true. `blocks` must imply a conflict with `own`, because
+    /// the index skips waiters that share no key with `own`.
     fn youngest(&self, own: &Footprint, end: Ticket, blocks: impl Fn(&Waiter) -> bool) -> Option<&Waiter> {
         if !is_indexed(own) {
             return self.all.range(..end).rev().map(|(_, waiter)| waiter).find(|waiter| blocks(waiter));
@@ -210,7 +214,8 @@ impl Place<'_> {
         None
     }
 
-    /// The holder of a reservation skips the queue, which may be waiting for it.
+    /// The next thing that this request must wait for, if any. The holder of a reservation skips the queue, because the
+    /// waiters ahead may be waiting for that reservation, which would be a deadlock.
     fn blocker(&self, waiters: &Waiters, shard: &CpShard, reservation: Option<TxnId>) -> Option<Release> {
         let own = &waiters.all[&self.ticket].footprint;
         if reservation.is_none()
@@ -218,7 +223,8 @@ impl Place<'_> {
         {
             return Some(Release::of(&ahead.signal));
         }
-        // A reservation is not in the log, so a command that is would change its keys after the holder has read them.
+        // A reservation waits for every conflicting command that is already proposed, even a younger one. The log does
+        // not order reservations, so that command would change the keys after the holder has read them.
         if own.hold == Hold::Reservation
             && let Some(proposed) = waiters
                 .youngest(own, (Stamp(u64::MAX), u64::MAX), |it| it.is_proposed && it.footprint.conflicts_with(own))
@@ -228,7 +234,8 @@ impl Place<'_> {
         self.queue.reservations.blocker(own, reservation).or_else(|| shard.blockers(own, reservation).pop())
     }
 
-    /// Waits for its turn and takes `claim`, or until this replica no longer leads. Returns false at `until`.
+    /// Waits until it is this request's turn and takes `claim`, or until this replica no longer leads. Returns false if
+    /// `until` passes first.
     async fn wait(&self, core: &GroupState, reservation: Option<TxnId>, claim: Claim, until: Instant) -> bool {
         while let Some(blocker) = self.try_claim(&core.store.shard, reservation, claim)
             && core.is_leading()
@@ -237,7 +244,8 @@ impl Place<'_> {
             if now >= until {
                 return false;
             }
-            // Also while it waits in the queue, so that a line of waiters for one lock stalls at once.
+            // The lock is looked up even if the request waits behind another waiter. All waiters for one lock then
+            // stall at the same time, and not one interval after another.
             let lock = self.lock_ahead(&core.store.shard, reservation);
             if timeout_at(until.min(now + LEADER_CHECK_INTERVAL), blocker.wait()).await.is_err()
                 && let Some(lock) = lock.filter(|lock| !lock.has_fired())
@@ -248,7 +256,7 @@ impl Place<'_> {
         true
     }
 
-    /// The oldest lock in its way, or else a reservation.
+    /// The oldest lock that conflicts with this request, or else a conflicting reservation.
     fn lock_ahead(&self, shard: &CpShard, reservation: Option<TxnId>) -> Option<Release> {
         let waiters = self.queue.waiters.lock();
         let own = &waiters.all[&self.ticket].footprint;
@@ -317,7 +325,8 @@ pub(crate) async fn propose_txn(
                     );
                 }
             }
-            // Until its locks are in the table, the place stands in for them.
+            // The place is kept until the command is applied. Its locks are not in the lock table before that, so only
+            // the place holds conflicting requests back.
             held_place = Some(place);
         }
         let applied = group.writes.propose(Command::Txn(command.clone()), left(deadline), span::current()).await?;
@@ -376,8 +385,9 @@ pub(crate) async fn reserve(
         return Err(WriteError::Paused { shard: group.core.shard_id() });
     }
     drop(place);
-    // The keys of plain writes are not tracked. A command that changes nothing follows them through the log, or a
-    // steady writer could change a key after every read of the holder.
+    // Plain writes in flight may still change the reserved keys, and their keys are not tracked. So the reservation
+    // waits until a no-op command has followed them through the log. Otherwise a steady writer could change a key after
+    // every read of the holder.
     if queue.writes_in_flight.load(Ordering::SeqCst) > 0 {
         let nothing = Command::from(TxnCommand::Forget { ids: Vec::new() });
         if let Err(error) = group.writes.propose(nothing, left(deadline), span::current()).await {
@@ -419,7 +429,8 @@ pub(super) async fn propose_writes(
     results
 }
 
-/// Proposes a write that met a lock again, until it meets none.
+/// Proposes a write again that was refused as `Locked`. Waits for its keys before each try, until a try meets no lock
+/// or the time limit passes.
 pub(super) async fn propose_unlocked(
     group: &Group,
     mut write: WriteCommand,
@@ -427,7 +438,8 @@ pub(super) async fn propose_unlocked(
 ) -> Result<AppliedCommand, WriteError> {
     let deadline = time.deadline();
     let began = group.core.context.hlc.now();
-    // A reservation holds a write back before it is deduplicated. A retry of one that was applied must not wait.
+    // A reservation holds a write back before deduplication sees it. The retry of a write that was already applied must
+    // not wait for the reservation, so it is proposed at once and gets its stored outcome.
     if let Some(request) = write.request
         && group.lock_queue.reservations.may_have_any()
     {
@@ -490,8 +502,8 @@ pub(crate) async fn read_unlocked<T: Send + 'static>(
     }
 }
 
-/// Waits for the intents that exist now, on any replica. A later one belongs to a transaction that commits after the
-/// read's proof, so the read may come before it.
+/// Waits for the intents on `footprint` that exist now. This works on any replica. A later intent belongs to a
+/// transaction that commits after the read's proof, so the read may be ordered before that transaction.
 pub(crate) async fn wait_for_intents(
     core: &GroupState,
     footprint: Footprint,

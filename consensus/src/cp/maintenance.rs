@@ -111,9 +111,9 @@ pub(crate) async fn purge_log_for_new_replica(
     Ok(())
 }
 
-/// Purges the log of a sealed shard whose children are ready, if the journal is over its limit. Otherwise the log stays
-/// for a member that missed the seal. Its start goes in any case: a replica that was added after the split takes no
-/// entry until it has had a snapshot.
+/// Purges the log of a sealed shard whose children are ready, if the journal is over its limit. Otherwise the log is
+/// kept for a member that missed the seal. The start of the log is purged in any case, because a replica that was added
+/// after the split takes no entry until it has had a snapshot.
 pub(crate) async fn purge_sealed_log(group: &Group) {
     let store = &group.core.store;
     let is_kept = !is_journal_over_limit(&group.core.context) && !planted!("late-node-erases-rows");
@@ -124,8 +124,9 @@ pub(crate) async fn purge_sealed_log(group: &Group) {
     }
 }
 
-/// The last index that may be purged. A member that lags inherits its children's state only if it gets `Seal` from the
-/// log, so only [`purge_sealed_log`] purges a sealed shard's. Call it after reading the flushed position.
+/// The last index that may be purged, or 0 for a sealed shard. A lagging member inherits the children's state only if
+/// it gets `Seal` from the log, so only [`purge_sealed_log`] purges the log of a sealed shard. Call this after reading
+/// the flushed position, or a seal that is applied in between could be purged.
 fn purge_limit(group: &Group) -> u64 {
     if group.shard().sealed().is_some() { 0 } else { before_last_entry(group) }
 }
@@ -180,7 +181,8 @@ fn is_sync_overdue(core: &GroupState) -> bool {
     Duration::from_micros(core.store.journal.status().sync_pending_us) > core.context.timing.election_max
 }
 
-/// On a leader. A transfer then only costs an election, which is slow too. A leader whose disk hangs sends no further
+/// Whether this leader's sync is overdue and all other voters are slow too. A transfer would then only cost an
+/// election, which is slow as well. The result is false if the leader's disk hangs: such a leader sends no further
 /// entry, and so would never learn that its followers have recovered.
 pub(super) fn are_all_disks_slow(core: &GroupState) -> bool {
     let pending = Duration::from_micros(core.store.journal.status().sync_pending_us);
@@ -189,9 +191,9 @@ pub(super) fn are_all_disks_slow(core: &GroupState) -> bool {
     is_sync_overdue(core) && !hangs && !has_fast_follower
 }
 
-/// Trims in bounded steps, so that other shards get a turn. The rest is left to the next round. Then measures the
-/// consumers' backlogs. The smaller limit of a full disk does not apply to that: a consumer that refuses writes would
-/// then refuse the deletes that free the disk.
+/// Trims the changelog in bounded steps, so that other shards get a turn, and leaves the rest to the next round. Then
+/// measures the consumers' backlogs against the configured limit, not the smaller one of a full disk. With the smaller
+/// limit, a consumer that refuses writes when its backlog is full would refuse the deletes that free the disk.
 pub(super) async fn trim_changelog(core: &GroupState) -> Result<(), StorageError> {
     let budget = core.context.size_limits;
     let age_ms_max = budget.change_age_max.as_millis() as u64;

@@ -79,8 +79,8 @@ impl ChangePrecondition {
     }
 }
 
-/// This leader's view of the membership and of `learner`'s lag, or `None` if it does not lead. It may have been
-/// deposed without knowing.
+/// This leader's view of the membership and of `learner`'s lag, or `None` if this replica does not lead. The view may
+/// be stale, because the leader may have been deposed without knowing.
 pub(crate) fn membership_view(
     group: &Group,
     learner: Option<ReplicaId>,

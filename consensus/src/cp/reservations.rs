@@ -23,7 +23,8 @@ pub(crate) const RESERVATION_AGE_MAX: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(crate) struct Reservations {
     held: Mutex<BTreeMap<TxnId, Reservation>>,
-    /// So that a shard without reservations pays one load for a write.
+    /// False only if there is no reservation. A write to a shard without reservations then costs one atomic load and
+    /// takes no lock.
     may_have_any: AtomicBool,
 }
 
@@ -31,9 +32,9 @@ struct Reservation {
     footprint: Footprint,
     taken: Instant,
     renewed: Instant,
-    /// The holders of older reservations may pass it.
+    /// Whether the holders of older reservations may pass this one.
     has_yielded: bool,
-    /// Wakes those who wait for the reservation, when it yields or is dropped.
+    /// Wakes the requests that wait for the reservation, when it yields or is dropped.
     signal: watch::Sender<()>,
 }
 
@@ -54,7 +55,7 @@ impl Reservations {
         self.held.lock().clear();
     }
 
-    /// Returns whether it exists.
+    /// Renews a reservation, so that it is not taken for abandoned. Returns whether the reservation still exists.
     pub(crate) fn renew(&self, id: TxnId) -> bool {
         match self.live().get_mut(&id) {
             Some(reservation) => {
@@ -83,10 +84,12 @@ impl Reservations {
         None
     }
 
-    /// Lets older holders pass `own` if its holder needs a key of one, who may be waiting for `own`. The youngest in a
-    /// cycle of waiting holders yields so, and they cannot deadlock within a shard.
+    /// Lets the holders of older reservations pass `own`, if the holder of `own` needs a key of an older reservation.
+    /// The older holder may in turn be waiting for `own`. The youngest in any cycle of waiting holders yields in this
+    /// way, so holders cannot deadlock within a shard.
     ///
-    /// It still holds back all others: one that took its keys could deadlock with the holder in another shard.
+    /// The reservation still holds back all other requests, because one that took its keys could deadlock with its
+    /// holder in another shard.
     pub(super) fn yield_to_older(&self, own: TxnId, needed: &Footprint) {
         let mut held = self.live();
         let needs_older = held.range(..own).any(|(_, older)| older.footprint.conflicts_with(needed));
@@ -109,7 +112,8 @@ impl Reservations {
         listed
     }
 
-    /// The table without what is overdue. No timer is needed, because a waiter looks again twice a second.
+    /// Locks the table and removes the reservations that are abandoned or too old. No timer is needed for that, because
+    /// a waiter checks again twice a second.
     fn live(&self) -> MutexGuard<'_, BTreeMap<TxnId, Reservation>> {
         let now = Instant::now();
         let mut held = self.held.lock();

@@ -299,7 +299,8 @@ impl Replicator for Group {
                 let range = range.clone();
                 let keys = footprint();
                 let read = move |shard: &CpShard| shard.scan_unless_locked(range.clone(), &keys);
-                // The shard may remove a due row just after the scan has pinned it.
+                // The earliest expiry is read both before and after the scan, because the shard may remove a due row
+                // just after the scan has pinned it.
                 let before = self.reads.first_expiry_ms();
                 let first_expiry = |_: &_| before.into_iter().chain(self.reads.first_expiry_ms()).min();
                 read_unlocked(self, footprint(), None, &context, read, first_expiry).await?

@@ -38,7 +38,8 @@ use tokio::{sync::Notify, time::Instant};
 /// to date from the log, and gets a snapshot.
 pub(crate) const CHILD_START: LogPosition = LogPosition { term: 0, index: 1 };
 
-/// How long one attempt to seal waits for locks. Requests that queue behind it wait as long.
+/// The bounds of how long one attempt to seal waits for locks. Requests that queue behind the attempt wait just as
+/// long.
 pub(crate) const LOCK_WAIT_MIN: Duration = Duration::from_millis(150);
 pub(crate) const LOCK_WAIT_MAX: Duration = Duration::from_secs(5);
 
@@ -63,7 +64,7 @@ impl SealSignal {
         self.is_raised.swap(false, Ordering::SeqCst)
     }
 
-    /// Waits until the signal is raised. For one waiter.
+    /// Waits until the signal is raised. Only one task may wait, because raising the signal wakes only one.
     pub(crate) async fn wait(&self) {
         while !self.is_raised.load(Ordering::SeqCst) {
             self.raised.notified().await;
@@ -91,7 +92,8 @@ pub(crate) fn members_in(membership: &Bytes) -> Vec<(ReplicaId, NodeId)> {
 }
 
 /// Records in the journal that a child's log continues after its inherited state, which must be flushed. Does nothing
-/// for any other shard. No sync is needed: the group's later records follow it, and it is repeated if it is lost.
+/// for any other shard. The record needs no sync: the group's later records follow it in the journal, and the next open
+/// writes it again if it was lost.
 pub(super) fn begin_child_log(journal: &dyn Journal, shard: &CpShard) -> Result<(), StorageError> {
     let group = GroupId::from(shard.spec().shard);
     if shard.state().applied.position != Some(CHILD_START) || journal.group(group).purged.is_some() {
@@ -115,7 +117,7 @@ pub(crate) fn refuse_write(shard: ShardId, sealed: &Sealed) -> WriteError {
 /// Makes one attempt to seal the shard. The outcome is `Locked` if transactions hold locks after `lock_wait`.
 pub(crate) async fn seal(group: &Group, plan: SplitPlan, lock_wait: Duration) -> Result<TxnOutcome, WriteError> {
     let core = &group.core;
-    // A lazy follower would open its children late.
+    // The lazy followers get their entries at once, or they would apply the seal and open the children late.
     catch_up_followers(group);
     let log_seal = async {
         core.sealing_term.store(core.known_leader().0, Ordering::SeqCst);
@@ -137,7 +139,8 @@ pub(crate) async fn cancel(group: &Group, operator: OperatorId) -> Result<TxnOut
 
 async fn propose(group: &Group, command: SplitCommand) -> Result<TxnOutcome, WriteError> {
     let applied = group.writes.propose(Command::Split(Arc::new(command)), COMMIT_TIMEOUT, Bytes::new()).await?;
-    // Every earlier `Seal` of this leader is applied too, also one that timed out.
+    // Entries apply in order, so every earlier `Seal` of this leader is applied too, even one that timed out. No
+    // outcome is unknown any more.
     group.core.sealing_term.store(0, Ordering::SeqCst);
     match applied.outcome {
         Outcome::Txn(outcome) => Ok(*outcome),

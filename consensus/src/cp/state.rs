@@ -1,7 +1,7 @@
 //! State shared by the tasks of one Raft replica: identity, storage, role and lease.
 //!
-//! **Invariant.** Nothing here keeps the Raft instance alive. Its tasks hold this state, so the state must not hold
-//! them.
+//! **Invariant.** Nothing here keeps the Raft instance alive. The instance's tasks hold this state, so a reference back
+//! to them would form a cycle that is never freed.
 
 use super::{
     CrossShardBatcher, SharedRounds,
@@ -248,12 +248,14 @@ impl GroupState {
         self.is_quorum(|_| false)
     }
 
-    /// Why this replica must put no time into the log, and judge no expiry. It then leads only to hand over.
+    /// The reason to distrust this node's clock, if there is one. The replica must then put no time into the log and
+    /// judge no expiry, and leads only in order to transfer leadership.
     pub(crate) fn time_doubt(&self) -> Option<String> {
         let health = &self.context.health;
         match health.causes().clock_suspect {
             Some(why) => Some(why),
-            // A clock that fits the last run is believed while it is still being compared.
+            // While this replica is electable, a clock that fits the last run is trusted even if its comparison with
+            // the peers has not finished.
             None if self.is_electable.load(Ordering::Relaxed) => None,
             None => health.time_doubt(),
         }
@@ -326,11 +328,13 @@ impl GroupState {
         (voters.unwrap_or(1) / 2 + 1) as u32
     }
 
-    /// The latest time, on the leader's clock, for which a majority has acknowledged it. `None` unless this replica
-    /// leads and has committed an entry of its term, and while children of a split may take writes unknown to it.
+    /// The latest time, on the leader's clock, at which a majority has acknowledged this leader. `None` unless this
+    /// replica leads and has committed an entry of its term. Also `None` while the outcome of a proposed `Seal` is
+    /// unknown, because the children of the split may already take writes.
     pub(crate) fn quorum_ack_time(&self) -> Option<Instant> {
         let acked_at = self.last_quorum_ack()?;
-        // Read after the time: a `Seal` that is proposed later cannot have led to a write before it.
+        // `sealing_term` is read after the time. A `Seal` that is proposed after this read cannot have let a child take
+        // a write before that time.
         let sealing_term = self.sealing_term.load(Ordering::SeqCst);
         if sealing_term != 0 && sealing_term == self.known_leader().0 && self.store.shard.sealed().is_none() {
             return None;

@@ -30,9 +30,9 @@ const EXTENDED_REPLY: u8 = 2;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AppendReply {
     Success,
-    /// It took the entries up to this one.
+    /// The follower took only the entries up to this log id.
     PartialSuccess(Option<LogId>),
-    /// Its log lacks the entry that precedes the append.
+    /// The follower's log lacks the entry that precedes the append.
     Conflict,
     HigherVote(Vote),
 }
@@ -75,9 +75,10 @@ pub struct ReplyExtras {
     pub now: LocalTime,
     /// Whether the follower is eligible for election.
     pub is_electable: bool,
-    /// Whether it takes leadership only from a leader that must hand over and has no other choice.
+    /// Whether the follower takes leadership only from a leader that must hand over and has no other choice.
     pub is_declining: bool,
-    /// For how long after it received the append it will refuse votes; `None` = no lease may rely on it.
+    /// For how long after receiving the append the follower will refuse votes; `None` = no lease may rely on this
+    /// reply.
     pub promise: Option<Duration>,
 }
 

@@ -169,14 +169,14 @@ impl Lease {
         Ok(OpenAppend(self))
     }
 
-    /// The promise to state in a reply. A replica that has not applied the setting for leases would not keep one across
-    /// a restart.
+    /// The promise to state in an append reply. `None` until this replica has applied the setting for leases, because
+    /// it would not keep a promise across a restart before that.
     pub(crate) fn stated_promise(&self, store: &ReplicaStore) -> Option<Duration> {
         let settings = store.shard.state().settings?;
         if !settings.has_leases || settings.feature_version < PROMISE_VERSION {
             return None;
         }
-        // The setting may have come with a snapshot.
+        // The flag is set here too, because the setting may have come with a snapshot and not with an applied entry.
         store.has_had_leases.store(true, Ordering::SeqCst);
         Some(self.promise_duration.min(PROMISE_MAX))
     }
@@ -195,7 +195,8 @@ impl Lease {
         self.promise.lock().made_at
     }
 
-    /// When a promise was last ended early. Only its first release counts, or repeated ones would starve the timer.
+    /// When a promise was last ended early. Only the first release of a promise sets this time, because each new value
+    /// postpones the election timer.
     pub(crate) fn released_at(&self) -> Option<Instant> {
         self.promise.lock().released_at
     }
@@ -255,7 +256,7 @@ impl Lease {
         }
         let leader_state = self.leader_state.lock();
         let is_suspended = leader_state.suspended_in == Some(term) || core.transfer_started_in(term).is_some();
-        // The metrics may lag behind this replica's own vote.
+        // The saved term is checked too, because the metrics may still show a leader that has voted in a later term.
         if applied.term != term || is_suspended || core.saved_term() != Some(term) {
             return false;
         }
@@ -280,8 +281,8 @@ impl GroupState {
     }
 }
 
-/// Whether a leader may count this follower towards a lease. A leader may still use leases that are already switched
-/// off here, so any that this Raft instance has known count.
+/// Whether a leader may count this follower towards a lease. The leader may still use leases after they were switched
+/// off on this replica, so the result is true if this Raft instance has ever known them to be enabled.
 fn may_support_lease(store: &ReplicaStore) -> bool {
     let state = store.shard.state();
     let applied = state.applied.position.map(|position| position.index);

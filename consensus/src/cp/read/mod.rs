@@ -96,7 +96,8 @@ impl ReadPath {
             let installs = self.begin_read()?;
             let found = look_up().await?;
             self.check_no_install_since(installs)?;
-            // Last, because the proof may have applied the fence, or its end.
+            // The fence is checked after the proof, because waiting for the proof may have applied an entry that closes
+            // or reopens the shard.
             check_readable(&self.core.store.shard)?;
             if self.still_holds(&proof) {
                 return Ok((found, proof.since.map(|instant| instant.elapsed())));
@@ -200,7 +201,8 @@ impl ReadPath {
         }
     }
 
-    /// A new replica that has not applied the initial settings would report existing keys as missing.
+    /// Refuses reads on a new replica that has not applied the initial settings, because it would report existing keys
+    /// as missing.
     fn reject_if_uninitialized(&self) -> Result<(), ReadError> {
         match self.core.store.shard.state().settings {
             Some(_) => Ok(()),
@@ -216,7 +218,8 @@ impl ReadPath {
         self.core.store.shard.begin_read().map_err(|error| to_read_error(self.core.shard_id(), error))
     }
 
-    /// A rebuild may install a snapshot from before an intent, which ends the wait for it although it is not resolved.
+    /// Fails if a snapshot was installed since the read began. A rebuild may install a snapshot from before an intent,
+    /// which ends the read's wait for that intent although its transaction is not resolved.
     fn check_no_install_since(&self, installs: u64) -> Result<(), ReadError> {
         if self.core.store.shard.install_count() == installs {
             Ok(())
@@ -272,7 +275,8 @@ impl ReadPath {
         }
     }
 
-    /// Applies all that was acknowledged before, for a session whose token may lack its position in this shard.
+    /// Waits until every write that was acknowledged before the call is applied here. A session needs this if its token
+    /// may lack its position in this shard.
     async fn catch_up_for_session(&self, deadline: Instant) -> Result<(), ReadError> {
         let wait_limit = deadline.min(Instant::now() + SESSION_WAIT_MAX);
         match self.prove_bounded(Duration::ZERO, wait_limit, 1).await {
@@ -310,7 +314,8 @@ impl ReadPath {
         }
         let is_leader = matches!(self.core.role(), RaftRole::Leader { .. });
         if !is_leader && self.core.context.health.has_slow_disk() {
-            // Waiting for its own apply would leave the caller no time to ask another replica.
+            // The read is refused at once, because waiting for this replica to apply would leave the caller no time to
+            // try another replica.
             return Err(self.too_stale(bound, "this node's disk is slow".to_owned()));
         }
         let fresh = async {

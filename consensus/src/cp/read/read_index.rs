@@ -5,8 +5,8 @@
 //!   rounds          ├── a b ──┤├── c d e ──┤├── f ──┤
 //! ```
 //!
-//! A group has two batchers. A leader's takes the reads that a first shared round did not confirm. A follower's
-//! requests the read index from its leader.
+//! A group has two batchers. The leader's batcher takes the reads that a first shared round did not confirm. The
+//! follower's batcher requests the read index from the leader.
 //!
 //! **Invariant.** A read joins a round that starts after it arrived, never one in progress. A round ends only when a
 //! majority of every voter set has answered, in this term, a request that was sent after the round began.
@@ -173,9 +173,9 @@ impl RoundRunner {
         })
     }
 
-    /// Starts shared rounds until one confirms this leader, or it stops leading. They overlap, because one voter may be
-    /// silent while another is about to enter the term. The heartbeat brings followers into the term, or finds a later
-    /// one.
+    /// Starts shared rounds until one confirms this leader, or the replica stops leading. The rounds overlap, because
+    /// one voter may be silent while another is about to enter the term. A heartbeat is sent first, which brings the
+    /// followers into the term or reveals a later term.
     async fn repeat_rounds(&self) -> Result<u64, ReadError> {
         let core = &self.core;
         let shard = core.shard_id();

@@ -58,9 +58,9 @@ pub struct SharedRounds {
 /// Which voters a round asks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fanout {
-    /// The fastest that complete each majority, with a timeout that fits their latency.
+    /// The fastest voters that complete each majority, with a timeout that fits their latency.
     Fastest,
-    /// All of them, with the longest timeout.
+    /// All voters, with the longest timeout.
     EveryVoter,
 }
 
@@ -143,7 +143,8 @@ struct Latencies {
     samples: BTreeMap<NodeId, (Duration, Instant)>,
     /// How often a peer that is not needed is asked anyway.
     interval: Duration,
-    /// Above any round trip at which elections work. Also the latency of a peer that is unknown or failed.
+    /// The upper limit of a call's timeout, which is above any round trip at which elections work. It is also the
+    /// latency assumed for a peer that is unknown or whose last call failed.
     timeout_max: Duration,
 }
 
@@ -192,7 +193,7 @@ impl Leadership {
         }
         let state = core.store.shard.state();
         let is_current = state.applied.position?.term == term || planted!("read-before-first-commit");
-        // The metrics may lag behind this replica's own vote.
+        // The saved term is checked too, because the metrics may still show a leader that has voted in a later term.
         let is_usable = core.saved_term() == Some(term);
         (is_current && is_usable).then(|| Leadership {
             term,
@@ -277,7 +278,8 @@ impl Worker {
         }
     }
 
-    /// `now` must be taken after the last of `waiters` arrived.
+    /// Starts a round for `waiters`. `now` must be taken after the last of them arrived, because it becomes the time of
+    /// their proof.
     fn start_round(&mut self, waiters: &mut Vec<Waiter>, fanout: Fanout, now: Instant) {
         let mut groups = Vec::new();
         let mut readers = 0;

@@ -47,8 +47,9 @@ impl Staleness {
         LocalTime { run_id: self.run_id, at_us: self.started_at.elapsed().as_micros() as u64 }
     }
 
-    /// How long the replica has gone without a proof, given its current one. Earlier proofs count too, because a change
-    /// of role loses them for a moment, and so does the start of this run. A hint, unlike a staleness.
+    /// How long the replica has gone without a proof of freshness, given its current proof `fresh_as_of`. Earlier
+    /// proofs and the start of this run count too, because the replica has no proof for a moment after a start or a
+    /// change of role. The result is only a hint, and not a bound on staleness.
     pub(crate) fn time_without_proof(&self, fresh_as_of: Option<Instant>) -> Duration {
         let mut proofs = self.proofs.lock();
         proofs.newest_seen = proofs.newest_seen.max(fresh_as_of);

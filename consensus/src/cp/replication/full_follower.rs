@@ -65,8 +65,8 @@ pub(super) fn should_announce_deletes(core: &GroupState, request: &AppendEntries
 pub(super) fn admit_entries(core: &GroupState, entries: &[Entry], has_deletes_ahead: bool) -> Result<(), RpcError> {
     let Some(why) = disk_full(core) else { return Ok(()) };
     core.pending_deletes.is_announced.store(has_deletes_ahead, Ordering::Relaxed);
-    // Without a majority that has space, deletes and drops could not commit. The leader then proposes no new data, so
-    // this adds at most the log that it has retained.
+    // The entries are accepted if no majority has space, because deletes and drops could not commit otherwise. The
+    // leader then proposes no new data, so this adds at most the log that the leader has retained.
     if entries.is_empty() || core.shard_id() == METADATA_SHARD || core.no_space_reason().is_some() {
         return Ok(());
     }
@@ -87,7 +87,8 @@ pub(super) fn admit_entries(core: &GroupState, entries: &[Entry], has_deletes_ah
     Err(RpcError::DiskFull(why))
 }
 
-/// An entry is written twice: to the journal, and as rows. Its splices become whole rows and pages.
+/// Estimates the disk space that an entry takes. An entry is written twice, to the journal and as rows, and its splices
+/// expand to whole rows and pages.
 fn written_bytes(entry_bytes: usize, commands: &[Command]) -> u64 {
     let expanded_bytes: usize = commands.iter().map(Command::expanded_bytes).sum();
     (2 * entry_bytes + expanded_bytes) as u64
@@ -101,7 +102,8 @@ pub(super) fn admit_snapshot(core: &GroupState, bytes: usize) -> Result<(), RpcE
     let is_paused = refused_at.is_some_and(|at| at.elapsed() < SNAPSHOT_RETRY_DELAY);
     let is_new_replica = core.applied().index == 0;
     let leads_to_delete = !is_new_replica && pending.is_announced.load(Ordering::Relaxed);
-    // A leader that needs this replica for its majority commits no delete, and so announces none.
+    // A needed replica takes the snapshot without an announcement, because a leader that lacks it for a majority cannot
+    // commit any delete.
     let is_needed = core.no_space_reason().is_some();
     if is_paused || !(leads_to_delete || is_needed) {
         return Err(RpcError::DiskFull(why));

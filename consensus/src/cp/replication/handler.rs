@@ -100,11 +100,13 @@ pub(crate) async fn handle(group: &Group, message: Incoming) -> Result<Bytes, Rp
 async fn handle_append(group: &Group, from: u64, payload: Bytes) -> Result<Bytes, RpcError> {
     let (mut request, notes) = decode_append(payload).map_err(RpcError::Decode)?;
     if let Some(EntryPayload::Normal(proposal)) = request.entries.last_mut().map(|entry| &mut entry.payload) {
-        // For the span of the sync. Copied, because the log store keeps it, and a slice would keep its envelope too.
+        // The trace context is kept for the span of the journal sync. It is copied, because the log store retains it,
+        // and a slice would keep the whole received envelope in memory.
         proposal.trace = Bytes::copy_from_slice(&span::current());
     }
     check_sender(from, request.vote.leader_id.voted_for)?;
-    // Any other append conflicts with its empty log, which makes the leader send a snapshot.
+    // A rowless replica refuses entries from the start of the log, because applying them would store rows. Any other
+    // append conflicts with its empty log, which makes the leader send a snapshot.
     if group.core.is_rowless && request.prev_log_id.is_none() && !request.entries.is_empty() {
         return Err(RpcError::Rowless);
     }
@@ -128,8 +130,9 @@ async fn handle_append(group: &Group, from: u64, payload: Bytes) -> Result<Bytes
     Ok(encode_append_reply(&reply, &group.core.reply_extras()))
 }
 
-/// openraft reads committed entries into memory ahead of apply, and bounds only their number. So a follower whose
-/// engine is slower than its journal takes no more than twice what a leader may queue.
+/// Refuses new entries while the committed but unapplied log exceeds twice what a leader may queue. openraft reads
+/// committed entries into memory ahead of apply, and bounds only their number. Without this check, a follower whose
+/// engine is slower than its journal could run out of memory.
 fn check_apply_backlog(group: &Group) -> Result<(), RpcError> {
     let applied = group.core.applied().index;
     let backlog = group.core.store.with_bounds(|bounds| match bounds.committed {
@@ -149,8 +152,9 @@ fn withhold_votes(group: &Group, term: u64) -> Result<Option<OpenAppend<'_>>, Rp
     if is_stale_term { Ok(None) } else { group.core.lease.promise(term).map(Some) }
 }
 
-/// A promise does not hold against an election that the leader of the previous term wants, for a successor or for
-/// itself after hibernation. It has given up its lease, and earlier leases ended before it was elected.
+/// Handles a vote request. The promise not to vote does not apply to an election that the leader of the previous term
+/// wants, for a successor or for itself after hibernation. That is safe because this leader has given up its lease, and
+/// earlier leases ended before it was elected.
 async fn handle_vote(group: &Group, from: u64, payload: Bytes) -> Result<Bytes, RpcError> {
     let RequestVote { vote, last_log_id, is_transfer } = decode_vote_request(payload).map_err(RpcError::Decode)?;
     check_sender(from, vote.leader_id.voted_for)?;

@@ -111,14 +111,16 @@ impl Link {
         self.route.map_call_error(response, what)
     }
 
-    /// A reply counts for as long as its election lasts, so the call lasts as long too. A request for a vote is
-    /// repeated meanwhile if the peer cannot be reached, which saves a term.
+    /// Sends a vote or pre-vote request. The timeout grows with the election's backoff, because a reply counts for as
+    /// long as its election lasts. A vote request to an unreachable peer is repeated within that time, so that the
+    /// candidate need not start another term.
     async fn request_vote(
         &self,
         kind: MessageKind,
         request: VoteRequest<Types>,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        // A former leader has the longest log. It must not win again through a voter that its entries cannot reach.
+        // A pre-vote uses the lane on which the last transfer to this voter failed. A former leader has the longest
+        // log, and must not win again through a voter that its entries cannot reach.
         let log_term = request.last_log_id.map_or(0, |log_id| log_id.leader_id.term);
         let lane = match self.core().progress.failed_lane(self.route.target, log_term) {
             Some(lane) if kind == MessageKind::PreVote => lane,

@@ -305,7 +305,7 @@ impl EntryRate {
     fn record_send(&mut self, count: usize) {
         let now = Instant::now();
         if let Some(last) = self.last.replace(now) {
-            // Capped, so that a few quick entries outweigh one long pause.
+            // The gap is capped, so that a few quick entries outweigh one long pause in the average.
             let gap = (now.duration_since(last) / count as u32).min(2 * COMMIT_HELD_MAX);
             self.gap = Some(self.gap.map_or(gap, |smoothed| (3 * smoothed + gap) / 4));
         }

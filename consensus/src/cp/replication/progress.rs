@@ -50,7 +50,8 @@ impl Progress {
         *known = last.max(*known);
     }
 
-    /// Records that an append from `first` on succeeded. A retry is quick even on a slow disk, so it proves nothing.
+    /// Records that an append from `first` on succeeded. The replica stops counting as slow only if all these entries
+    /// are new to it, because a retry is quick even on a slow disk.
     pub(crate) fn record_append(&self, replica: u64, first: LogId) {
         let mut slow = self.slow.lock();
         if slow.get(&replica).is_some_and(|last| *last < first) {
@@ -69,7 +70,7 @@ impl Progress {
         self.failing.lock().get(&replica).filter(is_current).map(|last| last.lane)
     }
 
-    /// Call it once per heartbeat interval.
+    /// Records the current commit index for `earlier_commit`. Call this once per heartbeat interval.
     pub(crate) fn sample_commit(&self, index: u64) {
         let mut commits = self.commits.lock();
         commits.previous = commits.latest;

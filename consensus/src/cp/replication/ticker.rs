@@ -29,9 +29,9 @@ const SLOTS: u64 = 5;
 /// Followers are assumed to process a heartbeat within the interval divided by this.
 const PROCESSING_DIVISOR: u32 = 8;
 
-/// How many maximum election timeouts a leader that should not lead again leaves to the others. It has the longest log,
-/// and would win. This gives even an unfit follower two campaigns. It does not back off, because the others may be
-/// unable to elect one of themselves.
+/// How many maximum election timeouts a resigned leader waits before it campaigns, if it should not lead again. It has
+/// the longest log, and would win. The wait gives even an unfit follower two campaigns. The wait does not grow with
+/// failed terms, because the other voters may be unable to elect one of themselves.
 const RESIGNED_TIMEOUTS: u32 = 6;
 
 /// For how many maximum election timeouts a leader whose entries did not arrive takes no leadership back.
@@ -131,7 +131,8 @@ pub(in crate::cp) async fn run_ticker(
 fn is_heartbeat_redundant(core: &GroupState, term: u64) -> bool {
     let Timing { heartbeat, election_min, .. } = core.context.timing;
     let recent = heartbeat / 2;
-    // The lease must outlast the longer gap.
+    // Skipping a heartbeat lengthens the gap between appends by up to `recent`. The leader lease must outlast that gap,
+    // or it would expire in between.
     let is_affordable = heartbeat + recent < election_min / 2;
     let has_acked = |replica| core.ack_times.in_term(term, replica).is_some_and(|sent| sent.elapsed() < recent);
     let all = |metrics: &Metrics| {

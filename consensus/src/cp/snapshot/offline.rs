@@ -21,7 +21,8 @@ pub(crate) fn log_start(store: &ReplicaStore) -> Option<LogPosition> {
     store.with_bounds(|bounds| bounds.purged.as_ref().map(position))
 }
 
-/// `sender_term` must have been read after the snapshot was taken.
+/// Installs a staged snapshot without openraft. `sender_term` must have been read after the snapshot was taken, so that
+/// it is no lower than the term that committed the snapshot.
 pub(crate) async fn install_offline(
     store: &ReplicaStore,
     staged: StagedSnapshot,

@@ -227,7 +227,8 @@ impl<'link> SnapshotSender<'link> {
                 }
             }
         };
-        // A receiver that cannot take the rows may still answer each new beginning.
+        // A prompt reply to `SnapshotBegin` does not clear a recorded failure, because a receiver that cannot take the
+        // rows may still answer the start of each new transfer.
         if attempt > 1 || kind != MessageKind::SnapshotBegin {
             self.link.core().progress.clear_failure(self.target());
         }

@@ -6,13 +6,13 @@
 
 use std::time::Duration;
 
-/// A receiver that answers sooner is near.
+/// A receiver whose round trip is below this counts as near, and gets the configured chunk size.
 const ROUND_TRIP_MIN: Duration = Duration::from_millis(10);
 
 /// The window grows while a chunk takes fewer round trips than this, and shrinks above twice as many.
 const ROUND_TRIPS: u32 = 3;
 
-/// It does not grow from a chunk that took this long, and shrinks above twice as long.
+/// The window does not grow after a chunk that took this long, and shrinks after one that took more than twice as long.
 const CHUNK_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The largest window, unless the configured chunk is larger.
@@ -26,7 +26,8 @@ pub(super) struct Window {
 }
 
 impl Window {
-    /// With a rate limit (0 = none), a chunk has at most what that allows in a second.
+    /// Starts with the configured chunk size. With a rate limit (0 = none), the window grows to at most the bytes of
+    /// one second.
     pub(super) fn new(chunk_bytes: usize, bytes_per_second: u64) -> Self {
         let bytes_max = if bytes_per_second == 0 { BYTES_MAX } else { bytes_per_second.min(BYTES_MAX as u64) as usize };
         let bytes_max = bytes_max.max(chunk_bytes);

@@ -1,7 +1,8 @@
 //! The time since a replica last applied a write, and a commit of a transaction across shards.
 //!
-//! **Invariant.** It restarts before the rows become visible, so a reader that has pinned them finds it restarted.
-//! Whatever may bring commits unseen restarts it too: opening the replica, and installing a Raft snapshot.
+//! **Invariant.** The timer restarts before the rows become visible, so a reader that has pinned them finds it
+//! restarted. Opening the replica and installing a Raft snapshot restart it too, because both may bring commits that
+//! this replica did not see being applied.
 
 use crate::replicator::CommitAge;
 use kvorum_storage::{
@@ -34,8 +35,8 @@ impl CommitTimer {
     }
 }
 
-/// Whether the entries may expire or evict a row. One that only ends a hold must not count, or the snapshot of one
-/// query would cause that of the next.
+/// Whether the entries may expire or evict a row. An entry that only ends a hold must not count as a write. Otherwise
+/// the end of one query's snapshot would make the next query take a snapshot too.
 fn may_remove_rows(shard: &CpShard, entries: &[LoggedEntry]) -> bool {
     let state = shard.state();
     entries.iter().any(|entry| {
@@ -45,7 +46,7 @@ fn may_remove_rows(shard: &CpShard, entries: &[LoggedEntry]) -> bool {
     })
 }
 
-/// When it last started, and whether for an entry that was seen.
+/// When the timer last started, and whether an applied entry started it, as opposed to an open or a snapshot install.
 #[derive(Debug)]
 pub(crate) struct Timer(Mutex<(Instant, bool)>);
 

@@ -26,7 +26,8 @@ pub const NO_OWNER: ReplicaId = ReplicaId(0);
 
 /// Durably marks a group's data as unowned.
 pub(crate) async fn disown(env: &Env, group: GroupId) -> Result<(), StorageError> {
-    // The log stays while the rows may reappear, or they would be ahead of it.
+    // The group is only marked, and not removed from the journal. Its log must stay while the erased rows may reappear
+    // after a crash, or the rows would be ahead of the log.
     if env.journal.group(group).replica == Some(NO_OWNER.0) {
         return Ok(());
     }

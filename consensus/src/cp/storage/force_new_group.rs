@@ -43,7 +43,7 @@ const READ_BYTES: usize = 1 << 20;
 /// The end of a replica's log and its latest membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LogEnd {
-    /// Its last entry, applied or not; `None` = it has none.
+    /// The replica's last entry, applied or not; `None` = there is none.
     pub(crate) last: Option<LogPosition>,
     /// The last index known to be committed.
     pub(crate) committed: u64,

@@ -202,7 +202,8 @@ impl RaftLogStorage<Types> for LogStore {
         Ok(())
     }
 
-    /// Does not wait for a sync: the record only keeps a restarted replica from serving older data than before.
+    /// Records the commit index without waiting for a sync. The record only keeps a restarted replica from serving
+    /// older data than before, so Raft's safety does not depend on it.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         let Some(committed) = committed else { return Ok(()) };
         self.store.with_bounds(|bounds| bounds.committed = Some(committed));

@@ -66,7 +66,7 @@ pub struct StateMachine {
     store: Arc<ReplicaStore>,
     token: FenceToken,
     commit_timer: Arc<CommitTimer>,
-    /// Taken when it is raised.
+    /// The signal to raise when the shard becomes sealed. It is `None` afterwards, so that it is raised only once.
     seal_signal: Option<Arc<SealSignal>>,
 }
 
@@ -246,7 +246,8 @@ fn meta_of(applied: &AppliedState) -> Result<Option<SnapshotMeta>, StorageError>
 impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     type SnapshotData = SnapshotBytes;
 
-    /// Returns the applied position at once. It is the purge that waits for the flush.
+    /// Returns the applied position at once. The snapshot need not be flushed, because the log purge waits for the
+    /// flush itself.
     async fn build_snapshot(&mut self) -> Result<RaftSnapshot, io::Error> {
         let meta = meta_of(&self.applied).map_err(to_io)?.unwrap_or_default();
         Ok(Snapshot { meta, snapshot: SnapshotBytes::MetaOnly })

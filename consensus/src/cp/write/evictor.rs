@@ -1,7 +1,7 @@
 //! Eviction by use on a shard's leader: walks the rows for the coldest, and proposes `Evict`.
 //!
-//! A write that does not fit runs this itself. The group's task runs it ahead of the writes, for a lower share, and to
-//! measure how cold the rows are.
+//! A write that does not fit runs the eviction itself. The group's evictor task evicts ahead of the writes, shrinks the
+//! shard to a lowered share, and measures how cold the rows are.
 //!
 //! **Invariant.** Nothing runs without a request, and any step may be cancelled. A failure refuses no write: apply then
 //! evicts by expiry.
@@ -25,7 +25,8 @@ use tokio::{
 
 const EVICT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// An eviction for writes frees this fraction of the share more than it must, so that many share one log entry.
+/// An eviction for writes frees this fraction of the share more than it must, so that one `Evict` entry makes room for
+/// many writes.
 const SLACK_DIVISOR: u64 = 32;
 const SLACK_BYTES_MAX: u64 = 1 << 20;
 
@@ -34,7 +35,7 @@ const SLACK_BYTES_MAX: u64 = 1 << 20;
 const MARGIN_DIVISOR: u64 = 128;
 const MARGIN_BYTES_MIN: u64 = 64 << 10;
 
-/// The first walk begins when this many margins are free.
+/// The first walk begins when the free bytes have fallen to this many margins.
 const FIRST_WALK_MARGINS: u64 = 8;
 
 /// A shard with a margin is *sparse* if less than this fraction of its bytes is evictable. Its walks read far more than
@@ -45,7 +46,8 @@ const SPARSE_DIVISOR: u64 = 16;
 const PAUSE_WALKS: u32 = 20;
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 
-/// The same for a walk that only measures. It also waits for a quarter of the coldest rows' age.
+/// The pause after a walk that only measures, as a multiple of its duration and as a minimum. The next measurement also
+/// waits for a quarter of the coldest rows' age.
 const MEASURE_WALKS: u32 = 100;
 const MEASURE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
@@ -68,13 +70,14 @@ struct Requests {
 #[derive(Default)]
 struct Schedule {
     requests: Requests,
-    /// From a write's timeout until the task has caught up.
+    /// True from the time a write times out waiting for an eviction until the task has caught up. Writes do not wait
+    /// for evictions meanwhile.
     is_behind: bool,
-    /// As the last walk found: see [`SPARSE_DIVISOR`].
+    /// Whether the last walk found the shard sparse: see [`SPARSE_DIVISOR`].
     is_sparse: bool,
     /// No walk for an eviction begins before this.
     paused_until: Option<Instant>,
-    /// `None` before the first walk.
+    /// The earliest time of the next walk that only measures; `None` before the first walk.
     next_measurement: Option<Instant>,
 }
 
@@ -118,7 +121,7 @@ impl Evictor {
         self.request(|requests| requests.shrink = true);
     }
 
-    /// Called after new settings, under which other rows may be evictable.
+    /// Lets walks begin again at once. Called after new settings, under which other rows may be evictable.
     pub(super) fn end_pause(&self) {
         self.schedule.lock().paused_until = None;
     }
@@ -128,7 +131,8 @@ impl Evictor {
         self.request(|requests| requests.measure = true);
     }
 
-    /// Starts the work ahead of need, for a shard that will have `free_bytes` after its admitted writes.
+    /// Requests an eviction or a first walk before writes have to wait for one. `free_bytes` is what the shard will
+    /// have free after its admitted writes.
     pub(super) fn keep_margin(&self, room: Room, free_bytes: u64, may_evict: impl FnOnce() -> bool) {
         let margin = room.share / MARGIN_DIVISOR;
         if !has_margin(room.share) || free_bytes > FIRST_WALK_MARGINS * margin {
@@ -184,12 +188,13 @@ impl Evictor {
         }
     }
 
-    /// Returns whether the goal is reached. It gives up when a whole new list has removed no row.
+    /// Walks and evicts until `goal` is reached, and returns whether it is. Gives up when the list from a new walk has
+    /// removed no row.
     async fn reach(&self, writes: &WritePath, goal: Goal) -> bool {
         let core = &*writes.core;
         let shard = &core.store.shard;
         let mut search = self.search.lock().await;
-        // How long the last walk took, until its list removes a row.
+        // The duration of the last walk, or `None` once a row from its list has been removed.
         let mut fresh_walk: Option<Duration> = None;
         while let Some(room) = led_room(core) {
             let bytes = match goal {
@@ -215,7 +220,8 @@ impl Evictor {
             } else if let Some(took) = fresh_walk {
                 self.schedule.lock().pause_after(took);
                 if matches!(goal, Goal::Shrunk) {
-                    // Apply tries by expiry, and so learns that nothing is left, which lets the group hibernate.
+                    // An `Evict` without victims makes apply select rows by expiry. Apply thereby records that nothing
+                    // is left to evict, which lets the group hibernate.
                     propose(writes, Vec::new()).await;
                 }
                 return false;

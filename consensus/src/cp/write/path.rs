@@ -104,7 +104,8 @@ impl WritePath {
         outcomes.collect()
     }
 
-    /// `None` at once, unless the commands add to a limit that the shard shares with others, or evicts for by use.
+    /// Waits until the shard has room for the commands. Returns `None` at once unless the commands add bytes, and the
+    /// shard either shares a limit with other shards or evicts by use.
     async fn wait_for_room(&self, commands: &[Command], time_limit: Duration) -> Option<Admission<'_>> {
         let is_by_use = self.core.store.shard.evicts_by_use();
         let has_limit = is_by_use || !matches!(self.core.store.shard.headroom(), [None, None]);
@@ -113,7 +114,7 @@ impl WritePath {
             return None;
         }
         if is_by_use {
-            // Before the eviction, so that it spares these rows.
+            // The uses are recorded before the eviction, so that it spares the rows that these commands name.
             self.record_uses(commands);
         }
         match commands_growth_max(commands) {
@@ -145,9 +146,9 @@ impl WritePath {
         }
     }
 
-    /// One round of TTL expiry: the leader proposes `expire` if a key, a hold or some history is due. The same command
-    /// takes a step of cleanup: it sweeps garbage pages, and counts rows for a new bound. It or the evictor shrinks the
-    /// shard to a lower one.
+    /// One round of TTL expiry: the leader proposes `Maintain` if a key, a hold or some history is due. The same
+    /// command takes a step of cleanup: it sweeps garbage pages, and counts rows for a new bound. After a bound is
+    /// lowered, either that command or the evictor shrinks the shard.
     pub(crate) async fn expire_due(&self) {
         if !self.core.is_leading() {
             return;
@@ -159,7 +160,8 @@ impl WritePath {
             self.queue.wake();
             return;
         }
-        // A sole voter leads without having met another node, and what it logs cannot be undone.
+        // A sole voter expires nothing until its clock is confirmed. It can lead without having compared clocks with
+        // another node, and an expiry by a wrong clock cannot be undone.
         if !self.core.context.health.is_clock_confirmed() && self.core.majority() == 1 {
             return;
         }
@@ -167,7 +169,8 @@ impl WritePath {
             if self.core.store.shard.room().is_some_and(|room| room.excess > 0) {
                 self.evictor.request_shrink();
             }
-            // For one command at a time, so that a read waits for no more.
+            // The lock is taken anew for each command, so that a read which must log the time waits for at most one
+            // command.
             let Ok(_guard) = timeout(self.core.context.timing.heartbeat, self.expiring.lock()).await else { return };
             let now_ms = self.core.context.hlc.physical_ms();
             if self.core.store.shard.state().next_due_ms().is_none_or(|due_ms| due_ms > now_ms) {
@@ -184,8 +187,8 @@ impl WritePath {
         }
     }
 
-    /// Deleting a large collection or lowering a bound frees its space only in later steps of cleanup. Expiry
-    /// frees space too.
+    /// Whether the disk is full and `Maintain` could free some of it. Expiry frees space, and so do the steps of
+    /// cleanup that follow the delete of a large collection or the lowering of a bound.
     fn can_free_full_disk(&self) -> bool {
         let is_full = self.core.context.health.causes().disk_full.is_some();
         let state = self.core.store.shard.state();

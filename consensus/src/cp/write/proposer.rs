@@ -165,14 +165,15 @@ impl Proposer {
         self.propose_commands(vec![initial_settings], Bytes::new()).await.map(|_| ())
     }
 
-    /// Gives repeated requests their stored outcomes, if a full disk or backlog keeps them from the deduplication in
-    /// `apply`. That refusal can outlast a request id. Returns the other commands.
+    /// Answers retries with their stored outcomes, if a full disk or backlog would refuse them before the deduplication
+    /// in `apply`. Such a refusal can last until the request id expires, and the client would never learn the outcome.
+    /// Returns the other commands.
     async fn answer_repeats(&self, batch: Vec<QueuedCommand>) -> Vec<QueuedCommand> {
         let requests: Vec<_> = batch.iter().map(|pending| self.request_without_room(&pending.command)).collect();
         if requests.iter().all(Option::is_none) {
             return batch;
         }
-        // A disk that hangs must not turn the refusals into timeouts.
+        // The lookup has a time limit, so that a disk that hangs does not turn prompt refusals into timeouts.
         let lookup = tokio::time::timeout(self.core.context.timing.heartbeat, self.applied_outcomes(requests));
         let Ok(Some(recalled)) = lookup.await else { return batch };
         let position = self.core.applied();
@@ -194,7 +195,8 @@ impl Proposer {
         if outcomes.iter().all(Option::is_none) {
             return None;
         }
-        // Reads rely on a leader having applied what it acknowledges. openraft saves a commit before it applies it.
+        // Reads rely on a leader having applied what it acknowledges, so the outcomes wait until the saved commit index
+        // is applied. That index covers them, because openraft saves a commit before it applies it.
         let committed = self.core.store.with_bounds(|bounds| bounds.committed.as_ref().map(position));
         let mut applied = self.core.store.shard.watch_applied();
         let is_applied = applied.wait_for(|applied| *applied >= committed).await.is_ok();
@@ -271,8 +273,8 @@ impl Proposer {
         }
     }
 
-    /// Shortening the history and lowering the bound free space, so they must be possible on a full disk. So must
-    /// reopening a fence.
+    /// Whether a command changes a setting that must be accepted on a full disk. Shortening the history and lowering
+    /// the bound free space, and a fenced shard must be able to reopen.
     fn is_urgent_setting(&self, command: &Command) -> bool {
         let Command::Configure(settings) = command else { return false };
         let Some(applied) = self.core.store.shard.state().settings else { return false };
@@ -316,7 +318,7 @@ impl Proposer {
         trace: Bytes,
     ) -> Result<Vec<AppliedCommand>, WriteError> {
         metrics::proposed(commands.len());
-        // Only a full disk needs to know, so a healthy cluster skips the searches.
+        // The searches for deletes below matter only if a disk is full, so a healthy cluster skips them.
         let is_healthy = self.core.context.health.is_clear();
         let ends_holds = !is_healthy && self.must_end_transient_holds(&commands);
         if ends_holds {

@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 /// Memory overhead per command, on top of its encoded size.
 const COMMAND_BYTES: usize = 64;
 
-/// A smaller write costs less to replicate again than to track.
+/// The minimum size of a write that retries may join. A smaller write costs less to replicate again than to track.
 const JOINABLE_BYTES_MIN: usize = 8 << 10;
 
 /// Retries that may join one write. Further ones are queued.
@@ -117,7 +117,8 @@ impl ProposalQueue {
                 && let Some(joined) = state.retries.get_mut(&key)
                 && joined.len() < JOINED_MAX
             {
-                // From here on its effect is unknown, as that of the first attempt is.
+                // The retry is marked as taken, so that a timeout reports `Effect::Unknown`: the first attempt may
+                // still commit.
                 responder.take();
                 joined.push(responder);
                 continue;

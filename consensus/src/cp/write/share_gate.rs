@@ -15,7 +15,7 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-/// From a write's arrival: how long it waits for a larger share, and for an eviction.
+/// How long a write waits for a larger share, and for an eviction. Both times count from the write's arrival.
 const SHARE_WAIT_MAX: Duration = Duration::from_secs(1);
 const EVICTION_WAIT_MAX: Duration = Duration::from_secs(2);
 
@@ -30,7 +30,7 @@ const IN_FLIGHT_DIVISOR: u64 = 32;
 #[derive(Default)]
 pub(super) struct ShareGate {
     turn: Mutex<()>,
-    /// Of the writes that have passed and have no result yet.
+    /// The bytes of the writes that have passed the gate and have no result yet.
     admitted_bytes: AtomicU64,
     write_ended: Notify,
 }
@@ -73,7 +73,8 @@ impl ShareGate {
             has_waited = true;
             sleep(POLL_INTERVAL).await;
         }
-        // Read before the room, or a write that ends in between would count in neither.
+        // The admitted bytes are read before the room. In the other order, a write that ends in between would count in
+        // neither.
         let needed = bytes + self.admitted_bytes.load(Ordering::Relaxed);
         if let Some(room) = core.store.shard.room()
             && commands.iter().any(needs_disk_space)
@@ -108,7 +109,8 @@ impl ShareGate {
         }
     }
 
-    /// Returns a limit that is worth waiting for.
+    /// Requests a larger share of each limit that is exhausted or nearly so. Returns a limit for which the write should
+    /// wait, if there is one.
     fn request_room(&self, core: &GroupState, bytes: u64, has_waited: bool) -> Option<Limit> {
         let demands = &core.context.demands;
         let needed = bytes + self.admitted_bytes.load(Ordering::Relaxed);
@@ -119,7 +121,8 @@ impl ShareGate {
                 if demands.request(core.shard_id(), limit, needed) {
                     awaited = Some(limit);
                 } else if has_waited && limit == Limit::Bound && bytes > headroom.share {
-                    // That there is no room for so large a write says nothing about the next one.
+                    // The write is larger than the whole share. The demand is withdrawn, because a denial of so large a
+                    // write says nothing about the next one.
                     demands.withdraw(core.shard_id(), limit);
                 }
             } else if headroom.free - needed < headroom.share / HEADROOM_DIVISOR {
@@ -132,18 +135,20 @@ impl ShareGate {
     }
 }
 
-/// Not while other shards may give room.
+/// Whether to evict before a write needs the room. A shard does not do so while other shards may still give it room.
 fn may_evict_early(core: &GroupState, room: Room) -> bool {
     has_disk_space(core) && (!room.is_shared || core.context.demands.is_denied(core.shard_id(), Limit::Bound))
 }
 
-/// Nothing is evicted for writes that a full disk refuses.
+/// Whether the disks have space for writes. If they do not, the writes are refused, and no row must be evicted for
+/// them.
 fn has_disk_space(core: &GroupState) -> bool {
     let health = &core.context.health;
     health.is_clear() || (health.causes().disk_full.is_none() && core.no_space_reason().is_none())
 }
 
-/// Reads what large writes replace, since they must not evict rows that fit. An error is left to apply.
+/// The bytes that the commands add, net of the rows that they replace. A large overwrite would otherwise evict rows
+/// although it fits. A read error counts as 0 and is left to apply.
 async fn net_growth(core: &GroupState, commands: &[Command]) -> u64 {
     let shard = core.store.shard.clone();
     let commands = commands.to_vec();
