@@ -16,7 +16,8 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{Stamp, Version};
 
-/// With the id of a source shard, the client under which the deduplication table orders its batches.
+/// The base of the client ids of copiers. Combined with the id of a source shard, it gives the client under which the
+/// deduplication table orders that shard's batches.
 const COPIER_CLIENTS: u128 = u128::MAX << 64;
 
 pub(super) fn apply(
@@ -61,7 +62,8 @@ pub(super) fn apply(
             pages::load(context, pages, |_| false)?;
         }
     }
-    // Rows keep their old versions, so they and their pages would appear in moments that were read without them.
+    // The history is discarded, because loaded rows keep their old versions. They and their pages would otherwise
+    // appear in past moments that were already read without them.
     history::discard(&mut context.state, proposal, FloorCause::Load);
     Ok(outcome.into())
 }
@@ -101,8 +103,9 @@ fn stored_row<'k>(
     context.read_ahead.get(key, following, context.state.range())
 }
 
-/// The logged time follows `floor`, so that a row which has expired in the source does not come back. It stops short of
-/// a floor from a wrong clock, which would expire live rows and refuse every request id.
+/// Raises the shard's fence, and its last version to `floor`. The logged time follows `floor`, so that a row which has
+/// expired in the source does not come back. The logged time goes only slightly beyond the proposal's time, because a
+/// floor from a wrong clock would expire live rows and refuse every request id.
 fn raise_fence(state: &mut ShardState, proposal: &Proposal, fence: Fence, floor: Stamp) {
     if let Some(settings) = &mut state.settings {
         settings.fence = settings.fence.max(fence);
@@ -113,8 +116,9 @@ fn raise_fence(state: &mut ShardState, proposal: &Proposal, fence: Fence, floor:
     state.raise_time(floor.ms().min(proposal.time_ms.saturating_add(CLOCK_ERROR_MS_MIN)));
 }
 
-/// Whether a later batch of the same source came first. A deleted row leaves nothing to compare versions with, so the
-/// source's ack watermark keeps its last sequence. No outcome is stored: applying the last batch again changes nothing.
+/// Whether a later batch of the same source shard was applied first. A deleted row leaves no version to compare with,
+/// so the last sequence is kept as the ack watermark of the source's client. No outcome is stored, because applying the
+/// last batch again changes nothing.
 fn is_overtaken(context: &mut ApplyContext<'_>, batch: &CopyBatch) -> Result<bool, StorageError> {
     let request = RequestId {
         client: COPIER_CLIENTS | u128::from(batch.source.0),

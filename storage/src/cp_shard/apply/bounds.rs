@@ -29,21 +29,21 @@ use std::collections::BTreeSet;
 /// The most rows that one command counts, or evicts to shrink the shard.
 pub const BOUND_STEP_ROWS_MAX: usize = 4_096;
 
-/// Such a step also ends with the row that brings it to this size.
+/// A step of counting or shrinking also ends with the row that brings it to this size.
 pub(super) const STEP_BYTES_MAX: u64 = 4 << 20;
 
 /// The rows that the evictions of one log entry may pass over.
 pub(in crate::cp_shard) const SKIPPED_PER_ENTRY_MAX: usize = 4_096;
 
-/// A write may pass over this many even if the earlier ones of its entry have used up those.
+/// The rows that one write may pass over, even if earlier writes of its entry have used up the entry's limit.
 const SKIPPED_PER_WRITE_MIN: usize = 256;
 
 /// An eviction frees this fraction of the bound more than it must, because each one makes the engine write its buffer.
 const SLACK_DIVISOR: u64 = 64;
 const SLACK_BYTES_MAX: u64 = 256 << 10;
 
-/// A collection that loses elements can grow when it leaves its pages for JSON. Up to this much counts as nothing, or
-/// a full shard could not be drained.
+/// A collection that loses elements can grow when it is converted from pages to JSON. Growth up to this size needs no
+/// room, because a full shard could otherwise refuse the removals that drain it.
 const CONVERSION_BYTES_MAX: i64 = 256 << 10;
 
 /// The bytes that the change of a stored row needs room for; negative if it frees some.
@@ -64,7 +64,8 @@ pub(super) fn consumes_stream(stored: Option<&Entry>, after: Option<&Entry>) -> 
     }
 }
 
-/// Whether such changes fit in a margin above the bound. A group must add pending entries to drain a full shard.
+/// Whether changes that only consume a stream fit in a margin above the bound. The margin exists because a consumer
+/// group must add pending entries before it can drain a full shard.
 pub(super) fn fits_stream_margin(context: &ApplyContext<'_>, growth: u64) -> bool {
     const MARGIN_DIVISOR: u64 = 16;
     const MARGIN_BYTES_MIN: u64 = 256 << 10;
@@ -205,7 +206,8 @@ pub(super) fn maintain(
     Ok(usage_mut(context).has_work(bounds))
 }
 
-/// Applies an `Evict`. Its leader chose from an earlier state, and perhaps under other settings.
+/// Applies an `Evict`. Each victim is checked again, because the leader chose it from an earlier state, and perhaps
+/// under other settings.
 pub(super) fn evict_chosen(
     context: &mut ApplyContext<'_>,
     proposal: &Proposal,
@@ -243,7 +245,8 @@ fn select_excess(context: &mut ApplyContext<'_>) -> Result<Vec<Row>, StorageErro
     Ok(select(context, wanted, 0, BOUND_STEP_ROWS_MAX, &nothing)?.rows)
 }
 
-/// Counts some of the rows from before the bound. It stays behind a rebuild of the expiry index, which eviction needs.
+/// Counts one step of the rows that were stored before the bound was set. The count never passes a running rebuild of
+/// the expiry index, because eviction needs that index.
 fn count(context: &mut ApplyContext<'_>) -> Result<(), StorageError> {
     let Some(start) = usage_mut(context).uncounted.take() else { return Ok(()) };
     let Some(own) = context.state.range() else { return Ok(()) };
@@ -274,8 +277,8 @@ struct Selection {
     bytes: u64,
 }
 
-/// Takes the rows that expire soonest from the candidates, until they have `needed` bytes, and `slack` more if those
-/// are near.
+/// Takes the rows that expire soonest from the candidates, until they have `needed` bytes. Takes `slack` bytes more if
+/// that does not require passing over many rows.
 fn select(
     context: &mut ApplyContext<'_>,
     needed: u64,
@@ -292,7 +295,8 @@ fn select(
         let mut cursor = context.overlay.cursor(ColumnFamily::Meta, range);
         while let Some((index_key, _)) = cursor.next(&mut context.overlay)? {
             let (from_ms, key) = keys::parse_expiry_key(&index_key);
-            // The slack leaves skips to the writes that follow.
+            // The slack is sought only while more than half of the entry's skips remain, so that the entry's later
+            // writes can still find room.
             let wanted =
                 if context.skips_left > SKIPPED_PER_ENTRY_MAX / 2 { needed.saturating_add(slack) } else { needed };
             if selection.bytes >= wanted || selection.rows.len() == rows_max || context.skips_left == 0 {
@@ -306,7 +310,8 @@ fn select(
                     selection.rows.push(Row { key, entry });
                     continue;
                 }
-                // Only its expiry is needed again, and its value may be large.
+                // A held row goes back to the candidates, which need only its expiry. Its value is dropped, because it
+                // may be large.
                 Some(entry) => held.push(Row { key, entry: Entry { value: None, ..entry } }),
                 None => {}
             }

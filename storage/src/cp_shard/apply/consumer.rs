@@ -93,7 +93,8 @@ fn acknowledge(row: &mut ConsumerRow, position: &ConsumerPosition, state: &Shard
     }
 }
 
-/// Writes the table of the child with `range`. The hashes of parent and child already cover it.
+/// Writes the consumer table of the child with `range`. The row is not hashed, because the hashes of parent and child
+/// already cover its content.
 pub(super) fn inherit(context: &mut ApplyContext<'_>, child: ShardId, range: &PlacementRange) {
     let Some(parent) = &context.consumers else { return };
     let mut table = ConsumerTable::clone(&parent.table);

@@ -53,7 +53,7 @@ struct ClientState {
     ack_watermark: u64,
     /// The latest of logged time and `first_sent` over its commands.
     seen_ms: u64,
-    /// Its time in the index by age, at most `seen_ms`; `None` if not indexed yet.
+    /// The client's time in the index by age, at most `seen_ms`; `None` if it is not indexed yet.
     indexed_ms: Option<u64>,
     /// Sequences with a stored outcome, all at or above the watermark.
     sequences: BTreeSet<u64>,
@@ -74,7 +74,7 @@ pub(crate) struct DedupTable {
     oldest_indexed_ms: u64,
     /// The highest `first_sent` that was admitted since the shard was opened, or that a scan of the rows has found.
     pub(crate) first_sent_ms_max: u64,
-    /// The shard's count of installs at that scan.
+    /// The shard's count of snapshot installs when the rows were last scanned for `first_sent_ms_max`.
     pub(crate) scanned_at: Option<u64>,
 }
 

@@ -24,9 +24,9 @@ use std::{collections::BTreeMap, sync::Arc};
 /// What a shard's bounds add to its writes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct WriteRules {
-    /// 0 = none.
+    /// The TTL of a write that names none; 0 = no default.
     default_ttl_ms: u64,
-    /// `None` without a bound.
+    /// The rule for which rows count as locks, and so are protected from eviction; `None` if the shard has no bound.
     locks: Option<LockRule>,
 }
 

@@ -67,8 +67,8 @@ pub(super) fn next_stamp(state: &mut ShardState, proposal: &Proposal) -> Stamp {
     state.last_version.stamp
 }
 
-/// Starts recording, unless the shard does. The floor is a new stamp: rows may have expired since the last version, and
-/// a read at that may have been answered in an earlier period of recording.
+/// Starts recording history, unless the shard already does. The floor is a new stamp and not the last version: rows may
+/// have expired since that version, and a read at its stamp may have been answered in an earlier period of recording.
 pub(super) fn start(state: &mut ShardState, proposal: &Proposal) {
     if state.history.is_none() {
         state.history = Some(History::starting_at(next_stamp(state, proposal)));
@@ -129,7 +129,7 @@ fn at_least(state: &mut ShardState, proposal: &Proposal, at: Moment) -> Result<H
     history.check(at)?;
     let index = history.holds.find(id, None)?;
     let hold = &mut Arc::make_mut(&mut history.holds).named[index];
-    // A confirmed hold stays, or its snapshot would end.
+    // The stamp of a confirmed hold is never moved, because that would end the snapshot that it keeps.
     if !hold.is_confirmed {
         hold.stamp = at.stamp;
         hold.is_confirmed = true;
@@ -139,7 +139,8 @@ fn at_least(state: &mut ShardState, proposal: &Proposal, at: Moment) -> Result<H
     Ok(grant)
 }
 
-/// Versions never fall, so one wrong stamp would spread to every later write.
+/// Refuses a stamp that is too far ahead of the logged time. Versions never fall, so one wrong stamp would spread to
+/// every later write.
 fn refuse_future(state: &ShardState, stamp: Stamp) -> Result<(), HistoryRefusal> {
     if stamp > state.last_version.stamp && stamp.ms().saturating_sub(state.logged_time_ms) > STAMP_AHEAD_MS_MAX {
         return Err(HistoryRefusal::Future);

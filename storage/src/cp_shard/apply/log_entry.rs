@@ -11,13 +11,13 @@ use kvorum_api::LogPosition;
 #[derive(Clone, Debug)]
 pub struct LoggedEntry {
     pub position: LogPosition,
-    /// The journal batch that holds it on this node.
+    /// The journal batch that holds the entry on this node.
     pub batch: BatchNumber,
     pub payload: LogPayload,
 }
 
 impl LoggedEntry {
-    /// Whether it may write a row. Barriers, holds and the passing of time do not count.
+    /// Whether the entry may write a row. Barriers, holds and the passing of time do not count.
     #[must_use]
     pub fn may_write(&self) -> bool {
         let LogPayload::Commands(proposal) = &self.payload else { return false };
@@ -29,7 +29,7 @@ impl LoggedEntry {
         })
     }
 
-    /// Whether it may show this shard's part of a transaction that also uses others.
+    /// Whether the entry may make visible this shard's part of a transaction that also uses other shards.
     #[must_use]
     pub fn has_cross_shard_commit(&self) -> bool {
         let LogPayload::Commands(proposal) = &self.payload else { return false };

@@ -223,7 +223,8 @@ impl<'a> ApplyContext<'a> {
         if self.state.sealed.is_none() {
             self.dedup.evict_idle(&mut self.overlay, &self.state)?;
         }
-        // Before the commands, so that a new watcher of an idle shard gets no marker that is already due.
+        // Due markers are removed before the commands run, so that a new watcher of an idle shard gets no marker that
+        // is already due.
         if self.has_markers {
             self.remove_due_markers();
         }
@@ -256,7 +257,8 @@ impl<'a> ApplyContext<'a> {
         }
         let images = self.state.settings.as_ref().map(|settings| settings.images);
         let mut images = images.expect("a group's first command must be Configure");
-        // A leader with an outdated map may turn the values off under a consumer.
+        // Consumers need the values, so the changelog keeps them even if a leader with an outdated map has turned them
+        // off.
         if self.consumers.as_ref().is_some_and(|consumers| !consumers.table.is_empty()) && images == ChangeImages::Keys
         {
             images = ChangeImages::New;
@@ -299,7 +301,7 @@ impl<'a> ApplyContext<'a> {
             return Ok(Outcome::ConfigureRefused { epoch: *epoch });
         }
         if self.state.range() != Some(&settings.range) {
-            // The keys that it gains have no undo rows.
+            // The history is discarded, because the keys that the shard gains with the new range have no undo rows.
             history::discard(&mut self.state, proposal, FloorCause::Start);
             if let Some(indexes) = &mut self.indexes {
                 indexes.restart();
@@ -423,7 +425,8 @@ impl<'a> ApplyContext<'a> {
     /// Writes the undo rows of an atomic write, all under its last version, so that no moment splits it.
     fn record_undo(&mut self, rows: &[RowChange]) {
         let (Some(history), Some(last)) = (&self.state.history, rows.last()) else { return };
-        // A transaction that is resolved late can commit below every moment that is kept.
+        // A transaction that is resolved late can commit below every moment that is kept. No read can need its undo
+        // rows then.
         if last.version.stamp <= history.floor() {
             return;
         }
@@ -514,7 +517,8 @@ impl<'a> ApplyContext<'a> {
         self.txns.write().markers.set(row, None);
     }
 
-    /// Returns how many entries it has removed, and whether more are due.
+    /// Removes the entries that expire by `up_to_ms`, a bounded number at a time. Returns how many were removed, and
+    /// whether more are due.
     fn expire(
         &mut self,
         proposal: &Proposal,

@@ -138,7 +138,8 @@ impl OverlayCursor {
     /// The next row, or `None` at the end.
     pub(crate) fn next(&mut self, overlay: &mut BatchOverlay<'_>) -> Result<Option<(Bytes, Bytes)>, StorageError> {
         self.look_ahead(overlay)?;
-        // Without this bound every step would pass over all the pending deletes that lie ahead.
+        // The search of the pending edits stops at the next stored key. Otherwise every step would pass over all the
+        // pending deletes that lie ahead.
         let next_stored = self.peeked.as_ref().map(|(key, _)| key);
         let pending = overlay
             .batch
@@ -154,7 +155,7 @@ impl OverlayCursor {
             (None, pending) => pending,
         };
         if let Some((key, _)) = &row {
-            // The smallest key above.
+            // The range continues at the smallest key above the returned one.
             self.range.start = [key.as_ref(), &[0]].concat();
         }
         Ok(row)

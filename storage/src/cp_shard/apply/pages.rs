@@ -43,7 +43,8 @@ pub(super) fn edit(
     Ok(())
 }
 
-/// Of the pages that have a root, removes those that `is_removal` selects, and stores the others if they are absent.
+/// Loads the pages whose generation has a root, and skips the others. A page that `is_removal` selects is removed, and
+/// any other is stored if it is absent.
 pub(super) fn load(
     context: &mut ApplyContext<'_>,
     pages: &[StoredPage],
@@ -100,7 +101,7 @@ pub(super) fn sweep(context: &mut ApplyContext<'_>) -> Result<bool, StorageError
         context.state.pages.marks = context.state.pages.marks.saturating_sub(1);
         swept.rows += 1;
     }
-    // A mark that was written twice was counted twice.
+    // No mark is left. The count is reset, because it can be too high: a mark that was written twice was counted twice.
     context.state.pages.marks = 0;
     Ok(false)
 }
@@ -162,7 +163,8 @@ fn remove(context: &mut ApplyContext<'_>, generation: Generation<'_>, id: PageId
     context.overlay.delete(ColumnFamily::Locks, page_key);
 }
 
-/// The count of a split's child finds the other pages as they are by then.
+/// Whether a change of this page must update the page count. While a split's child rebuilds the count, pages from its
+/// cursor on are left out, because the rebuild counts them when it gets there.
 fn is_counted(context: &ApplyContext<'_>, page_key: &Bytes) -> bool {
     context.state.uncounted_page().is_none_or(|uncounted| page_key < uncounted)
 }

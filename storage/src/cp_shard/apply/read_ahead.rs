@@ -1,7 +1,8 @@
 //! Read-ahead for `apply`: a row that is not in memory is read together with those of the entry's next writes.
 //!
-//! **Invariant.** It holds only rows of the shard's own range, as they were before the batch. Only that batch changes
-//! them, so they are current for every key that the batch has not edited. The caller checks the batch first.
+//! **Invariant.** The read-ahead holds only rows of the shard's own range, as they were before the batch. Only that
+//! batch changes these rows, so they are current for every key that the batch has not edited. The caller checks the
+//! batch first.
 
 use crate::{
     command::Command,

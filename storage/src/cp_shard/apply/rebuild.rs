@@ -34,7 +34,8 @@ pub(super) fn step(context: &mut ApplyContext<'_>) -> Result<bool, StorageError>
     Ok(context.state.is_rebuilding())
 }
 
-/// Returns the first placement key that is left.
+/// Adds one step of the rows in `range` to the expiry index. Returns the placement key at which to continue, or `None`
+/// at the end.
 fn index_expiries(context: &mut ApplyContext<'_>, range: &PlacementRange) -> Result<Option<Bytes>, StorageError> {
     let mut cursor = context.overlay.cursor(ColumnFamily::Data, keys::data_range(context.spec.keyspace, range));
     let mut budget = StepBudget::default();
@@ -48,7 +49,7 @@ fn index_expiries(context: &mut ApplyContext<'_>, range: &PlacementRange) -> Res
     Ok(None)
 }
 
-/// Returns the key of the first page that is left.
+/// Counts one step of the pages in `range`. Returns the key of the page at which to continue, or `None` at the end.
 fn count_pages(context: &mut ApplyContext<'_>, range: KeyRange) -> Result<Option<Bytes>, StorageError> {
     let mut cursor = context.overlay.cursor(ColumnFamily::Locks, range);
     let mut budget = StepBudget::default();

@@ -27,7 +27,8 @@ use bytes::Bytes;
 use kvorum_api::{PlacementRange, ShardId, Stamp};
 use std::sync::Arc;
 
-/// The watch markers that the children inherit. A watcher whose marker is missing sees a conflict.
+/// The most watch markers that the children inherit. Dropping the rest is safe, because a watcher whose marker is
+/// missing sees a conflict.
 const INHERITED_MARKERS_MAX: usize = 10_000;
 
 /// A child scans its range for inherited undo rows each time that its floor has passed this many buckets.
@@ -36,7 +37,7 @@ const BUCKETS_PER_SCAN: usize = 8;
 /// The rows of the deduplication table.
 const REQUEST_KINDS: [MetaKind; 3] = [MetaKind::Client, MetaKind::Outcome, MetaKind::ClientAge];
 
-/// What else a sealed shard has no use for.
+/// The kinds of rows, besides the deduplication table, that a shard deletes when it is sealed.
 const DROPPED_KINDS: [MetaKind; 4] = [MetaKind::Expiry, MetaKind::Lease, MetaKind::UndoIndex, MetaKind::Index];
 
 /// The outcome of a command in a shard that is sealed, or `None` if it is applied as in any other.
@@ -61,7 +62,8 @@ pub(super) fn answer_sealed(state: &mut ShardState, command: &Command) -> Result
     })
 }
 
-/// Stores the settings, so that the leader stops proposing them. They start neither a history nor a byte count.
+/// Applies `Configure` to a sealed shard. The settings are stored so that the leader stops proposing them, but they
+/// start neither a history nor a byte count.
 fn configure_sealed(state: &mut ShardState, settings: &Settings) -> Result<Outcome, StorageError> {
     require_supported(settings)?;
     if let Some(own) = &state.settings
@@ -103,7 +105,7 @@ fn seal(context: &mut ApplyContext<'_>, proposal: &Proposal, plan: &SplitPlan) -
     if context.txns.read().has_holders() {
         return Ok(TxnOutcome::Locked);
     }
-    // The children also inherit what the earlier commands of this entry did.
+    // The earlier commands of this entry are written out first, so that the children inherit their effects too.
     context.end_commands(proposal);
     let has_expiries = has_expiries(context)?;
     for (child, range) in plan.children.iter().zip(plan.ranges_in(&settings.range)) {
@@ -136,7 +138,8 @@ fn check_plan(plan: &SplitPlan, parent: ShardId, settings: &Settings) -> Result<
     Ok(())
 }
 
-/// Whether any row may expire. The cached bound is not enough: it depends on how entries were batched.
+/// Whether any row may expire. The index is read, because the cached bound depends on how entries were batched, and
+/// replicas could disagree on it.
 fn has_expiries(context: &mut ApplyContext<'_>) -> Result<bool, StorageError> {
     if context.state.unindexed().is_some() {
         return Ok(true);
@@ -176,7 +179,7 @@ fn write_child(context: &mut ApplyContext<'_>, child: &ChildPlan, settings: Sett
         settings: Some(settings),
         drop_epoch: parent.drop_epoch,
         history: parent.history.as_ref().map(History::of_child),
-        // An upper bound, which the sweep of the marks corrects.
+        // The parent's count of marks is an upper bound for the child. The sweep of the marks corrects it.
         pages: PageCounts { pages: 0, marks: parent.pages.marks },
         usage: parent.usage.as_ref().map(|usage| Box::new(usage.of_child(parent.bound_settings(), is_first))),
         rebuild,
@@ -207,7 +210,8 @@ fn scan_stamps(state: &ShardState) -> Vec<Stamp> {
     }
 }
 
-/// Both children get all request ids, because the retry of a batch or transaction may reach either.
+/// Copies the deduplication table. Both children get all request ids, because the retry of a batch or transaction may
+/// reach either.
 fn copy_requests(context: &mut ApplyContext<'_>, children: [ShardId; 2]) -> Result<(), StorageError> {
     for kind in REQUEST_KINDS {
         let mut cursor = context.overlay.cursor(ColumnFamily::Meta, keys::meta_range(kind, context.spec.shard));
@@ -218,7 +222,8 @@ fn copy_requests(context: &mut ApplyContext<'_>, children: [ShardId; 2]) -> Resu
     Ok(())
 }
 
-/// A marker names its key only by a hash, so both children get it. Only the owner of the key is asked about it.
+/// Copies the leases to the first child, and the watch markers to both. A marker names its key only by a hash, so its
+/// child is unknown. The surplus copy is harmless, because only the key's owner is asked about it.
 fn copy_lease_table(context: &mut ApplyContext<'_>, children: [ShardId; 2]) -> Result<(), StorageError> {
     let mut cursor = context.overlay.cursor(ColumnFamily::Meta, keys::meta_range(MetaKind::Lease, context.spec.shard));
     let mut markers = 0;
@@ -233,7 +238,8 @@ fn copy_lease_table(context: &mut ApplyContext<'_>, children: [ShardId; 2]) -> R
     Ok(())
 }
 
-/// The hashes of parent and children already cover the row.
+/// Copies a metadata row to `children`. The copies are not hashed, because the hashes of parent and children already
+/// cover the row.
 fn copy_row(context: &mut ApplyContext<'_>, key: &[u8], value: &Bytes, children: &[ShardId]) {
     for child in children {
         context.overlay.unhashed().put(ColumnFamily::Meta, keys::with_shard(key, *child), value.clone());

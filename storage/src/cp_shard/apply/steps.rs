@@ -106,7 +106,7 @@ struct Evaluator<'a, Source> {
     /// The user's stored rows that steps have named, even if expired, and the bytes of their values.
     stored_rows: usize,
     stored_bytes: usize,
-    /// What splices have expanded to.
+    /// The total bytes to which the splices of these steps have expanded.
     expanded_bytes: usize,
 }
 
@@ -219,7 +219,7 @@ impl<Source: RowSource> Evaluator<'_, Source> {
                     intent.lease = *lease;
                 }
             }
-            // The commit checks and stores it.
+            // A note is not evaluated here. The commit checks and stores it.
             Step::Note(_) => {}
             Step::Scan(span, limit) => result.rows = self.scan(span, *limit as usize)?,
             Step::CheckSpan(span, expected) => {
@@ -300,8 +300,8 @@ impl<Source: RowSource> Evaluator<'_, Source> {
         Ok(())
     }
 
-    /// Whether a put edits the generation that it finds, or brings all pages of a new one. Any other was computed from
-    /// a row that is gone, and would leave a root without its pages.
+    /// Whether a put edits the generation that it finds, or brings all pages of a new one. Any other put was computed
+    /// from a row that is gone, and would leave a root without its pages.
     fn edits_fit(&self, put: &CollectionPut, key: &Key, found: Option<&Entry>) -> Result<bool, StorageError> {
         let Some(paging) = &put.descriptor.paging else { return Ok(put.edits.is_empty()) };
         let has_generation = |entry: &Entry| entry.generation() == Some(paging.generation);
@@ -313,7 +313,7 @@ impl<Source: RowSource> Evaluator<'_, Source> {
         Ok(is_whole && !self.source.row(self.spec, key)?.as_ref().is_some_and(has_generation))
     }
 
-    /// The bounds do not apply to the lease table.
+    /// The write rules for `table`. The shard's bounds do not apply to the lease table.
     fn rules(&self, table: Table) -> WriteRules {
         if table == Table::Data { WriteRules::of(self.state) } else { WriteRules::default() }
     }
@@ -336,7 +336,7 @@ impl<Source: RowSource> Evaluator<'_, Source> {
 
     fn find(&mut self, key: &Key) -> Result<Option<Entry>, StorageError> {
         if let Some(intent) = self.staged.get(key) {
-            // A put may name a time of expiry that has passed.
+            // A staged row can be expired already, because a put may name an absolute time of expiry that has passed.
             let is_alive = |entry: &Entry| intent.has_ttl || !entry.is_expired_at(self.state.logged_time_ms);
             return Ok(intent.entry(Version::default()).filter(is_alive));
         }
@@ -403,7 +403,8 @@ fn is_relative(ttl_ms: Option<u64>) -> bool {
     !matches!(ttl_ms.map(Expiry::from_ttl_ms), Some(Expiry::At(_)))
 }
 
-/// The rows of the lease table are not the caller's to see.
+/// The failure of a step on `key`. Only a data row is returned with it, because the rows of the lease table are
+/// internal.
 fn failure(key: &Key, cause: Cause, found: Option<&Entry>) -> Stop {
     match key.0 {
         Table::Data => Stop::Failed(cause, previous(found)),

@@ -87,7 +87,8 @@ impl TxnApply<'_, '_> {
             return Ok(Outcome::from(TxnOutcome::Aborted));
         }
         if let Some(fenced) = self.fence_refusal(part) {
-            // A lock may be that of an earlier attempt of the same request, which can still commit.
+            // `Locked` takes precedence over the fence, because the lock may belong to an earlier attempt of the same
+            // request, which can still commit.
             return Ok(self.refusal(part, || Footprint::of_steps(&part.steps, Hold::Locks)).unwrap_or(fenced));
         }
         if self.context.state.is_frozen() {
@@ -115,7 +116,8 @@ impl TxnApply<'_, '_> {
         Ok(Outcome::from(TxnOutcome::Prepared { stamp: self.prepare_stamp(), verdict }))
     }
 
-    /// Stores under the id of a prepared part's note the values that its primary, in another region, must not store.
+    /// Stores the verdict of a prepared part under the request id of its note, if the verdict has values. The primary
+    /// shard is then in another region, and must not store those values.
     fn keep_verdict(&mut self, part: &Part, verdict: &Verdict) -> Result<(), StorageError> {
         let Some((_, note)) = part.notes().next() else { return Ok(()) };
         let has_values = match verdict {
@@ -130,7 +132,7 @@ impl TxnApply<'_, '_> {
         Ok(())
     }
 
-    /// A transaction that is prepared now commits above this.
+    /// The stamp above which a transaction that is prepared now must commit.
     fn prepare_stamp(&self) -> Stamp {
         self.proposal.stamp.max(self.context.state.last_version.stamp)
     }
@@ -201,7 +203,8 @@ impl TxnApply<'_, '_> {
         if let Some(fenced) = self.fence_refusal(&commit.part) {
             return Ok(fenced);
         }
-        // Without participants there is no commit record, and so nothing that a drop could tear.
+        // A frozen shard still commits a transaction without participants. It has no commit record, so a drop cannot
+        // leave it applied in only some shards.
         if self.context.state.is_frozen() && !commit.participants.is_empty() {
             return Ok(Outcome::from(TxnOutcome::Frozen));
         }
@@ -265,7 +268,8 @@ impl TxnApply<'_, '_> {
         let mut clients = BTreeSet::new();
         for (at, note) in part.notes() {
             let mut found = Previous::NotRequested;
-            // A second note of one client could repeat the first, or raise the watermark above it.
+            // A second note of one client always fails, because it could repeat the first note's request id, or raise
+            // the ack watermark above that id.
             if clients.insert(note.request.client) {
                 let Some(known) = dedup.admit(overlay, state, &note.request)? else { continue };
                 if let Outcome::Txn(known) = known
@@ -283,7 +287,7 @@ impl TxnApply<'_, '_> {
         if let Some(record) = self.context.txns.read().commits.get(&id) {
             return TxnOutcome::Decided(Some(record.version));
         }
-        // The commit of a transaction this old is refused without a record.
+        // A transaction older than the request horizon needs no abort record, because its commit is refused anyway.
         if !is_too_old(self.context, id) {
             let is_new = self.context.txns.write().aborts.insert(id);
             if is_new {
@@ -302,7 +306,7 @@ impl TxnApply<'_, '_> {
         TxnOutcome::Done
     }
 
-    /// The epoch only grows, so a delayed command of an earlier drop changes nothing.
+    /// Raises the shard's drop epoch. The epoch only grows, so a delayed command of an earlier drop changes nothing.
     fn set_drop_epoch(&mut self, epoch: u64) -> TxnOutcome {
         self.context.state.drop_epoch = self.context.state.drop_epoch.max(epoch);
         TxnOutcome::Done

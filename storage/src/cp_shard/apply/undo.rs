@@ -21,12 +21,13 @@ use bytes::Bytes;
 use kvorum_api::Stamp;
 use std::sync::Arc;
 
-// A delete or an expiry of a few logged bytes copies a whole value, so the size of the log does not bound these.
+// Undo rows need size limits of their own. A delete or an expiry of a few logged bytes copies a whole value, so the
+// size of the log does not bound them.
 
 /// A `Maintain` stops once its entry has this many bytes of undo rows.
 const ENTRY_BYTES_MAX: usize = 4 << 20;
 
-/// A batch takes no further entry once it has this many.
+/// A batch takes no further entry once it has this many bytes of undo rows.
 const BATCH_BYTES_MAX: usize = 16 << 20;
 
 /// Collects the undo rows of one log entry after another.
@@ -36,9 +37,9 @@ pub(super) struct UndoWriter {
     stored_holds: Option<Arc<Holds>>,
     /// The keys of this entry's undo rows.
     keys: Vec<Bytes>,
-    /// Their bytes, with values.
+    /// The bytes of this entry's undo rows, with their values.
     bytes: usize,
-    /// Their highest stamp.
+    /// The highest stamp of this entry's undo rows.
     stamp: Stamp,
     /// The bytes of the batch's earlier entries.
     batch_bytes: usize,
