@@ -5,8 +5,9 @@
 //!                                             └─ near the deadline ────▶ the paused error, which clients retry
 //! ```
 //!
-//! A call of a frame is repeated by its client, so mostly its error is held. That error matters: a released client
-//! drops its request id, as an AP keyspace requires, only if its *first* attempt gets `REQUEST_ID_EXPIRED`.
+//! A call of a frame is repeated by its client, so usually the node only delays the call's error. Which error it gets
+//! matters: a client drops its request id, as an AP keyspace requires, only if its *first* attempt gets
+//! `REQUEST_ID_EXPIRED`.
 //!
 //! **Invariant.** Only a request without effect is repeated. The shards' fences keep requests out, not this file.
 

@@ -1,7 +1,8 @@
 //! The zone of a request at `local_quorum`: the one that its caller names, or else that of the node that it reached.
 //!
-//! **Invariant.** Only a node of that zone coordinates it, because the quorums of two zones do not overlap. The
-//! exception is a write for which neither its caller nor its keyspace names zones: it fails over to any replica.
+//! **Invariant.** Only a node of that zone coordinates the request, because the quorums of two zones do not overlap.
+//! The exception is a write for which neither the caller nor the keyspace names zones: such a write fails over to any
+//! replica.
 
 use super::{ResolvedRequest, convert::malformed, dispatch::RouteError, router::ShardRoute};
 use kvorum_api::{Mode, NodeId, ReadLevel, WriteAck, proto, zone::LOCAL_QUORUM_LEVEL};

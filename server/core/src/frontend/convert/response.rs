@@ -31,7 +31,7 @@ pub fn found(found: ReadResult, key: &[u8], keyspace: &KeyspaceRow) -> frame::Ou
 ///
 /// # Errors
 /// The write was not attempted: its request id has expired, or a key is outside the shard. Or it increments a
-/// collection, for which the released replies have no status.
+/// collection, for which an operation's result has no status.
 pub fn written(written: WriteResult, keyspace: kvorum_api::KeyspaceId) -> Result<frame::Outcome, WriteError> {
     let WriteResult { outcome, receipt } = written;
     match outcome {
