@@ -8,9 +8,9 @@
 //! The node may have restarted with an old map, so it also waits for members that it learns of later. The recovery ends
 //! when all members of a map that the metadata leader has confirmed in this boot have repaired it.
 //!
-//! Peers assume that it still has what it acknowledged, and would hand it the dots of writes it lost. So a version
-//! vector handover names the boot it was repaired against. Until the recovery ends, one for any other boot is refused,
-//! unless the replica is eligible and the sender has repaired it.
+//! Peers assume that the replica still has what it acknowledged, and would hand it the dots of writes that it lost. So
+//! a version vector handover names the boot of the replica that the sender repaired. Until the recovery ends, a
+//! handover for any other boot is refused, unless the replica is eligible and the sender has repaired it.
 //!
 //! **Invariant.** A write that a quorum holds in memory is visible to every later quorum, unless enough of its nodes to
 //! break the quorum overlap lose power within the interval.
@@ -43,7 +43,8 @@ use tokio::time::{Instant, timeout};
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A peer that has not completed the full repair by then is notified again, since it may have restarted too.
+/// A peer that has not completed the full repair within this interval is notified again, because the peer may have
+/// restarted too.
 const RENOTIFY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Time allowed for persisting the clean-shutdown marker.
@@ -60,7 +61,7 @@ pub(crate) struct RestartRecovery {
     repaired_by: Mutex<BTreeSet<ReplicaId>>,
     /// Whether the previous boot may have lost writes, and the recovery has not ended.
     was_unclean: AtomicBool,
-    /// Held while the map is confirmed.
+    /// Held while the map is confirmed with the metadata leader, so that only one such check runs at a time.
     map_check: tokio::sync::Mutex<()>,
     /// The replicas whose nodes are permanently lost, while one of them is being removed.
     abandoned: Mutex<BTreeSet<ReplicaId>>,
@@ -169,7 +170,8 @@ impl RestartRecovery {
         }
     }
 
-    /// Ends the recovery, so that a member that is added later does not take this replica out of its quorums.
+    /// Ends the recovery if the metadata leader confirms the local map and every member has repaired this replica.
+    /// Otherwise each member that is added later would take this replica out of its quorums again.
     async fn end_if_map_is_current(&self, metadata: &MetadataService) {
         let Ok(_one_at_a_time) = self.map_check.try_lock() else { return };
         if Box::pin(metadata.catch_up(RPC_TIMEOUT)).await.is_err() {
@@ -220,7 +222,8 @@ impl RestartRecovery {
         self.update_eligibility();
     }
 
-    /// Stores a new configuration. No request sees it before the replica waits for the members that it adds.
+    /// Stores a new configuration. If it adds a member whose repair this replica must await, the replica is made
+    /// ineligible first, so that no request counts it towards a quorum of the new configuration.
     pub(super) fn store_config(&self, config: ShardConfig) {
         let repaired_by = self.repaired_by.lock();
         if self.was_unclean() && self.awaits_repair(&config, &repaired_by) {
@@ -230,7 +233,8 @@ impl RestartRecovery {
     }
 
     fn update_eligibility(&self) {
-        // Locked first, so that no slower call uses an older configuration, or runs after the recovery has ended.
+        // The lock is taken before the state is read. Otherwise a slow call could set the eligibility from an older
+        // configuration, or after the recovery has ended.
         let repaired_by = self.repaired_by.lock();
         if self.was_unclean() {
             self.set_needs_repair(self.awaits_repair(&self.core.config(), &repaired_by));

@@ -10,7 +10,8 @@ use tokio::time::Instant;
 /// How long one round trims one shard before the next shard gets its turn.
 const TRIM_TIME_MAX: Duration = Duration::from_millis(100);
 
-/// The images that a replica on `node` stores when it opens, before it replays its log.
+/// The images that the changelog of a replica on `node` stores from its opening, before the log is replayed. A joining
+/// replica has no changelog yet.
 pub(super) fn images_at_start(config: &ShardConfig, node: NodeId) -> Option<ChangeImages> {
     let is_joining = config.replicas.iter().any(|row| row.node == node && row.state == ReplicaState::Joining);
     if is_joining { None } else { config.ap.changes }
@@ -28,8 +29,8 @@ impl Changelog {
         Changelog { core, images: images.into() }
     }
 
-    /// Starts, changes or drops the changelog. A joining replica starts it only once it has all rows: it never sees
-    /// the deletes that were collected before it came, so it must not claim to reach back that far.
+    /// Starts, changes or drops the changelog. A joining replica starts its changelog only once it has all rows. It
+    /// never sees the deletes that were collected before it joined, so its changelog must not claim to cover that time.
     pub(super) async fn configure(&self) -> Result<(), StorageError> {
         let mut configured = self.images.lock().await;
         let images = if self.core.is_ready() { self.core.config().ap.changes } else { None };
@@ -48,7 +49,7 @@ impl Changelog {
         let keep_from_ms = if node.health.is_clock_confirmed() {
             node.hlc.physical_ms().saturating_sub(node.size_limits.change_age_max.as_millis() as u64)
         } else {
-            // Only the limit in bytes applies.
+            // An unconfirmed clock could be fast and trim recent changes, so only the size limit applies.
             0
         };
         while self.core.config().ap.changes.is_some() && Instant::now() < until {

@@ -1,10 +1,10 @@
 //! Logs the fence of an AP replica, which makes it read-only or closes it.
 //!
-//! A fence applies from the moment that the replica learns it, from the map or from a conversion's driver. Logging it
-//! makes it outlast a restart with an older map. Replication and repair go on under every fence.
+//! A fence applies from the moment that the replica learns it, from the map or from a conversion's driver. The fence is
+//! logged so that a restart with an older map does not lift it. Replication and repair go on under every fence.
 //!
-//! **Invariant.** Once a fence is logged, each write that was admitted under a lower one is in the version vector or
-//! is checked again.
+//! **Invariant.** Once a fence is logged, each write that was admitted under a lower one is in the version vector or is
+//! checked again.
 
 use super::replica_core::ReplicaCore;
 use kvorum_api::Stamp;

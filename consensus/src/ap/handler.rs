@@ -43,7 +43,8 @@ pub(super) async fn handle(replica: &ApReplica, message: Incoming) -> Result<Byt
         return Err(ApError::Departed(from));
     }
     let response = Box::pin(respond(replica, message, true)).await?;
-    // A departed replica is not told of a power loss here, so it may only learn what is durable.
+    // The log is synced before the response. A departed replica is not notified if this node loses power, so it must
+    // not count on writes that are not yet durable here.
     core.log.sync().await?;
     Ok(response)
 }
@@ -111,8 +112,8 @@ fn is_hand_over(core: &ReplicaCore, message: &Incoming) -> bool {
         return matches!(message.kind, MessageKind::GetVector | MessageKind::Digest | MessageKind::Versions);
     }
     let Ok(record) = ApRecord::decode(message.payload.clone()) else { return false };
-    // Its hints omit the writes that this replica acknowledged and then lost. So its dots count only at the end of a
-    // full repair, where it names its epoch.
+    // Under interval durability, the departed replica's hints omit writes that this replica acknowledged and then lost.
+    // Its dots are therefore accepted only at the end of a full repair, whose record carries an epoch.
     let has_unproven_dots = core.is_async_durable() && !record.covered.is_empty() && record.epoch == 0;
     record.first.is_none() && !has_unproven_dots
 }
@@ -152,7 +153,8 @@ async fn handle_replicate(replica: &ApReplica, from: ReplicaId, payload: Bytes) 
     Ok(ReplicateResponse { header: core.reply_header(epoch).await, superseded }.encode())
 }
 
-/// A read for another replica. It counts only if this one was eligible both before and after it.
+/// A read on behalf of another replica. The response counts towards a quorum only if this replica was eligible both
+/// before and after the read, because a read during its repair may miss acknowledged writes.
 struct PeerRead<'a> {
     core: &'a ReplicaCore,
     was_eligible: bool,
@@ -187,11 +189,12 @@ async fn handle_read(core: &ReplicaCore, from: ReplicaId, payload: Bytes) -> Res
     Ok(response.encode())
 }
 
-/// A joining replica answers before it has caught up. It counts only beside a quorum of the old set, which has every
-/// write up to this epoch.
+/// Reports the highest stamp that this replica stores. A joining replica may answer before it has caught up, because
+/// its answer counts only together with a quorum of the old set, which has every write up to this epoch.
 async fn handle_highest_stamp(core: &ReplicaCore, payload: Bytes) -> Result<Bytes, ApError> {
     let StampRequest { epoch } = StampRequest::decode(payload)?;
-    // The header comes first: a replica that has just become eligible then reports what its repair brought.
+    // The header is built before the stamp is read. Otherwise a replica that became eligible in between would count
+    // towards the quorum with a stamp from before its repair.
     let header = core.reply_header(epoch).await;
     Ok(StampResponse { header, highest: core.shard.highest() }.encode())
 }
@@ -247,7 +250,8 @@ async fn handle_scan_digest(core: &ReplicaCore, payload: Bytes) -> Result<Bytes,
             return Ok::<_, StorageError>(None);
         }
         let page = match shard.scan_page(&range_digest.range, reverse, LISTED_ROWS_MAX) {
-            // Only a forward cursor passes a bad block whose rows are restored.
+            // Only a forward cursor can pass a bad block whose rows were restored, so the range is listed forwards.
+            // That list is used only if it covers the whole range.
             Err(error @ StorageError::Damaged(_)) if reverse => {
                 let page = shard.scan_page(&range_digest.range, false, LISTED_ROWS_MAX)?;
                 if page.range != range_digest.range {

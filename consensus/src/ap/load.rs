@@ -24,13 +24,13 @@ use thiserror::Error;
 /// Why an AP replica did not acknowledge a batch.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum LoadError {
-    /// Send it again with this start count.
+    /// The batch must be sent again with this start count.
     #[error("the batch is for another run of the node, whose start count is {0}")]
     WrongStart(u64),
-    /// Send it again with a new sequence number and the current epoch.
+    /// The batch must be sent again with a new sequence number and the current epoch.
     #[error("{0}")]
     Retry(String),
-    /// The shard cannot be completed.
+    /// The copy into this shard cannot be completed, and must begin again in a new shard.
     #[error("a node restarted while it loaded counters, sets or siblings, so the copy must begin again")]
     Restart,
 }
@@ -48,7 +48,8 @@ pub(super) struct Loader {
     fence_writer: Arc<FenceWriter>,
     /// The last sequence number of each source shard, locked while its batch is written.
     sequences: Mutex<BTreeMap<ShardId, Arc<tokio::sync::Mutex<u64>>>>,
-    /// Whether an earlier boot may have loaded CRDT values: the loader logs a fence before the first.
+    /// Whether an earlier boot may have loaded CRDT values. The loader logs a fence before the first such value, so a
+    /// fence that exists at opening indicates this.
     was_fenced_at_open: bool,
 }
 
@@ -58,8 +59,8 @@ impl Loader {
         Loader { core, writes, fence_writer, sequences: Mutex::default(), was_fenced_at_open }
     }
 
-    /// The caller may drop the future: a write whose round has not begun is dropped with it, and any other is ordered
-    /// before later batches and fences.
+    /// Writes one batch to all replicas. The caller may drop the future: a write whose round has not begun is dropped
+    /// too, and one whose round has begun is ordered before later batches and fences.
     pub(super) async fn load(&self, batch: CopyBatch, start: u64, timeout: Duration) -> Result<(), LoadError> {
         let own_start = self.core.node.actor.start.0;
         if start != own_start {

@@ -6,8 +6,9 @@
 //! With interval durability, records are applied at once and synced every half interval. Applying stalls while a record
 //! older than the interval is not durable.
 //!
-//! A record from a peer that writes to an unreadable row is refused and left out, so that it holds up no other key. Its
-//! sender keeps a hint. A record that was coordinated here is on its way to the peers, so it waits for the rebuild.
+//! A peer's record that writes to an unreadable row is refused and skipped, so that it blocks no other key, and the
+//! peer keeps a hint for it. A record that was coordinated here cannot be skipped, because it is already on its way to
+//! the peers. It waits until the row is rebuilt.
 //!
 //! **Invariant.** Records are applied in log order, and only once durable locally. With interval durability: only while
 //! no record older than the interval is unsynced.
@@ -219,7 +220,7 @@ impl ApLog {
     async fn apply_loop(self: Arc<Self>) {
         while let Some(batch) = self.take_batch().await {
             if let Err(error) = self.apply_batch(batch).await {
-                // Later records could not be applied in order.
+                // The log ends after a failed batch, because applying later records would break the log order.
                 poison_if_fatal(&self.shared.health, &error);
                 let _ = self.ended.set(error.clone());
                 let mut state = self.state.lock().await;
@@ -296,7 +297,8 @@ impl ApLog {
             match self.merge_batch(alone.clone()).await {
                 Err(damage @ StorageError::Damaged(_)) if !is_own => {
                     self.merge_batch(Arc::new(vec![(index, ApRecord::default())])).await?;
-                    // Otherwise a replay of the log would meet the hole. If this fails, the next flush does the same.
+                    // The flush makes the skip durable. Otherwise a replay of the log would apply the record and hit
+                    // the unreadable row. An error is ignored, because the next flush has the same effect.
                     let engine = self.shared.env.engine.clone();
                     drop(self.shared.env.blocking.run(move || engine.flush()).await);
                     return Ok(Err(damage));

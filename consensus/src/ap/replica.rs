@@ -46,7 +46,7 @@ use std::{
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
-/// Lets a subscription wait for the first comparison of clocks.
+/// How long a new subscription may wait for the node's first clock check.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Versions that are further ahead than this, beyond the allowed clock offset, are reported.
@@ -155,7 +155,8 @@ impl ApReplica {
             // A failure is retried and reported by the retention task.
             core.node.tasks.spawn(async move { drop(changelog.configure().await) });
         }
-        // Published after the configuration is stored, so that waiters find it.
+        // The epoch is published after the configuration is stored, so that a task that waits for the epoch finds the
+        // new configuration.
         core.epoch.send_replace(epoch);
         // An abandoned replica may have sent some writes only here, so all remaining peers get a full repair.
         let was_abandoned = self.restart.abandoned().iter().any(|replica| removed.contains(replica));
@@ -212,7 +213,8 @@ impl ApReplica {
         }
     }
 
-    /// For each named zone with another member: the age of the oldest write here that one of them is not known to have.
+    /// For each named zone that has another member: the age of the oldest local write that a member in that zone is not
+    /// known to have.
     pub fn zone_lag(&self) -> BTreeMap<String, Duration> {
         let config = self.core.config();
         let mut lags: BTreeMap<String, Duration> = BTreeMap::new();
@@ -225,7 +227,7 @@ impl ApReplica {
         lags
     }
 
-    /// Why time does not order the shard's writes, if a fast clock has left its versions in the future.
+    /// A warning if a fast clock has left the shard's versions in the future, so that time does not order its writes.
     pub(crate) fn ahead_reason(&self) -> Option<String> {
         let node = &self.core.node;
         let ahead_ms = self.core.shard.highest().ms().saturating_sub(node.hlc.physical_ms());

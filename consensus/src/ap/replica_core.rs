@@ -129,8 +129,8 @@ impl ReplicaCore {
         self.fence.fetch_max(fence.0, Ordering::SeqCst);
     }
 
-    /// Refuses a read of a closed replica. Call it after the read too, which may have seen a write that arrived too
-    /// late to be copied.
+    /// Refuses a read of a closed replica. Callers check again after the read, which may have seen a write that arrived
+    /// too late for the conversion to copy it.
     pub(super) fn check_open(&self) -> Result<(), ReadError> {
         if self.fence().is_closed() { Err(ReadError::Paused { shard: self.shard_id() }) } else { Ok(()) }
     }
@@ -164,7 +164,8 @@ impl ReplicaCore {
         config.replicas.iter().find(|row| row.replica == self.id).map_or(ReplicaState::Member, |row| row.state)
     }
 
-    /// Whether this replica has entered the joint quorum of `epoch`. That stays true when the map moves on.
+    /// Whether this replica has entered the joint quorum of `epoch`. The answer stays true after the map has reached a
+    /// later epoch.
     pub(super) fn is_joint_in(&self, epoch: u64) -> bool {
         self.shard.marks().joint_epoch >= epoch
     }
@@ -185,7 +186,8 @@ impl ReplicaCore {
         self.config.load().ap.has_departed(self.id)
     }
 
-    /// Whether this replica is departed, is leaving, or may be, and has stopped coordinating.
+    /// Whether this replica has stopped coordinating because it is departed, is leaving, or has an outdated map and may
+    /// have left.
     pub(super) fn has_left(&self) -> bool {
         self.has_outdated_map()
             || self.is_departed()
@@ -216,7 +218,8 @@ impl ReplicaCore {
 
     /// A stamp above everything seen in this shard, and above the GC fence.
     pub(super) fn next_stamp(&self) -> Stamp {
-        // A rebuild restores rows without passing them through the allocator.
+        // The shard's highest stamp is checked too, because a rebuild restores rows without passing them through the
+        // allocator.
         let highest = self.allocator.highest().max(self.shard.highest());
         self.node.hlc.now().max(highest.max(self.shard.marks().gc_fence).next())
     }
@@ -275,9 +278,10 @@ impl ReplicaCore {
             return Err(StorageError::DiskFull(why));
         }
         if self.shard.may_be_damaged() {
-            // In the log, a write to an unreadable row would keep the replica from opening after a crash.
+            // The rows are read before the record is logged. A logged write to an unreadable row would keep the replica
+            // from opening after a crash.
             let keys = record.writes.iter().map(|write| write.key.clone()).collect();
-            // A restore that is under way may make the rows readable.
+            // The lock waits for a restore in progress, which may make the rows readable.
             let _no_restore = self.log.merge_lock.lock().await;
             Box::pin(self.look_up_all(keys)).await?;
         }
@@ -348,7 +352,8 @@ impl ReplicaCore {
 
     /// The header by which this replica counts towards a quorum, for an operation that it has just completed.
     pub(super) fn local_header(&self) -> ReplyHeader {
-        // Read first, since a newer epoch may have ended the eligibility.
+        // The epoch is read before the eligibility. Otherwise a newer epoch that makes the replica ineligible could be
+        // paired with the eligibility from before it.
         let epoch = self.config.load().settings.epoch;
         let counts = self.is_quorum_eligible() && self.shard.marks().joint_epoch <= epoch;
         let is_joint = self.is_joint_in(epoch);

@@ -43,9 +43,9 @@ pub(super) async fn recover(
     shared.env.blocking.run(recover).await
 }
 
-/// Registers unknown peers and drops removed ones. A new peer gets hints for the whole remaining log, and also a full
-/// repair unless it is an initial member and the log is whole. A node that starts with an old map can meet an initial
-/// member that it has already dropped, and whose records it has purged.
+/// Registers unknown peers and drops removed ones. A new peer gets hints for the whole remaining log. It also gets a
+/// full repair, unless it is an initial member and no record was purged. The log matters because a node that starts
+/// with an old map can meet an initial member that it has already dropped, and whose records it has purged.
 fn sync_peers(
     shard: &ApShard,
     others: &[ReplicaId],

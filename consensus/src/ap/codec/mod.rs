@@ -37,7 +37,7 @@ use std::sync::Arc;
 /// Decides which quorum a response counts towards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct ReplyHeader {
-    /// The responder's epoch; the response counts in no other.
+    /// The responder's epoch. The response counts towards a quorum only in this epoch.
     pub(super) epoch: u64,
     /// Whether the responder is in the joint state, which also requires a quorum of the new replica set.
     pub(super) is_joint: bool,
@@ -80,15 +80,15 @@ pub(super) struct ReadRequest {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ReadResponse {
     pub(super) header: ReplyHeader,
-    /// Its entry, if that adds anything to the sender's.
+    /// The replica's entry, if that adds anything to the requester's.
     pub(super) newer: Option<Entry>,
-    /// Whether its entry equals the sender's.
+    /// Whether the replica's entry equals the requester's.
     pub(super) is_same: bool,
-    /// Its version vector before the read; the entry is at least as new.
+    /// The replica's version vector before the read. The entry reflects at least these writes.
     pub(super) covers: Arc<VersionVector>,
-    /// Its version vector after the read, which covers the entry.
+    /// The replica's version vector after the read, which covers the entry.
     pub(super) shows: Arc<VersionVector>,
-    /// Whether it has rows beyond `covers` that the sender may lack (feature version 6).
+    /// Whether the replica has rows beyond `covers` that the requester may lack.
     pub(super) has_overflow: bool,
 }
 
@@ -133,7 +133,8 @@ pub(super) struct GcFenceRequest {
 pub(super) struct GcFenceResponse {
     /// The replica's version vector after it set the fence.
     pub(super) covers: Arc<VersionVector>,
-    /// All writes of the node's boots before this one are at or below the stamp; 0 if that is not certain.
+    /// The responder's current boot, if all writes of its earlier boots are at or below the fence; 0 if that is not
+    /// certain.
     pub(super) boot: StartCount,
 }
 
@@ -198,7 +199,8 @@ impl Field for ReadRequest {
 }
 
 impl ReadResponse {
-    /// Reserves enough, because a buffer that grew to fit a large value would double for the bytes after it.
+    /// Encodes the response into a buffer that is sized in advance. A buffer that grew to fit a large value would
+    /// double again for the few bytes that follow the value.
     pub(super) fn encode(&self) -> Bytes {
         let entry = self.newer.as_ref().map_or(0, Entry::encoded_bytes);
         let vectors = self.covers.encoded_bytes() + self.shows.encoded_bytes();

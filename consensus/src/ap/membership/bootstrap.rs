@@ -175,7 +175,8 @@ impl Reconfiguration {
         let mut abandoned = BTreeSet::new();
         if let Some(replica) = operator.and_then(|operator| self.abandoned_replica(map, operator)) {
             abandoned.insert(replica);
-            // Their turn comes only after this operator, so it must not wait for them.
+            // The other lost replicas that are being forgotten are removed only after this operator, so waiting for
+            // them would block it for ever.
             for row in map.replicas_of(self.core.shard_id()) {
                 if is_being_forgotten(map, row.node) && self.core.node.liveness.is_lost(row.node) {
                     abandoned.insert(row.replica);
@@ -210,7 +211,7 @@ impl Reconfiguration {
                 self.wait_for_survivors().await?;
                 OperatorResult::Done
             }
-            // The map refuses this too, unless a node of an earlier release leads the metadata.
+            // Removing the last replica would lose the shard's data. The cluster map refuses this too.
             ReconfigRole::Leave if self.core.others().is_empty() && !planted!("recovery-keeps-ap-operator") => {
                 OperatorResult::Failed("no other replica is left to hand over to".to_owned())
             }
@@ -222,7 +223,8 @@ impl Reconfiguration {
         };
         // Check a fresh map, so that a stale one cannot complete a cancelled operator.
         let fresh = metadata.fresh_map(RPC_TIMEOUT).await.map_err(|error| ApError::Metadata(error.into()))?;
-        // A hand-over holds only in its epoch, which a recovery may have ended.
+        // A hand-over is valid only in the epoch in which it was checked. A recovery may have started a new epoch
+        // meanwhile, and then the result is not reported.
         let epoch_in = |map: &ClusterMap| map.shards.get(&operator.shard).map(|row| row.epoch);
         if epoch_in(&fresh) != epoch_in(map) {
             return Ok(());
@@ -239,7 +241,8 @@ impl Reconfiguration {
     fn abandoned_replica(&self, map: &ClusterMap, operator: &OperatorRow) -> Option<ReplicaId> {
         let (replica, node) = operator.task.removed()?;
         let is_being_removed = is_being_forgotten(map, node);
-        // Otherwise the map would drop the replica, and its node would erase its writes.
+        // A replica that a repair replaces is abandoned only if the map can record it as departed. Otherwise the map
+        // would drop the replica, and its node would erase writes that no other replica has.
         let may_depart = operator.origin == Origin::Repair && map.has(Feature::DepartedReplicas);
         let is_abandoned = self.core.node.liveness.is_lost(node) && (is_being_removed || may_depart);
         is_abandoned.then_some(replica)
@@ -275,8 +278,9 @@ impl Reconfiguration {
         Ok(())
     }
 
-    /// Checks that the members of this zone which are not ready are no local quorum, unless all of them are given up.
-    /// They could hold writes that this replica lacks, and go on acknowledging more.
+    /// Checks that the members in this zone that are not ready do not form a local quorum, unless all of them are
+    /// abandoned or forgotten. Such a quorum could hold writes that this replica lacks, and could go on acknowledging
+    /// more.
     fn check_ready_zone(
         &self,
         map: &ClusterMap,
@@ -352,8 +356,8 @@ impl Reconfiguration {
         Ok(())
     }
 
-    /// Waits until every write that a quorum of the old set acknowledged is on a majority of the new one. Otherwise
-    /// two removals in a row could leave it on one replica of three.
+    /// Waits until every write that a quorum of the old set acknowledged is on a majority of the new one. Otherwise two
+    /// removals in a row could leave such a write on one replica of three.
     async fn wait_for_survivors(&self) -> Result<(), ApError> {
         let quorum = JointQuorum::of(&self.core.config(), self.core.id);
         if !self.core.is_quorum_eligible() {
@@ -368,11 +372,14 @@ impl Reconfiguration {
                 entered.insert(replica);
             }
         }
-        // Half of the old set meets each of its majorities.
+        // At least half of the old set must have entered the joint quorum. Such a half intersects every majority, so
+        // its vectors include every write that a quorum acknowledged.
         if 2 * quorum.count(&entered) < quorum.len() {
             return Err(ApError::SurvivorsDiffer);
         }
-        // This replica may have been sent rows in place of their dots, and may have trimmed some itself.
+        // A peer for which this replica has an overflow may lack rows that the local vector omits, so covering the
+        // vector proves nothing about that peer. This replica may have received such rows without their dots, or
+        // trimmed the dots itself.
         let unproven: Vec<ReplicaId> = quorum.all().filter(|peer| self.core.shard.has_overflow_for(*peer)).collect();
         wanted.join(&self.core.shard.vector());
         self.wait_until_covered(&wanted).await?;

@@ -42,7 +42,8 @@ impl Departure {
 
     /// Runs one step, unless one is in progress.
     pub(crate) async fn drive(&self, metadata: &MetadataService) {
-        // A step waits for the log, which a bad block holds up until the members have the readable rows.
+        // Repair rounds start even while a step is running. The step waits for the log, which a bad block can stall
+        // until the members have received the readable rows.
         self.repairer.start_rounds();
         let Ok(_one_at_a_time) = self.step_lock.try_lock() else { return };
         let result = self.step(metadata).await;
@@ -55,9 +56,11 @@ impl Departure {
         if !config.ap.has_departed(self.core.id) {
             return Ok(());
         }
-        // This waits for the writes that are under way, and keeps a restart with an older map from coordinating more.
+        // Persisting the joint epoch waits for the writes in flight, and keeps the replica from coordinating more after
+        // a restart with an older map.
         self.core.persist_marks(DurableMarks { joint_epoch: epoch, ..DurableMarks::default() }).await?;
-        // A leaving member may have handed over already, and would take later copies with it.
+        // The hand-over completes only while no member is joining or leaving. A leaving member may already have handed
+        // over its own data, so rows that reach it later would be lost with it.
         let is_settled = config.replicas.iter().all(|row| row.state == ReplicaState::Member);
         if !is_settled || timeout(RPC_TIMEOUT, self.is_covered_by_majority()).await != Ok(true) {
             return Ok(());
@@ -69,12 +72,15 @@ impl Departure {
         released.map(drop).map_err(|error| ApError::Metadata(error.into()))
     }
 
-    /// A majority is enough, since the replacement of a lost member may need this node. Anti-entropy reaches the rest.
+    /// Whether a majority of the members covers this replica's version vector. Waiting for all could block for ever,
+    /// because the replacement of a lost member may need this node. Anti-entropy brings the writes to the other
+    /// members.
     async fn is_covered_by_majority(&self) -> bool {
         let own = self.core.shard.vector();
         let members = self.core.others();
         let mut missing = majority(members.len());
-        // A member that was added after the vector was trimmed has no overflow, but still needs its full repair.
+        // A member's vector proves that it has all rows only if it needs no full repair and has no overflow. Both are
+        // checked, because a member that was added after the local vector was trimmed has no overflow.
         let hints = self.core.shard.state().hints;
         let provable = members.into_iter().filter(|(replica, _)| {
             hints.get(replica).is_some_and(|it| !it.needs_full_repair) && !self.core.shard.has_overflow_for(*replica)

@@ -1,7 +1,7 @@
 //! The read barrier of an AP replica: waits until its own rows cover what enough replicas had when the call began.
 //!
-//! Its rows may also have writes that no other replica has yet. So a query that read them ends with the opposite wait,
-//! until enough replicas cover this one. That takes the place of read repair.
+//! The replica's rows may also contain writes that no other replica has yet. So a query that read them ends by waiting
+//! until enough replicas cover this replica. That wait takes the place of read repair.
 
 use super::{ReadCoordinator, replicated_dots::trimmed_dots, unsupported_level};
 use crate::{
@@ -20,7 +20,8 @@ use kvorum_storage::{ap_shard::RUNS_MAX, planted};
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// Writes in flight arrive within this. A replica that lacks some for longer needs repair, which takes longer.
+/// How long the barrier waits for missing writes. Writes in flight arrive within this time. A replica that still lacks
+/// some needs repair, which is too slow to wait for.
 const CATCH_UP_MAX: Duration = Duration::from_millis(500);
 const CATCH_UP_POLL: Duration = Duration::from_millis(1);
 
@@ -35,7 +36,8 @@ pub(crate) async fn read_barrier(
     let wanted = match level {
         ReadLevel::One => VersionVector::new(),
         ReadLevel::Session => {
-            // The receipt has only this replica's vector, which must cover what its rows show.
+            // The receipt carries only this replica's vector, so that vector must first cover the trimmed dots too.
+            // Otherwise the session could see rows that its token does not cover.
             let mut wanted = trimmed_dots(&reads.core);
             wanted.join(&reads.session_writes(context.session.as_ref())?);
             wanted
@@ -108,7 +110,8 @@ async fn gather(
 ) -> Result<VersionVector, ReadError> {
     let quorum = reads.quorum();
     let mut is_joint = reads.core.is_joint_in(quorum.epoch);
-    // Any key will do: the answer to a read carries the vector and shows whether it counts.
+    // The key is arbitrary. The read is sent only because its response carries the peer's vector and a header that
+    // shows whether the peer counts.
     let key = reads.core.shard.spec().range.start.clone();
     let request = ReadRequest { epoch: quorum.epoch, known_digest: None, key }.encode();
     let mut answers = FuturesUnordered::new();

@@ -198,7 +198,8 @@ impl ReadCoordinator {
             let why = "its replica on this node is still bootstrapping: ask another node".to_owned();
             return Err(ReadError::Stopped { shard, why });
         }
-        // The move may have ended without this node knowing, and then no write reaches it any more.
+        // The move may have finished without this node knowing. The replica would then receive no more writes, and its
+        // reads would be stale.
         let is_moved = if level == ReadLevel::One {
             self.core.has_left()
         } else {
@@ -220,7 +221,8 @@ impl ReadCoordinator {
         }
     }
 
-    /// Only a node that may judge expiry reads a range, or an entry with a time to live.
+    /// Refuses a read if this node's clock cannot be trusted to decide what has expired. Reads of a range, and of an
+    /// entry with a time to live, need this check.
     pub(super) fn check_clock(&self) -> Result<(), ReadError> {
         match self.core.node.health.clock_refusal() {
             Some(why) => Err(ReadError::ClockSuspect { why }),
@@ -258,7 +260,7 @@ impl ReadCoordinator {
 
     async fn read_local(&self, key: Bytes, level: ReadLevel) -> Result<ReadResult, ReadError> {
         let entry = self.core.get_entry(key).await.map_err(|error| self.read_error(error))?;
-        // Read after the entry, so it covers the entry and possibly more.
+        // The vector is read after the entry, so that it covers the entry and possibly more.
         let seen = session_vector(&self.core, &self.core.shard.seen(), entry.as_ref());
         self.result(entry, level, seen)
     }
@@ -341,7 +343,8 @@ impl ReadCoordinator {
                 ReadRequirement::Replicas(needed)
                     if state.quorum.is_quorum(&resolver.responders(self.core.id), needed, state.is_joint) =>
                 {
-                    // A repair that fails, stalls or reveals a joint state takes more responses.
+                    // If the read repair fails, stalls or reveals a joint state, more responses are needed. So a slow
+                    // repair is interrupted when another response arrives.
                     let another = async {
                         sleep(SLOW_REPAIR_AFTER).await;
                         responses.next().await

@@ -37,7 +37,8 @@ pub(crate) async fn read_many(
         reads.core.check_open()?;
         reads.check_may_read(level, &context)?;
         if reads.check_clock().is_err() {
-            // Keys without a time to live can still be read.
+            // The clock cannot judge expiry. The keys are read individually, so that those without a time to live still
+            // succeed.
             reads.core.node.health.wait_for_clock_check(context.timeout).await;
             return Ok(MultiGetResult::PerKey(read_each(reads, keys, level, &context).await));
         }
@@ -82,7 +83,7 @@ async fn read_all_local(
 
 /// Builds the result from entries that were just read.
 fn multi_get_result(reads: &ReadCoordinator, mut entries: Vec<Option<Entry>>, level: ReadLevel) -> MultiGetResult {
-    // Read after the entries, so it covers them and possibly more.
+    // The vector is read after the entries, so that it covers them and possibly more.
     let seen = session_vector(&reads.core, &reads.core.shard.seen(), None);
     let now_ms = reads.core.node.hlc.physical_ms();
     let receipt = reads.receipt(level, None, seen);

@@ -19,11 +19,12 @@ use kvorum_storage::Entry;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// With more unreplicated dots than this, none are omitted: the replica has been isolated for long, and its sessions
-/// depend on it.
+/// With more unreplicated dots than this, the session vector omits none. The replica has then been isolated for long,
+/// and its sessions depend on it.
 const UNREPLICATED_DOTS_MAX: u64 = 256;
 
-/// From this many runs of one actor on, a session gets only the first.
+/// If one actor has this many runs of dots, the session vector keeps only the first run of each actor, so that it fits
+/// into a token.
 const SESSION_RUNS_LIMIT: usize = 4;
 
 /// Dots of this boot that another replica also has.
@@ -72,10 +73,11 @@ pub(crate) fn session_vector<'a>(
     seen
 }
 
-/// Covers the rows that the local vector omits and a peer may lack. A session that reads a range must add it.
+/// Returns a vector that covers the rows which the local vector omits and a peer may lack. A session that reads a range
+/// must add it to its token, or a later read on that peer could miss rows that the session has seen.
 pub(super) fn trimmed_dots(core: &ReplicaCore) -> VersionVector {
     for (replica, node) in core.others() {
-        // A coordinator has its own writes.
+        // A peer always has the writes that its own node coordinated, so only the dots of other nodes matter.
         if let Some(bound) = core.shard.overflow_bound(replica)
             && bound.actors().any(|actor| actor.node != node)
         {

@@ -45,7 +45,7 @@ impl ReadResolver {
         let theirs = match (response.newer, response.is_same) {
             (Some(newer), _) => Some(newer),
             (None, true) => self.own.clone(),
-            // Older than the coordinator's entry; the exact version does not matter.
+            // The peer's entry is older than the coordinator's, so its exact version does not matter.
             (None, false) => None,
         };
         self.covers.join(&response.covers);

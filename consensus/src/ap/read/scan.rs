@@ -92,7 +92,8 @@ pub(crate) async fn scan_range(
 
 async fn scan_local(reads: &ReadCoordinator, range: ScanRange, level: ReadLevel) -> Result<Box<dyn Rows>, ReadError> {
     let now_ms = reads.core.node.hlc.physical_ms();
-    // An overflow may end or begin while the snapshot is taken.
+    // The trimmed dots are read both before and after the snapshot, because an overflow may end or begin while the
+    // snapshot is taken.
     let mut shows = trimmed_dots(&reads.core);
     let scan = reads.core.blocking(move |shard| shard.scan(range, now_ms)).await;
     let mut scan = scan.map_err(|error| reads.read_error(error))?;

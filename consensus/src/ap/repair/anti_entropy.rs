@@ -48,7 +48,8 @@ const REPLAY_BYTES_MAX: usize = 512 << 10;
 const FULL_REPAIR_AFTER: Duration = Duration::from_secs(10);
 const FULL_REPAIR_DOUBLINGS_MAX: u32 = 6;
 
-/// The same wait once the caller has seen that neither replica changes any more.
+/// Replaces `FULL_REPAIR_AFTER` for an expedited repair, where the two replicas are known to differ and to have stopped
+/// changing.
 const EXPEDITED_REPAIR_AFTER: Duration = Duration::from_secs(1);
 
 /// Backoff after a failed round; doubles with each further failure.
@@ -87,7 +88,7 @@ struct PeerRepair {
     unclean_boot: u64,
     /// The boot that the last completed full repair was addressed to.
     repaired_boot: u64,
-    /// When the peer was last sent the rows around the holes of this replica.
+    /// When the peer was last offered the readable rows of this replica, while other rows were unreadable.
     readable_sent_at: Option<Instant>,
     lag: PeerLag,
 }
@@ -104,8 +105,8 @@ enum SyncState {
 }
 
 impl PeerRepair {
-    /// The flag in `hints` is not enough after an unclean restart: a repair for an earlier boot may end late and clear
-    /// it.
+    /// Whether the peer needs a full repair. After an unclean restart the flag in `hints` is not enough, because a
+    /// repair for an earlier boot of the peer may finish late and clear the flag.
     fn needs_full_repair(&self, hints: &PeerHints) -> bool {
         hints.needs_full_repair || self.repaired_boot != self.unclean_boot
     }
@@ -167,7 +168,8 @@ impl Repairer {
         Repairer { core, peers: Mutex::new(peers) }
     }
 
-    /// `None` if the peer was removed, which can happen during a round with it.
+    /// Runs `work` on a peer's repair state. Returns `None` if the peer was removed, which can happen during a round
+    /// with it.
     fn with_peer<T>(&self, replica: ReplicaId, work: impl FnOnce(&mut PeerRepair) -> T) -> Option<T> {
         self.peers.lock().get_mut(&replica).map(work)
     }
@@ -175,7 +177,8 @@ impl Repairer {
     /// Sets the peers. Each new one gets a full repair, which starts once everything logged so far is applied. Returns
     /// the peers that were removed.
     pub(crate) fn update_peers(&self, others: &BTreeSet<ReplicaId>) -> Vec<ReplicaId> {
-        // Locked while reading the log's end, so that every later record is tracked for the new peer.
+        // The watermarks are locked while the log's end is read, so that every later record is tracked for the new
+        // peer.
         let mut ack_watermarks = self.core.hints.watermarks.lock();
         let mut peer_repairs = self.peers.lock();
         let last = self.core.log.last();
@@ -254,8 +257,9 @@ impl Repairer {
         Ok(())
     }
 
-    /// Compares vectors with the peer in the next round, even if it counted as in sync or is in backoff, and shortens
-    /// the wait for a full repair. Only for the first: one that did not help is repeated on the usual timer.
+    /// Compares vectors with the peer in the next round, even if the peer counted as in sync or is in backoff. Also
+    /// shortens the wait for the first full repair. Later ones keep the usual timer, so that a repair that does not
+    /// help is not repeated in a tight loop.
     pub(crate) fn expedite(&self, replica: ReplicaId) {
         let mut repairs = self.peers.lock();
         let Some(repair) = repairs.get_mut(&replica) else { return };
@@ -292,15 +296,17 @@ impl Repairer {
 
     async fn repair_peer(&self, peer: Peer) -> Result<(), ApError> {
         let replica = peer.0;
-        // Read before the hints, so that a handover never names a boot whose full repair is still to be requested.
+        // The peer's boot is read before the hints, so that a handover never names a boot whose full repair is still to
+        // be requested.
         let Some(repair) = self.with_peer(replica, |repair| repair.clone()) else { return Ok(()) };
         let boot = repair.unclean_boot;
-        // Read before the replay, so that the replayed hints cover everything in this state.
+        // The state is read before the replay, so that the replayed hints cover every write in it.
         let mut local = self.core.shard.state();
         let hints = local.hints.get(&replica).copied().unwrap_or_default();
         let replaced = self.core.shard.take_overwritten(peer.1);
         if !replaced.is_empty() {
-            // Before sending anything: a write that the peer lacks now was unseen when it overwrote it.
+            // The peer's vector is fetched before anything is sent. If the peer lacks a write now, it had not seen that
+            // write when it overwrote it, which proves a lost update.
             let theirs = self.core.fetch_vector(peer, &local.vector).await?;
             self.core.lost_updates.record(
                 &self.core.shard,
@@ -316,7 +322,8 @@ impl Repairer {
         let mut theirs = self.core.fetch_vector(peer, &local.vector).await?;
         // Hand over only dots from the local log. Dots received through a full repair have no hints here.
         let own = if planted!("all-handed-over") { &local.vector } else { &local.logged };
-        // A departed replica does not hear which acknowledged writes the peer has lost with its power.
+        // A departed replica is not notified when the peer loses acknowledged writes in a power failure, so under
+        // interval durability its hints may be incomplete.
         let are_hints_complete = !(self.core.is_departed() && self.core.is_async_durable());
         if !theirs.covers(own) && are_hints_complete && self.core.hints.has_delivered_up_to(replica, local.merged) {
             self.send_record(peer, ApRecord { covered: VersionVector::clone(own), boot, ..ApRecord::default() })
@@ -363,8 +370,9 @@ impl Repairer {
         Ok(response)
     }
 
-    /// Hinted handoff: sends the current entry of every key that has a hint for the peer. An unreadable row keeps
-    /// its hint and fails the round, but only after the others are sent: this may be their only copy.
+    /// Hinted handoff: sends the current entry of every key that has a hint for the peer. An unreadable row keeps its
+    /// hint and fails the round, but only after the readable rows are sent, because this replica may hold their only
+    /// copy.
     async fn replay_hints(&self, peer: Peer) -> Result<(), ApError> {
         let replica = peer.0;
         let mut after: Option<Bytes> = None;
@@ -415,7 +423,7 @@ impl Repairer {
     /// Compares all rows by range digests, sends those the peer lacks, and hands over the version vector as of the
     /// start.
     async fn full_repair(&self, peer: Peer, boot: u64) -> Result<(), ApError> {
-        // One at a time per node, or every shard would start one after an outage.
+        // A node runs one full repair at a time. Otherwise all its shards would start one at once after an outage.
         let Ok(_permit) = self.core.node.full_repair_permits.acquire().await else { return Ok(()) };
         let replica = peer.0;
         let full_repair = self.core.blocking(move |shard| shard.begin_full_repair(replica)).await;
@@ -432,8 +440,8 @@ impl Repairer {
         Ok(self.core.blocking(move |shard| shard.finish_full_repair(full_repair)).await?)
     }
 
-    /// Sends every row that the peer lacks. Unreadable rows fail it, but only after the others are sent: this may be
-    /// their only copy, and the hole is not restored before the peers have them.
+    /// Sends every row that the peer lacks. Unreadable rows fail the repair, but only after the readable ones are sent:
+    /// this replica may hold their only copy, and the damaged range is not restored before the peers have them.
     async fn send_differing_rows(&self, peer: Peer) -> Result<(), ApError> {
         let compared = self.compare_rows(peer).await;
         let sent_at = self.with_peer(peer.0, |repair| repair.readable_sent_at).flatten();

@@ -14,7 +14,8 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// A peer that has not sent its vector for this long is gone, and a subscriber could not move there.
+/// A peer that has not sent its vector for this long is taken to be down. Its writes then do not count as lag, because
+/// a subscriber could not move to that peer.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(2);
 
 const SAMPLES_MAX: usize = 32;
@@ -36,7 +37,8 @@ impl LagTracker {
         let mut lags = self.0.lock();
         lags.retain(|_, lag| now.duration_since(lag.last_report) <= REPORT_AGE_MAX && !own.covers(&lag.vector));
         match lags.get_mut(&peer) {
-            // A peer's vector shrinks if it lost unsynced writes in a crash.
+            // A lag continues only while the peer still has the recorded writes. Its vector shrinks if it lost unsynced
+            // writes in a crash, and then the lag starts again.
             Some(lag) if theirs.covers(&lag.vector) => lag.last_report = now,
             _ => drop(lags.insert(peer, Lag { vector: theirs, since: now, last_report: now })),
         }
@@ -56,7 +58,8 @@ impl LagTracker {
 pub(super) struct PeerLag(VecDeque<(Instant, Arc<VersionVector>)>);
 
 impl PeerLag {
-    /// Beyond the limit, new writes join the last sample, and so count as older than they are.
+    /// Records the local vector at `now`. Once there are `SAMPLES_MAX` samples, new writes join the last one, and so
+    /// count as older than they are.
     pub(super) fn sample(&mut self, own: &Arc<VersionVector>, now: Instant) {
         let is_full = self.0.len() >= SAMPLES_MAX;
         if let Some((_, last)) = self.0.back_mut()
@@ -68,7 +71,8 @@ impl PeerLag {
         }
     }
 
-    /// Drops the samples up to the newest that the peer covers. An older one may have dots that were trimmed since.
+    /// Drops the samples up to the newest one that the peer covers. Older samples are dropped unchecked, because they
+    /// may have dots that were trimmed since and that the peer's vector does not show.
     pub(super) fn confirm(&mut self, theirs: &VersionVector) {
         if let Some(newest) = self.0.iter().rposition(|(_, vector)| theirs.covers(vector)) {
             self.0.drain(..=newest);

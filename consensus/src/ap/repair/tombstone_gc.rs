@@ -93,7 +93,8 @@ pub(crate) struct TombstoneGc {
     /// Held during a round or a sweep.
     run_lock: tokio::sync::Mutex<()>,
     round: Mutex<Option<GcRound>>,
-    /// Whether a replica missed the last watermark. It gets that of the next round.
+    /// Whether a replica missed the announcement of the last watermark. Another round then runs, and brings it the next
+    /// one.
     is_unannounced: AtomicBool,
     /// Earliest time of the next round.
     next: Mutex<Option<Instant>>,
@@ -168,7 +169,8 @@ impl TombstoneGc {
             return true;
         }
         if self.has_crdts() && !self.core.shard.marks().has_crdt_watermark() {
-            // `due` leaves out what an older build deleted, until the first CRDT watermark causes a sweep.
+            // Until the first CRDT watermark causes a sweep, `due` may omit deleted CRDT values. So a round is needed
+            // if the shard has any write.
             return self.core.shard.highest() > Stamp(0);
         }
         due <= self.next_watermark()
@@ -222,7 +224,8 @@ impl TombstoneGc {
         }
         *self.round.lock() = None;
         *self.next_retirement.lock() = Some(Instant::now() + self.core.node.timing.gc_grace);
-        // A replica that joins now is empty, and would drop entries below the watermark.
+        // The watermark is not announced if the replica set has changed. A replica that has just joined is empty, and
+        // would drop the entries below the watermark that are streamed to it.
         if self.core.config().settings.epoch != epoch {
             return Err(ApError::ReplicasChanged);
         }
@@ -233,7 +236,8 @@ impl TombstoneGc {
     async fn begin_round(&self, pass: Pass, epoch: u64, stamp: Stamp) -> Result<GcRound, ApError> {
         let mut round = GcRound { pass, epoch, stamp, required: VersionVector::new(), retired: VersionVector::new() };
         let mut add_response = |node: NodeId, GcFenceResponse { covers, boot }: GcFenceResponse| {
-            // A crash can leave a write in transit that no vector has. The fence stops it only if it is below.
+            // A crash can leave a write in transit that is in no vector. The fence stops that write only if its stamp
+            // is at or below the fence, which a node that reports boot 0 cannot guarantee.
             if pass == Pass::Second && boot == StartCount(0) {
                 return Err(ApError::StartedAfterFence(node));
             }
@@ -261,8 +265,10 @@ impl TombstoneGc {
     async fn announce_watermark(&self, round: &GcRound, peers: Vec<Peer>) -> Result<(), ApError> {
         let crdt_watermark = match round.pass {
             Pass::Second => round.stamp,
-            // Every replica must write collectable states before a second pass begins. One that missed the last CRDT
-            // watermark gets it here, since that pass may fail: it covers all that this replica had at that time.
+            // The first pass sets a CRDT watermark too, because every replica must write collectable states before a
+            // second pass begins. It repeats the last CRDT watermark for a replica that missed it, since the second
+            // pass may fail. That is safe, because every replica now covers all that this one had when it set that
+            // watermark.
             Pass::First if self.has_crdts() => self.core.shard.marks().crdt_watermark.max(FIRST_CRDT_WATERMARK),
             Pass::First => Stamp(0),
         };
@@ -303,7 +309,8 @@ impl TombstoneGc {
     async fn set_gc_fence(&self, stamp: Stamp) -> Result<GcFenceResponse, ApError> {
         self.core.persist_marks(DurableMarks { gc_fence: stamp, ..DurableMarks::default() }).await?;
         if self.has_crdts() {
-            // The second pass needs every write that is already planned, although the fence has not moved.
+            // The second pass needs a vector with every write that is already planned. It does not move the fence, so
+            // `persist_marks` has not waited for the write rounds in flight.
             drop(self.core.rounds.acquire_many(INFLIGHT_ROUNDS_MAX).await?);
         }
         let covers = self.core.shard.vector();

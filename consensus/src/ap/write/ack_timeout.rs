@@ -1,7 +1,7 @@
 //! How long a write waits for each peer's acknowledgement.
 //!
-//! A short wait frees a round early if a peer is gone. But with slow disks on a majority it would fail every write, so
-//! it doubles for a peer that has kept a write waiting, until that peer answers quickly again.
+//! A short wait frees a round early if a peer is gone. But if a majority has slow disks, a short wait would fail every
+//! write. So the timeout doubles for a peer that has kept a write waiting, until that peer answers quickly again.
 
 use super::coordinator::REPLICATE_TIMEOUT;
 use kvorum_api::ReplicaId;
@@ -10,7 +10,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 const TIMEOUT_MAX: Duration = Duration::from_secs(8);
 
-/// A peer that answers within this would also be in time behind another sync.
+/// An acknowledgement within this time resets a peer's timeout to the default. Such a peer would meet the default even
+/// if it had to wait for another sync first.
 const QUICK_ACK_MAX: Duration = Duration::from_millis(500);
 
 /// The peers whose timeout is above the default.

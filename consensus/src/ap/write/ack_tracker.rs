@@ -16,7 +16,7 @@ pub(crate) struct AckTracker {
     /// Replicas whose acknowledgement counts.
     acked: BTreeSet<ReplicaId>,
     missed: BTreeSet<ReplicaId>,
-    /// Whether any of them is in the joint state.
+    /// Whether any replica that acknowledged is in the joint state.
     is_joint: bool,
     /// The most recent replica failure.
     last_error: String,

@@ -71,7 +71,7 @@ enum RoundEvent {
     Remote(ReplicaId, Result<ReplicateResponse, ApError>),
 }
 
-/// How often a round is counted again at most because the membership has changed.
+/// The maximum number of times that a round is counted again because the membership has changed.
 const EPOCH_CHANGES_MAX: usize = 2;
 
 /// A batch of writes in flight.
@@ -129,7 +129,8 @@ impl WriteCoordinator {
             let max_ms = self.core.node.timing.clock_offset_max.as_millis() as u64;
             return vec![Err(Refused::StampAhead { ahead_ms, max_ms }.into()); commands.len()];
         }
-        // Covers the case where the HLC cannot advance because its upper bound is not yet persisted.
+        // The allocator observes the stamp too, because the HLC cannot advance while its upper bound is not yet
+        // persisted.
         self.core.allocator.observe(context.stamp);
         if let Some(session) = &context.session
             && let Err(error) = self.follow_session(session)
@@ -137,7 +138,7 @@ impl WriteCoordinator {
             return vec![Err(error); commands.len()];
         }
         if commands.iter().any(|command| command.principal.is_some()) && self.core.config().ap.changes.is_none() {
-            // Only a changelog would keep them.
+            // Only a changelog stores principals, so without one they are dropped before they enlarge the record.
             for command in commands.iter_mut() {
                 command.principal = None;
             }
@@ -264,7 +265,7 @@ impl WriteCoordinator {
             if let Some(why) = causes.poisoned {
                 return Err(WriteError::Poisoned { why, effect: Effect::None });
             }
-            // With a skewed clock, its writes could wrongly win or lose against later writes from other nodes.
+            // With a skewed clock, this node's writes could wrongly win or lose against writes from other nodes.
             if let Some(why) = self.core.node.health.clock_refusal() {
                 return Err(WriteError::ClockSuspect { why });
             }
@@ -302,7 +303,8 @@ impl WriteCoordinator {
             let live = quorum.count(&live);
             return Err(WriteError::TooFewReplicas { shard, ack, living: live, replicas: quorum.len() });
         }
-        // A coordinator waits for its own disk, unless its durability is asynchronous.
+        // A coordinator waits for its own disk, except under interval durability. So a node with a slow disk sends the
+        // write elsewhere if its healthy peers form a quorum.
         if self.core.node.health.has_slow_disk() && !self.core.is_async_durable() {
             let fit_peers = self.core.node.health.causes().fit_peers;
             let fit = config.replicas.iter().filter(|row| row.state == ReplicaState::Member);
@@ -471,8 +473,8 @@ impl WriteCoordinator {
         (record, waiters)
     }
 
-    /// The wall clock, if it is ahead of the estimated time. A deadline taken from it is right after a long stop, and
-    /// late if the clock is fast.
+    /// The wall clock's time, if this node only estimates the time and the wall clock is ahead of the estimate. An
+    /// expiry that is computed from it is correct after a long downtime, and merely late if the wall clock is fast.
     fn later_wall_ms(&self) -> Option<u64> {
         let node = &self.core.node;
         let wall_ms = node.peers.wall_ms();
@@ -481,8 +483,8 @@ impl WriteCoordinator {
         (is_ahead && node.health.is_time_estimated()).then_some(wall_ms)
     }
 
-    /// Whether a time that is too early would undo the write: its key would expire early, or a delete that has not
-    /// asked a majority would lose to a value that this replica has missed.
+    /// Whether the write needs a trusted time. With a time that is too early, a key with a time to live would expire
+    /// early, and a delete without a version round at a majority would lose to a value that this replica has missed.
     fn needs_time(&self, command: &WriteCommand, has_asked_majority: bool, has_ttl_start: bool) -> bool {
         let is_ordered_by_clock = !has_asked_majority && !self.core.others().is_empty();
         command.operations.iter().any(|operation| match operation {
@@ -649,7 +651,8 @@ impl WriteCoordinator {
                 has_failed_waiter |= matches!(acks.status(waiter.ack), AckStatus::Failed);
                 waiter.respond(&self.core, &acks);
             }
-            // Waiters are not delayed by recording hints: until then the log retains the round.
+            // Hints are recorded only after all waiters are answered, so that recording them delays no client. Until
+            // then the log retains the round.
             if acks.has_local_ack() && round.waiters.is_empty() {
                 self.add_hints_for_missed(&mut missed, round, resolved).await;
             }
@@ -682,7 +685,7 @@ impl WriteCoordinator {
         let time_limit = self.ack_timeouts.of(peer.0);
         let call = self.core.send(MessageKind::Replicate, Lane::Data, peer, record, time_limit);
         let response = match time_max {
-            // The transport extends its time limit on a busy link.
+            // `time_max` is enforced here, because the transport extends its own time limit on a busy link.
             Some(time_max) => timeout(time_max, call).await.unwrap_or(Err(CallError::Timeout(time_max))),
             None => call.await,
         };

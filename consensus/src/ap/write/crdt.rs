@@ -52,7 +52,8 @@ struct KeyDraft {
     key: Bytes,
     version: Version,
     state: CrdtState,
-    /// The last writer: a round makes one change per key.
+    /// The principal of the last write to the key. A round makes one change record per key, so only one principal is
+    /// kept.
     principal: Option<Arc<str>>,
 }
 
@@ -103,7 +104,8 @@ impl<'a> CrdtPlanner<'a> {
         let principal = command.principal.take();
         let (key, change) = if is_copy { assignment_of(self.rule, command)? } else { change_of(self.rule, command)? };
         check_key(self.core, &key)?;
-        // Concurrent writes may have taken a restored or copied value beyond the limits.
+        // Restored and copied values are exempt from the size limits, which concurrent writes may have made them
+        // exceed.
         let is_restored = is_copy || matches!(change, CrdtOp::AddAll(_));
         let adds = is_restored
             || matches!(change, CrdtOp::Add(_) | CrdtOp::Increment(_) | CrdtOp::Replace { value: Some(_), .. });
@@ -153,7 +155,8 @@ impl<'a> CrdtPlanner<'a> {
 
     /// The key's entry, including all writes coordinated here so far.
     async fn current_entry(&self, key: &Bytes) -> Result<Option<Entry>, WriteError> {
-        // Check pending entries first: one that is no longer pending is in the rows.
+        // The pending entries are read before the row. An entry that is applied in between is then found in the row; in
+        // the other order it would be missed in both.
         let pending = self.pending_entries.get(key);
         let row = self.core.get_entry(key.clone()).await.map_err(|error| append_error(self.core, error))?;
         Ok(pending.into_iter().chain(row).reduce(Entry::merge))
@@ -162,7 +165,8 @@ impl<'a> CrdtPlanner<'a> {
     /// The state that a write builds on, from an entry that was just read here and one of other replicas.
     fn state_of(&self, own: Option<Entry>, observed: Option<&Entry>) -> CrdtState {
         let marks = self.core.shard.marks();
-        // This replica has every write up to the watermark, and may have collected it.
+        // An observed entry at or below the GC watermark is ignored. This replica has every write up to the watermark,
+        // and merging the entry could bring back items that it has already collected.
         let observed = observed.filter(|entry| entry.version.stamp > marks.gc_watermark);
         let entry = own.into_iter().chain(observed.cloned()).reduce(Entry::merge);
         CrdtState::for_write(entry.and_then(|entry| entry.crdt()), marks.crdt_watermark)

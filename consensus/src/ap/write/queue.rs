@@ -31,11 +31,12 @@ pub(crate) struct WriteRequest {
     pub(crate) ack: WriteAck,
     /// Trace context; empty if the request is not traced.
     pub(crate) trace: Bytes,
-    /// Whether its stamps must exceed those of other replicas.
+    /// Whether the request's stamps must exceed those of other replicas, which a version round first fetches.
     pub(crate) needs_version_round: bool,
     /// For removals from CRDT values: what other replicas have under their keys.
     pub(crate) observed: Option<Box<ObservedEntries>>,
-    /// Whether a conversion sends it. A put to a CRDT value then has a whole state, and replaces the value.
+    /// Whether the request copies rows for a conversion. A put to a CRDT value then carries a whole state, and replaces
+    /// the value.
     pub(crate) is_copy: bool,
 }
 
@@ -74,7 +75,7 @@ struct QueueState {
     unsent: Vec<QueuedWrite>,
     sent: Vec<QueuedWrite>,
     queued: VecDeque<QueuedWrite>,
-    /// Of all stages.
+    /// The total weight of the requests in all three stages.
     bytes: usize,
     last_ticket: u64,
     /// Whether a task is draining `unsent`.

@@ -32,7 +32,8 @@ pub(super) async fn call<T>(
 ) -> Result<Vec<T>, WriteError> {
     loop {
         let members = JointQuorum::of(&core.config(), core.id);
-        // A newer map may have added a member that this replica waits for.
+        // Eligibility is checked in every attempt, because a newer map may have added a member whose repair this
+        // replica must await.
         if !core.is_quorum_eligible() {
             return Err(unrepaired_error(core));
         }
@@ -100,7 +101,7 @@ pub(super) async fn read_keys(
 }
 
 async fn read_key(core: &ReplicaCore, ack: WriteAck, key: Bytes) -> Result<Option<(Bytes, Entry)>, WriteError> {
-    // If the row cannot be read, the write reports it.
+    // A read error is ignored here, because the write reads the row again and reports the error.
     let known_digest = core.get_entry(key.clone()).await.ok().flatten().as_ref().map(Entry::digest);
     let request = |epoch| ReadRequest { epoch, known_digest, key: key.clone() }.encode();
     let decode = |bytes| ReadResponse::decode(bytes).map(|response| (response.header, response.newer));

@@ -28,7 +28,8 @@ pub(super) fn is_needed(request: &WriteRequest) -> bool {
     request.ack != WriteAck::One && removed_keys(request).next().is_some()
 }
 
-/// A delete of siblings names what it removes, so it needs no read.
+/// The keys of the removals that need a read. A delete of siblings needs none, because its causal context names what it
+/// removes.
 fn removed_keys(request: &WriteRequest) -> impl Iterator<Item = &Bytes> {
     let operations = request.commands.iter().flat_map(|command| &command.operations);
     operations.filter_map(|operation| match operation {
@@ -41,7 +42,7 @@ fn removed_keys(request: &WriteRequest) -> impl Iterator<Item = &Bytes> {
 
 /// Reads the keys of the request's removals. Writes that are planned afterwards get stamps above all that was read.
 pub(super) async fn read(core: &ReplicaCore, request: &WriteRequest) -> Result<ObservedEntries, WriteError> {
-    // The planner refuses a key of another shard.
+    // Keys outside this shard are skipped here, because the planner refuses them later.
     let keys = removed_keys(request).filter(|key| core.shard.spec().range.contains(key)).cloned().collect();
     let mut observed = BTreeMap::new();
     quorum_call::read_keys(core, request.ack, keys, |key, entry| drop(observed.insert(key, entry))).await?;
