@@ -27,16 +27,17 @@ use kvorum_server_core::{
 };
 use std::sync::Arc;
 
-/// Two for each key of the largest transaction, such as a `SET` and an `EXPIRE`.
+/// The most commands in a `MULTI`: two for each key of the largest transaction, such as a `SET` and an `EXPIRE`.
 const QUEUED_COMMANDS_MAX: usize = 2 * LARGE_TXN_OPERATIONS_MAX;
-/// Its keys twice, its values, and `ELEMENT_BYTES` for each argument.
+/// The most memory that the commands of a `MULTI` may hold. It leaves room for the keys of the largest transaction
+/// twice, for its values, and for `ELEMENT_BYTES` per argument.
 const QUEUED_BYTES_MAX: usize = 5 * TXN_BYTES_MAX;
 
 /// The commands since `MULTI`.
 #[derive(Debug, Default)]
 pub struct Queue {
     pub commands: Vec<Command>,
-    /// Whether one was refused, so that `EXEC` must be.
+    /// Whether a command was refused, so that `EXEC` must abort.
     pub has_failed: bool,
     bytes: usize,
 }
@@ -68,7 +69,7 @@ pub struct Client {
     pub blocked: Option<Blocked>,
     pub presence: Arc<Presence>,
     pub pipelined: Pipelined,
-    /// The same commands, while all are `GET`s or all are blind writes.
+    /// The commands of `pipelined` again, as long as all are `GET`s or all are blind writes.
     run: Run,
     /// The command that follows a paused run.
     next_step: Option<Step>,
@@ -80,12 +81,12 @@ pub struct Client {
 enum Step {
     Get(Command),
     Write(Write, Command),
-    /// It may share a transaction with others.
+    /// The command may share a transaction with others.
     Shared(Command),
     Blocking(Command),
-    /// It needs no read and no write.
+    /// The result is known without any read or write.
     Done(Result),
-    /// It runs alone.
+    /// The command runs alone.
     Alone(Command),
 }
 
@@ -127,7 +128,7 @@ impl Client {
         self.output.first_gap = first_gap;
     }
 
-    /// The memory that it holds for the client.
+    /// The memory that the connection holds for its client.
     pub fn bytes(&self) -> usize {
         let watched = if self.watches.is_empty() { 0 } else { self.watched_bytes };
         let queued = self.queue.as_ref().map_or(0, |queue| queue.bytes);
@@ -261,7 +262,8 @@ impl Client {
             if self.is_closing {
                 break;
             }
-            // The connection sends nothing until all of them are answered.
+            // No reply is sent until the whole batch is answered, so further commands are refused to bound the output
+            // buffer.
             let step = if self.output.buffer.len() > 2 * REPLY_BYTES_MAX {
                 Step::Done(Err(Error::fixed("the replies to pipelined commands exceed 128 MiB: send this one again")))
             } else {
@@ -282,7 +284,8 @@ impl Client {
         }
     }
 
-    /// Also sends the invalidations and messages that are waiting, among them those of the connection's own commands.
+    /// Runs the pending run or batch. Then delivers the invalidations and messages that are waiting, including those
+    /// that the connection's own commands caused.
     pub async fn finish_run(&mut self) {
         if !self.run.is_empty() {
             self.pipelined.clear();
@@ -357,7 +360,8 @@ impl Client {
         }
     }
 
-    /// In RESP2 a subscriber cannot tell a reply from a message.
+    /// Plans a command of a RESP2 subscriber. Most commands are refused, because in RESP2 a subscriber cannot tell a
+    /// reply from a message.
     fn plan_subscribed(&mut self, spec: &'static Spec, args: Vec<Bytes>) -> Step {
         match spec.name {
             _ if spec.has(Flag::WhileSubscribed) => Step::Alone(Command { spec, args }),
@@ -377,7 +381,8 @@ impl Client {
     }
 
     fn enqueue(&mut self, spec: &'static Spec, args: &[Bytes]) -> Result {
-        // Tracking follows a database from the moment it is selected, which cannot wait for the commit.
+        // `SELECT` is refused while tracking is on. Tracking must follow a database from the moment it is selected, and
+        // inside a transaction that cannot be done before the commit.
         let is_pure =
             matches!(spec.handler, Handler::Read(_) | Handler::Write(_) | Handler::Local(_) | Handler::Script(_))
                 && (spec.name != "select" || self.tracking.is_none());
@@ -390,7 +395,7 @@ impl Client {
                 let limits = "a transaction has at most 200,000 commands and 80 MiB: split it";
                 return Err(Error::fixed(limits));
             }
-            // Copies, which do not keep the input buffer alive.
+            // The arguments are copied, so that the queue does not keep the connection's input buffer alive.
             let args = args.iter().map(|argument| Bytes::copy_from_slice(argument)).collect();
             queue.commands.push(Command { spec, args });
         }
@@ -405,7 +410,8 @@ impl Client {
         }
         if !matches!(spec.handler, Handler::Control(_)) && !spec.has(Flag::SignsIn) {
             match self.store.caller.authorizer() {
-                // This may pass before the next command, which must not run outside its transaction or unguarded then.
+                // `MULTI` and `WATCH` are accepted while the grants are stale. The grants may be fresh again for the
+                // next pipelined command, which would then run outside its transaction or without its watch.
                 Err(Denial::Stale) if spec.has(Flag::OpensTransaction) => {}
                 authorizer => drop(authorizer?),
             }

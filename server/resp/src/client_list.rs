@@ -24,11 +24,11 @@ struct ListedClient {
     opened: Instant,
     name: String,
     user: Option<String>,
-    /// 0 without a valid credential.
+    /// The id space of the connection's user; 0 without a valid credential.
     id_space: u128,
 }
 
-/// By connection id.
+/// The open connections, by connection id.
 #[derive(Default)]
 pub struct ClientList(Mutex<BTreeMap<u64, ListedClient>>);
 
@@ -53,10 +53,10 @@ impl Drop for Registration<'_> {
     }
 }
 
-/// Must follow each change of a connection's name or credential.
+/// Updates a connection's entry. Must be called after each change of its name or credential.
 pub fn update(client: &Client) {
     let store = &client.store;
-    // A check without a credential would be recorded as a denial.
+    // An anonymous connection is not checked, because a check without a credential would be recorded as a denial.
     let is_anonymous = matches!(store.caller.credential, Credential::Anonymous);
     let mut user = None;
     let mut id_space = 0;

@@ -134,7 +134,8 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
             break;
         }
         let can_read = !can_run && !is_at_end && input.len() < INPUT_BYTES_MAX;
-        // A blocked client that is no longer read could leave unnoticed.
+        // The stall timeout also applies to a blocked client whose input is no longer read, because its disconnection
+        // would go unnoticed.
         let may_stall = is_sending || if is_blocked { !can_read } else { !input.is_empty() };
         if input.capacity() - input.len() < READ_BYTES / 4 {
             input.reserve(READ_BYTES);
@@ -160,7 +161,8 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
             },
             () = client.subscriptions.wait(takes_messages) => peer.deliver_messages(),
             wake = blocking::wait(&mut client.blocked) => {
-                // Nothing is popped for a client whose departure has arrived at the same time.
+                // The socket is checked first, so that nothing is popped for a client that disconnected at the same
+                // time.
                 match reader.read_buf(input).now_or_never() {
                     Some(Ok(0) | Err(_)) => break,
                     Some(Ok(count)) => server.statistics.input_bytes.add(count),
@@ -210,7 +212,8 @@ async fn watch_departure(
         }
     };
     poll_fn(|context| {
-        // After a pause of this node, the departure and the result of a read are ready together.
+        // The input is polled before the work. After a pause of this node, a disconnection and the result of a read can
+        // be ready together, and the pop must not be committed for a client that has left.
         poll_input(context);
         let progress = work.as_mut().poll(context);
         if progress.is_pending() {
@@ -253,7 +256,8 @@ async fn send(writer: &mut (impl AsyncWrite + Unpin), output: &mut BytesMut, is_
 impl Peer {
     fn can_run(&self) -> bool {
         let unsent_bytes = self.client.output.buffer.len();
-        // Nothing is sent while a command waits for memory, so it must not wait for that of its own replies.
+        // Nothing is sent while a command waits for memory. So when memory is scarce, the replies are sent first;
+        // otherwise a command could wait for memory that its own connection holds.
         let has_room = unsent_bytes <= FREE_BYTES
             || (unsent_bytes < OUTPUT_BYTES_MAX && !self.share.server.frontend.memory.is_scarce());
         self.has_commands && self.client.blocked.is_none() && has_room
@@ -309,7 +313,8 @@ impl Peer {
         self.end_turn(0, output_before);
     }
 
-    /// Follows the run of `count` commands, whose replies start at `output_before`.
+    /// Closes the connection if the replies require that, and updates the statistics, after `count` commands whose
+    /// replies start at `output_before`.
     fn end_turn(&mut self, count: usize, output_before: usize) {
         if let Some(start) = self.client.output.first_outage.take()
             && self.share.server.frontend.is_draining()
@@ -345,7 +350,7 @@ impl Peer {
                 return self.close("unauthenticated", denial.into());
             }
         } else if self.was_large && self.client.output.buffer.is_empty() {
-            // An empty buffer keeps its allocation.
+            // The buffers are replaced, because an empty buffer keeps its large allocation.
             self.input = BytesMut::from(&self.input[..]);
             self.client.output.buffer = BytesMut::new();
             self.was_large = false;
@@ -354,7 +359,8 @@ impl Peer {
         if self.buffers.try_resize(charged_bytes).is_err() {
             let why = "the Redis port's buffers are full: connect again later, or send shorter pipelines";
             self.close("memory", Error::fixed(why));
-            // One message is copied for every subscriber, so the copies must not outlast the limit.
+            // A subscriber's output is dropped at once. A message is copied for every subscriber, so keeping the copies
+            // while the connections close could far exceed the limit.
             if self.client.subscriptions.is_empty() {
                 self.buffers.resize(charged_bytes);
             } else {

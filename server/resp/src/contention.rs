@@ -1,7 +1,7 @@
 //! The keys on which this node's transactions have lately lost a conflict.
 //!
-//! Nodes that write one key would each lose a logged attempt before they reserve it. For a while after a conflict
-//! they reserve first, and so take turns at one log entry each.
+//! When several nodes write the same key, each would waste a logged attempt on a conflict before it reserves the key.
+//! So for a while after a conflict a node reserves the key first, and the nodes take turns at one log entry each.
 
 use super::view::Key;
 use parking_lot::Mutex;
@@ -22,7 +22,7 @@ impl Contention {
         let mut conflicts = self.0.lock();
         conflicts.retain(|_, time| now < *time + MEMORY_TIME);
         for (db, key) in keys.take(KEYS_MAX - conflicts.len()) {
-            // A copy, which does not keep the input buffer alive.
+            // The key is copied, so that the table does not keep a connection's input buffer alive.
             conflicts.insert((db, key.to_vec().into()), now);
         }
     }

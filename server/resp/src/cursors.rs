@@ -14,7 +14,7 @@ use sha2::{Digest as _, Sha256};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 const GENERATION_BYTES_MAX: usize = 4 << 20;
-/// Some clients hold a cursor in a double.
+/// The width of a cursor. Some clients hold a cursor in a double, which represents at most 53 bits exactly.
 const CURSOR_BITS: u32 = 53;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 

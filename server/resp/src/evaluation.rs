@@ -41,7 +41,7 @@ pub struct Evaluation {
     tested: BTreeSet<Key>,
     writes: BTreeMap<Key, Option<Item>>,
     discarded: BTreeSet<Key>,
-    /// The stored pages that were read, if it writes.
+    /// The stored pages that were read; empty unless the commands write.
     pages: PageMap,
 }
 
@@ -114,7 +114,8 @@ fn collection_write(
     if let Some(old) = old
         && let Some(descriptor) = old.descriptor()
     {
-        // Removals can add bytes, as when pages become JSON again.
+        // The size alone does not show whether a write shrinks a collection, because a removal can add bytes, as when
+        // pages become JSON again.
         let only_removes = item.element_bytes == 0 && new.descriptor.count < descriptor.count;
         let drains_stream = new.descriptor.only_consumes(&descriptor)
             && matches!(item.collection(), Some(Collection::Stream(it)) if it.group_bytes() <= FREE_GROUP_BYTES_MAX);
@@ -141,7 +142,7 @@ fn splice_base(old: &Entry, write: &CollectionWrite, fetched: &PageMap) -> Optio
 }
 
 impl Replies {
-    /// Adds the reply to the command that has just run. Its error fails all commands.
+    /// Adds the reply to the command that has just run. An error from this method fails the whole transaction.
     pub fn add(&mut self, view: &mut View<'_>, command: &Command, reply: Reply) -> Result<()> {
         for publication in view.publications.iter_mut().skip(self.publications) {
             publication.command = self.replies.len();
@@ -202,7 +203,7 @@ impl Evaluation {
         let stored = &fetched.entries;
         let mut commit = Commit::default();
         if self.writes.is_empty() {
-            // The reads were a snapshot.
+            // Without writes no read needs a check, because the reads came from a snapshot.
             return commit;
         }
         for (key, write) in &self.writes {
@@ -213,8 +214,9 @@ impl Evaluation {
                 None if self.discarded.contains(key) && old.is_none() => commit.discarded.push(key.clone()),
                 None => {}
                 Some(Item { content: Content::String(_), expiry, .. }) => {
-                    // A bounded keyspace may take a put on condition of absence for a lock, and never evict it. That
-                    // suits a string with its own expiry, but not a counter without one.
+                    // A bounded keyspace may treat a put on condition of absence as a lock, and never evict the key.
+                    // That suits a string with its own expiry, or one whose absence was tested. For any other, such as
+                    // a counter, the condition moves into a separate check.
                     let may_be_lock = expiry.is_some() || self.tested.contains(key);
                     if condition == Condition::Absent && !may_be_lock && server.max_bytes(*db) > 0 {
                         commit.checks.push((key.clone(), Condition::Absent));

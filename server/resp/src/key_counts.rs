@@ -14,7 +14,8 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// How long after its start a count is waited for. Client libraries send `INFO` when they connect.
+/// How long after the start of a count `INFO` waits for it. The wait is short, because client libraries send `INFO`
+/// when they connect.
 const WAIT_MAX: Duration = Duration::from_millis(500);
 /// A count that takes less is repeated for every `INFO`.
 const SHORT_COUNT: Duration = Duration::from_millis(50);
@@ -58,12 +59,13 @@ struct Counter {
     _task: JoinSet<()>,
 }
 
-/// By keyspace name.
+/// The latest counts, by keyspace name.
 #[derive(Debug, Default)]
 pub struct KeyCounts(Mutex<BTreeMap<String, Counter>>);
 
 impl KeyCounts {
-    /// The caller checks that its user may know the count.
+    /// Returns the key count of a keyspace, and starts a new count if one is due. The caller must check that its user
+    /// may see the count.
     pub async fn get(&self, frontend: &Arc<Frontend>, keyspace: &str) -> KeyCount {
         let mut progress = self.start_if_due(frontend, keyspace);
         let Progress { started, took, .. } = *progress.borrow();
@@ -110,7 +112,7 @@ async fn run(frontend: Arc<Frontend>, keyspace: String, progress: watch::Sender<
     progress.send_replace(last);
 }
 
-/// It scans as the node, because several users share the result.
+/// Counts the keys with a scan. The scan uses the node's credential, because several users share the result.
 async fn count_keys(
     frontend: &Frontend,
     keyspace: &str,

@@ -75,7 +75,8 @@ pub async fn fetch_together(
     let found = store.read_together(keys.iter().cloned().collect(), reservation).await;
     match found {
         Ok(entries) => Ok(keys.into_iter().zip(entries).collect()),
-        // The values are too large for one transaction. Any other refusal comes again.
+        // The values may be too large for one transaction, so they are read in parts. Any other refusal recurs there
+        // and is reported.
         Err(error) if error.code == Code::Err => Box::pin(read_and_validate(store, keys, reservation)).await,
         Err(error) => Err(error),
     }

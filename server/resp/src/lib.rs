@@ -89,7 +89,7 @@ struct Server {
     contention: contention::Contention,
     blocking: blocking::BlockedClients,
     pages: PageCache,
-    /// One permit for each transaction that holds many pages.
+    /// Limits the transactions that hold many pages at once. Each takes one permit.
     large_reads: Arc<Semaphore>,
     request_ids: Arc<RequestIds>,
     rng: Mutex<SmallRng>,
@@ -111,7 +111,7 @@ impl Server {
         if self.readiness.was_ready(mode) {
             return Ok(());
         }
-        // The reasons name keyspaces that the caller may have no right to see.
+        // The error gives no reason, because the reasons name keyspaces that the caller may have no right to see.
         Err(reply::Error::coded(Code::Loading, "this node is not ready: /readyz on its admin port says why"))
     }
 
@@ -126,7 +126,7 @@ impl Server {
         let keyspace = table.keyspace(&self.databases[db]).ok().filter(|keyspace| keyspace.is_bounded());
         let policy = match keyspace.map(|keyspace| keyspace.row.options.bound.eviction) {
             None => EvictionPolicy::NoEviction,
-            // Redis has no such policy, and this is the released reply.
+            // Redis has no policy named `safe`, so that policy is reported as `volatile-ttl`.
             Some(EvictionPolicy::Safe) => EvictionPolicy::VolatileTtl,
             Some(policy) => policy,
         };
@@ -148,7 +148,8 @@ impl Server {
             && table.keyspace(&self.databases[db]).is_ok_and(|keyspace| self.frontend.successor_of(keyspace).is_some())
     }
 
-    /// The shard of a key, if its database is CP and not paused, after which its leader may be another.
+    /// The route to a key's shard; `None` unless its database is CP and not paused. After the pause of a conversion,
+    /// another node may lead the key's shard.
     fn route_of(&self, db: usize, key: &Bytes) -> Option<Arc<ShardRoute>> {
         let table = self.frontend.router.table();
         let keyspace =

@@ -16,7 +16,8 @@ pub async fn run(store: &mut Store, db: usize, command: Command) -> Result {
     let keys = &command.args[1..];
     if keys.len() <= LARGE_TXN_OPERATIONS_MAX {
         match run_part(store, db, &command, keys).await {
-            // Nothing was written. The values are too large, or the cluster takes no large transaction yet.
+            // The refused attempt wrote nothing, for example because the values are too large, so the command can run
+            // in parts.
             Err(error) if error.code == Code::Err => {}
             reply => return reply,
         }

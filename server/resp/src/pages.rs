@@ -24,15 +24,15 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-/// The size of an attempt's pages, with `DECODED_ELEMENT_BYTES` for each of their elements.
+/// The limit on the size of an attempt's pages, counting `DECODED_ELEMENT_BYTES` for each of their elements.
 const BYTES_MAX: u64 = 128 << 20;
 const DECODED_ELEMENT_BYTES: u64 = 48;
-/// An attempt with more is large, and a node runs only `LARGE_READS_MAX` of them at once.
+/// An attempt that holds more than this is large, and a node runs only `LARGE_READS_MAX` large attempts at once.
 const SMALL_BYTES_MAX: u64 = 8 << 20;
 pub const LARGE_READS_MAX: usize = 2;
 /// How long an attempt that uses collections may take.
 const TIME_MAX: Duration = Duration::from_secs(60);
-/// After this long, it lets other tasks run.
+/// How long an attempt computes before it lets other tasks run.
 const SLICE_TIME_MAX: Duration = Duration::from_millis(5);
 
 const TOO_SLOW: Error = Error::fixed("the commands took over 60 seconds, and wrote nothing: split their work");
@@ -47,7 +47,7 @@ pub struct PageReads {
     pub fetched: PageMap,
     /// If a change of a large collection has ended the attempt, all large collections among its rows.
     pub contended: Vec<Key>,
-    /// Set by each step of the attempt, if that is watched.
+    /// Set by each step of the attempt, once `watch_progress` has been called.
     has_progressed: Option<Arc<AtomicBool>>,
     bytes: u64,
     large_read: Option<OwnedSemaphorePermit>,
@@ -152,7 +152,7 @@ impl PageReads {
     }
 }
 
-/// The first of the pages.
+/// Reads the pages `ids`, or a prefix of them.
 async fn read(store: &Store, (db, key): &Key, generation: u64, ids: &[PageId]) -> Result<Vec<Option<Bytes>>> {
     let keyspace = store.keyspace(*db).await?;
     let call = TxnCall::new(&store.server.frontend, &store.caller);

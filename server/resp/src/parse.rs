@@ -33,7 +33,7 @@ pub enum ParseError {
     TooManyArguments,
     #[error("an argument has at most 16 MiB, and a command 32 MiB: split the value or the command")]
     TooLarge,
-    /// A web page can make a browser send a request whose body holds commands.
+    /// HTTP is refused, because a web page can make a browser send a request whose body holds commands.
     #[error("this port speaks the Redis protocol: send HTTP to node.listen_http")]
     Http,
 }
@@ -83,7 +83,7 @@ impl Parser {
         Ok(Some(command))
     }
 
-    /// The memory that it holds besides the input.
+    /// The memory that the parser holds besides the input.
     pub fn bytes(&self) -> usize {
         self.arguments.capacity() * size_of::<Range<usize>>()
     }

@@ -84,7 +84,8 @@ impl Run {
     }
 
     pub fn takes_get(&self, store: &Store, db: usize) -> bool {
-        // The run of a tracking connection cannot pause.
+        // A tracking connection's run cannot pause between its parts, so it takes no more gets once their values would
+        // fill a batch.
         let is_too_large = store.is_tracking && store.fills_batch(db, self.gets.len());
         self.writes.is_empty() && self.gets.len() < GETS_MAX && !is_too_large
     }
@@ -126,7 +127,7 @@ impl Run {
                 }
                 Err(error) if store.server.must_repeat(db, &table, &error) => continue,
                 Err(error) if error.is_refusal() && part.len() > 1 => {
-                    // The first get alone shows how large the values are.
+                    // The first get is retried alone, because its result shows how large the values are.
                     let is_first_get = self.writes.is_empty() && part.start == 0;
                     let middle = if is_first_get { 1 } else { part.start + part.len() / 2 };
                     later.extend([middle..part.end, part.start..middle]);
@@ -140,7 +141,8 @@ impl Run {
             }
             let Some(next) = later.pop() else { break };
             part = next;
-            // An invalidation that is sent during a pause would end the tracking of a key before it is read.
+            // A tracking connection never pauses. An invalidation that is sent during a pause would end the tracking of
+            // a key before the key is read.
             if self.writes.is_empty() && part.start > 0 && output.buffer.len() > PAUSE_BYTES && !store.is_tracking {
                 self.gets.drain(..part.start);
                 self.is_paused = true;
@@ -233,7 +235,8 @@ async fn write_ap(
     mut operations: Vec<Operation>,
 ) -> Result<Vec<Reply>> {
     if operations.iter().map(Operation::key).collect::<BTreeSet<_>>().len() < operations.len() {
-        // Never a reply, because the keys of one command are distinct: it halves the run.
+        // This error makes the caller halve the run. It never reaches a client, because the keys of a single command
+        // are distinct.
         return Err(Error::fixed("writes to one key of an AP keyspace run one after the other"));
     }
     // An AP write cannot return what it replaced, so a delete is counted by a read before it.
@@ -249,7 +252,8 @@ async fn write_ap(
     }
     let level = level_of_deletes(keyspace);
     let found = match heads_with_gets(store, db, &keys, level).await {
-        // A full replica refuses read repair but takes deletes, and the count must not stop them.
+        // A replica with a full disk refuses read repair but accepts deletes. The read is repeated at `session`, so
+        // that counting the keys does not prevent their deletion.
         Err(error) if error.code == Code::TryAgain && level.is_some() => {
             heads_with_gets(store, db, &keys, Some(ReadLevel::Session)).await?
         }

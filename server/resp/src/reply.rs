@@ -52,9 +52,9 @@ pub enum Reply {
     /// Keys and values in turn: a map in RESP3, and nested pairs in RESP2.
     Keyed(Vec<Reply>),
     Push(Vec<Reply>),
-    /// In decimal.
+    /// A floating-point number as decimal text.
     Double(String),
-    /// This and the following come only from scripts.
+    /// A status that a script returned. This variant and those below come only from scripts.
     ScriptStatus(String),
     Boolean(bool),
     BigNumber(String),
@@ -192,7 +192,7 @@ impl From<Refused> for Error {
 impl From<kvorum_collections::Error> for Error {
     fn from(error: kvorum_collections::Error) -> Self {
         match error {
-            // No client gets it: the command runs again once the page is fetched.
+            // No client gets this error, because the command runs again once the page is fetched.
             kvorum_collections::Error::Missing => Error::fixed("a page of the collection has not been fetched"),
             kvorum_collections::Error::Corrupt(why) => Error::damaged(why),
             kvorum_collections::Error::NotANumber => Error::fixed("resulting score is not a number (NaN)"),
@@ -365,7 +365,8 @@ impl Output {
         self.line(marker, itoa::Buffer::new().format(number).as_bytes());
     }
 
-    /// The text may come from a client, whose line ends must not end the reply.
+    /// Writes a line with control characters replaced by spaces. The text may come from a client, and a line end in it
+    /// would end the reply early.
     fn text_line(&mut self, marker: u8, text: &str) {
         self.line(marker, text.replace(char::is_control, " ").as_bytes());
     }

@@ -40,7 +40,7 @@ struct RateSample {
     per_second: u64,
 }
 
-/// Since the node started.
+/// The port's totals since the node started.
 #[derive(Debug, Default)]
 pub struct Statistics {
     pub connections: Total,

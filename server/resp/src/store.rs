@@ -52,10 +52,10 @@ pub struct WriteResult {
 /// Writes to CP keyspaces that are applied together or not at all.
 #[derive(Debug, Default)]
 pub struct Commit {
-    /// With their database numbers.
+    /// The writes, each with its database number.
     pub writes: Vec<(usize, Operation)>,
     pub collections: Vec<(usize, CollectionWrite)>,
-    /// They see none of the writes.
+    /// Conditions on keys, which are checked before any of the writes is applied.
     pub checks: Vec<(Key, Condition)>,
     /// [`Step::CheckRange`]s, with their database numbers.
     pub range_checks: Vec<(usize, Step)>,
@@ -66,7 +66,8 @@ pub struct Commit {
     /// The replies to forwarded batches.
     pub notes: Vec<(usize, Arc<Note>)>,
     pub reservation: Option<Bytes>,
-    /// Whether it serves blocking pops. Their clients may leave during a pause, so one makes it a conflict.
+    /// Whether the commit serves blocking pops. If it meets the pause of a conversion, it then fails as a conflict
+    /// instead of running afterwards, because the clients of the pops may have left meanwhile.
     pub has_pops: bool,
 }
 
@@ -96,7 +97,7 @@ pub struct Store {
     pub session: Session,
     /// Whether reads are linearizable whatever their keyspace's default.
     pub is_tracking: bool,
-    /// The versions of its latest writes, while `CLIENT TRACKING` has `NOLOOP`.
+    /// The versions of the connection's latest writes, while `CLIENT TRACKING` has `NOLOOP`.
     pub own_versions: Option<BTreeSet<Version>>,
 }
 
@@ -113,7 +114,7 @@ pub fn level_of_deletes(keyspace: &Keyspace) -> Option<ReadLevel> {
     match (row.mode, row.write_ack, row.read_level) {
         (Mode::Cp, _, _) => Some(ReadLevel::Linearizable),
         (Mode::Ap, WriteAck::One, _) | (Mode::Ap, _, ReadLevel::All | ReadLevel::Bounded(_)) => None,
-        // The session makes this `local_quorum`.
+        // In a zonal keyspace, the session sends `quorum` as `local_quorum`.
         (Mode::Ap, WriteAck::LocalQuorum, _) if is_zonal(row) => Some(ReadLevel::Quorum),
         // This node's zone may have no replica, and the read must not make the deletes depend on all zones.
         (Mode::Ap, WriteAck::LocalQuorum, _) => None,
@@ -137,8 +138,8 @@ fn outcome_of_failure(status: Status) -> Result<Outcome> {
     }
 }
 
-/// A hit in a client's cache sends no command. So the invalidations of its other connections should leave before the
-/// reply to its write.
+/// Yields, so that other connections can send their invalidations before the reply to a write. A hit in a client's
+/// cache sends no command, so the client would otherwise read its stale copy after the write.
 async fn let_others_deliver(targets: &[Target]) {
     if !targets.is_empty() {
         tokio::task::yield_now().await;
@@ -306,7 +307,8 @@ impl Store {
                 ..TxnRequest::default()
             };
             match Box::pin(self.session.transact(&self.caller, request)).await {
-                // A holder waits only briefly for other keys.
+                // A transaction that holds a reservation waits only briefly for other keys. After a conflict, the
+                // reservation is released and the reads run without it.
                 Err(error) if error.is(&Reason::TxnConflict) => {
                     drop(Box::pin(TxnCall::new(&self.server.frontend, &self.caller).release(token.clone())).await);
                 }
@@ -347,7 +349,8 @@ impl Store {
         let targets = self.targets(&writes);
         let mut operations = Vec::with_capacity(writes.len());
         for (_, mut operation) in writes {
-            // The version in the result tells as much, and a batch returns only a few previous values.
+            // The previous value is not requested. The version in the result already shows whether the key existed, and
+            // a batch may return only a few previous values.
             if let Operation::Delete { return_previous, .. } = &mut operation {
                 *return_previous = false;
             }
@@ -460,7 +463,7 @@ impl Store {
                 let markers = reply.results.into_iter().filter_map(|result| result.entry);
                 Ok(markers.map(|marker| from_proto::entry(marker).version).collect())
             }
-            // A marker that was written after all changes no key.
+            // The call is safe to repeat, because a marker changes no key even if it was written.
             Err(error) if error.code == Code::Unknown => Err(Error { code: Code::TryAgain, ..error }),
             Err(error) => Err(error),
         }
@@ -509,7 +512,7 @@ impl Store {
         TxnOperation { keyspace: self.server.databases[db].clone(), step }
     }
 
-    /// Empty unless this node follows one of their databases.
+    /// The written keys that must be announced; empty unless this node follows one of their databases.
     fn targets(&self, writes: &[(usize, Operation)]) -> Vec<Target> {
         let mut targets = Vec::new();
         let mut databases = writes.chunk_by(|left, right| left.0 == right.0);

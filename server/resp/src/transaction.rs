@@ -43,16 +43,16 @@ use std::{
 };
 use tokio::time::{sleep, timeout_at};
 
-/// A reservation that is not renewed lasts two seconds.
+/// How often a slow attempt renews its reservation, which lapses after two seconds without renewal.
 const RENEW_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What `WATCH` found.
 #[derive(Clone, Copy, Debug)]
 pub enum Watch {
     Present(Version),
-    /// With the version of its marker, which shows a key that was created and deleted again.
+    /// The key was absent. The version of its marker reveals a key that was created and deleted again.
     Absent(Version),
-    /// It changed while `WATCH` ran, or `WATCH` failed.
+    /// The key changed while `WATCH` ran, or `WATCH` failed.
     Broken,
 }
 
@@ -127,7 +127,8 @@ impl Optimistic for Transaction<'_> {
         match result {
             Ok(Attempt::Done(execution)) => Attempt::Done(Ok(execution)),
             Ok(Attempt::Conflict(keys)) => Attempt::Conflict(keys),
-            // With only the collection that has changed, attempts could lose to the writers of two in turn.
+            // All large collections of the attempt are reserved. If only the changed one were, attempts could lose
+            // alternately to the writers of two collections.
             Err(_) if !pages.contended.is_empty() => {
                 let reads = pages.contended.into_iter().map(|(db, key)| self.store.operation(db, Step::Get(key)));
                 Attempt::Conflict(reads.collect())
@@ -137,8 +138,9 @@ impl Optimistic for Transaction<'_> {
     }
 }
 
-/// Keeps the reservation of a slow attempt alive while that makes progress. One that waits instead, for a large read
-/// or a script's thread, may be waiting for the writers that it holds back.
+/// Renews the reservation of a slow attempt as long as the attempt makes progress. An attempt that only waits, for a
+/// large-read permit or a script's thread, loses its reservation, because it may be waiting for the very writers that
+/// the reservation blocks.
 async fn keep_renewing(
     server: Arc<Server>,
     caller: Arc<Caller>,
@@ -148,7 +150,8 @@ async fn keep_renewing(
     loop {
         sleep(RENEW_INTERVAL).await;
         if has_progressed.swap(false, Ordering::Relaxed) {
-            // Without its reservation, the attempt may only lose one more conflict.
+            // A failed renewal is ignored, because without its reservation the attempt can at worst lose one more
+            // conflict.
             drop(TxnCall::new(&server.frontend, &caller).renew(token.clone()).await);
         }
     }
@@ -217,7 +220,7 @@ impl Transaction<'_> {
         }
         match self.store.commit(commit).await? {
             Outcome::Committed(results) => {
-                // The commit has released it.
+                // The commit has released the reservation.
                 *reservation = None;
                 written.version = results.first().and_then(|result| result.commit);
                 Ok(Attempt::Done(Some(Execution { evaluation, notes, written })))
@@ -273,7 +276,7 @@ impl Transaction<'_> {
             yield_if_large(self.commands.len().max(evaluation.reads.len())).await;
             let mut level = self.check_keyspaces(&evaluation, may_write).await?;
             if reservation.is_some() {
-                // Only the current rows are reserved.
+                // A reservation protects only the current rows, so a stale read under it would still conflict.
                 level = Some(ReadLevel::Linearizable);
             }
             if evaluation.reads.iter().any(|key| !stored.contains_key(key)) {
@@ -283,7 +286,8 @@ impl Transaction<'_> {
                 if is_local {
                     level = Some(ReadLevel::Local);
                 }
-                // A snapshot would end the reservation, under which a large read gets its pages first.
+                // With a reservation, no snapshot is taken yet. A snapshot would end the reservation before a large
+                // read has fetched its pages under it.
                 is_snapshot = keys.len() == 1 || (!may_write && reservation.is_none());
                 stored = if keys.len() > 1 && is_snapshot && level.is_some() {
                     fetch_together(self.store, self.commands, keys, reservation.as_ref()).await?
@@ -315,8 +319,9 @@ impl Transaction<'_> {
         entries
     }
 
-    /// Whether a commit is likely to check the reads. A blocking pop takes its read round all the same: a leader
-    /// without a majority would propose it at once, and could commit it long after its client has left.
+    /// Whether the leader may read without a read round, because a commit is likely to check the reads. A blocking pop
+    /// always takes the round: a leader without a majority would otherwise propose the pop at once, and could commit it
+    /// long after its client has left.
     pub fn may_read_locally(&self) -> bool {
         self.commands.iter().any(|command| command.spec.may_contend())
             && self.batches.iter().all(|batch| batch.pops.is_empty())
@@ -390,7 +395,8 @@ impl Transaction<'_> {
         absent
     }
 
-    /// One pass over the commands. One that lacks a page is repeated on its own, so that a pass takes linear time.
+    /// Runs one pass over the commands. A command that lacks a page is repeated on its own, so that a pass takes linear
+    /// time.
     async fn evaluate(&mut self, stored: &Entries, pages: &mut PageReads) -> Result<Evaluation> {
         let commands = self.commands;
         self.store.check_time(|| {
@@ -422,7 +428,7 @@ impl Transaction<'_> {
                 view.rewind();
                 let wanted = std::mem::take(&mut view.missing_pages);
                 if !view.missing.is_empty() {
-                    // The whole pass is repeated.
+                    // Rows are missing too, so no page is fetched: the whole pass is repeated once the rows are there.
                     break reply;
                 }
                 pages.pace().await?;
@@ -442,7 +448,8 @@ impl Transaction<'_> {
     async fn check_keyspaces(&self, evaluation: &Evaluation, may_write: bool) -> Result<Option<ReadLevel>> {
         check_count(evaluation.keys().count())?;
         let needs_consensus = may_write || self.watches.is_some();
-        // After a stale read, a blocked reader would wait for a change that has been announced already.
+        // A command that may block reads linearizably. After a stale read, it would wait for a change that has already
+        // been announced.
         let may_block = self.commands.iter().any(|command| command.spec.may_block(&command.args));
         let mut level = None;
         let databases: BTreeSet<usize> = evaluation.keys().map(|(db, _)| *db).collect();
@@ -458,7 +465,7 @@ impl Transaction<'_> {
         Ok(level)
     }
 
-    /// For an error message.
+    /// The name of the transaction's command, for an error message.
     fn name(&self) -> String {
         if self.watches.is_some() {
             return "MULTI".to_owned();

@@ -35,7 +35,8 @@ use tokio::{
 };
 use wait_queues::{Departure, Outcome, Request, Status, Ticket};
 
-/// Rounds that a node runs at once. A gap in the feed makes every queue due.
+/// The most rounds that a node runs at once. The limit is needed because a gap in the feed makes every queue due at the
+/// same time.
 const ROUNDS_MAX: usize = 128;
 /// The pause after a round that met an outage.
 const OUTAGE_PAUSE: Duration = Duration::from_millis(200);
@@ -48,9 +49,9 @@ const ARGUMENT_BYTES: usize = 6 * ELEMENT_BYTES;
 pub struct BlockedClients {
     queues: Arc<WaitQueues>,
     rounds: Arc<Semaphore>,
-    /// By database, each with the time of its last use.
+    /// The open feeds by database, each with the time of its last use.
     feeds: Mutex<BTreeMap<usize, (Arc<Feed>, Instant)>>,
-    /// Held while a feed is opened, so that many clients open one.
+    /// Held while a feed is opened, so that many clients that block at once open only one watch.
     opening: sync::Mutex<()>,
 }
 
@@ -75,16 +76,16 @@ pub async fn close_idle_feeds(server: Arc<Server>) {
 
 /// The wait of one connection, which ends when it is dropped.
 pub struct Blocked {
-    /// The memory that it holds.
+    /// The memory that the waiting command holds.
     pub bytes: usize,
     server: Arc<Server>,
     ticket: Ticket,
     command: Command,
     wake: Arc<Notify>,
     deadline: Option<Instant>,
-    /// Whether it reads a stream from `$`.
+    /// Whether the command reads a stream from `$`.
     is_from_last_id: bool,
-    /// After an outage.
+    /// When the client may lead its next round, if its last round met an outage.
     paused_until: Option<Instant>,
     revoked: BoxFuture<'static, Denial>,
     _feed: Arc<Feed>,
@@ -99,7 +100,7 @@ impl Drop for Blocked {
 /// Why a blocked client must act.
 pub enum Wake {
     Turn(OwnedSemaphorePermit),
-    /// It was served, or its time is over.
+    /// The client was served, or its timeout has passed.
     End,
     Revoked(Denial),
 }
@@ -111,21 +112,22 @@ fn is_empty(reply: &Reply) -> bool {
 /// Runs a blocking pop. `None` if the client is now blocked, or has left.
 pub async fn start(client: &mut Client, command: Command) -> Result<Option<Reply>> {
     let server = client.store.server.clone();
-    // Copies, which do not keep the input buffer alive.
+    // The arguments are copied, so that a long wait does not keep the connection's input buffer alive.
     let args: Vec<Bytes> = command.args.iter().map(|argument| Bytes::copy_from_slice(argument)).collect();
     let mut command = Command { spec: command.spec, args: args.clone() };
     let parse_wait = command.spec.blocking.expect("it is a blocking pop");
     let blocking = parse_wait(&args)?;
     let deadline = blocking.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
     streams::resolve_ids(&mut client.store, client.db, blocking, &mut command.args).await?;
-    // Otherwise it would take an element from those who came first.
+    // The command does not run at once while earlier clients are being served from its keys, because it would take an
+    // element ahead of them.
     let has_tried = !server.blocking.queues.is_serving(client.db, blocking);
     let is_from_last_id = command.args != args;
     let reply = if has_tried {
         let Some(reply) = group_commit::pop(client, &command).await? else { return Ok(None) };
         reply
     } else {
-        // Only its arguments are checked.
+        // The command runs on an empty view, which only checks its arguments.
         run_pure(&mut View::new(client.db, server.databases.len(), client.store.now_ms(), &Entries::new()), &command)
     };
     if !is_empty(&reply) {
@@ -160,7 +162,7 @@ pub async fn start(client: &mut Client, command: Command) -> Result<Option<Reply
     Ok(None)
 }
 
-/// Checks that the caller may run the command, and returns a future that completes once it may not.
+/// Checks that the caller may run the command, and returns a future that completes when that right is revoked.
 fn hold_grants(store: &Store, db: usize, command: &Command) -> Result<BoxFuture<'static, Denial>> {
     let caller = store.new_caller();
     let authorizer = caller.authorizer()?;
@@ -196,7 +198,7 @@ async fn open_feed(server: &Server, db: usize) -> Result<Arc<Feed>> {
     server.feeds.follow(&server.frontend, db, &server.databases[db]).await
 }
 
-/// Cancel-safe. It never completes for a client that is not blocked.
+/// Waits until a blocked client must act. Cancel-safe. Never completes for a client that is not blocked.
 pub async fn wait(blocked: &mut Option<Blocked>) -> Wake {
     let Some(Blocked { server, ticket, wake, deadline, paused_until, revoked, .. }) = blocked else {
         return pending().await;
@@ -242,12 +244,14 @@ pub async fn resume(client: &mut Client, wake: Wake) {
             reply
         }
         (Departure::Unserved { .. }, Some(denial)) => Reply::Error(denial.into()),
-        // The feed may be late, as after a failover, and the client's next `$` would skip what it has not reported.
+        // The read runs once more before the timeout is reported. The feed may be late, as after a failover, and the
+        // client's next `$` would skip the entries that the feed has not reported yet.
         (Departure::Unserved { .. }, None) if blocked.is_from_last_id => {
             Box::pin(group_commit::run_alone(client, &blocked.command)).await.into()
         }
         (Departure::Unserved { has_tried: true }, None) => Reply::NullArray,
-        // Only a read can show that its keys are empty.
+        // The command has never run. It runs once now, because a null reply states that its keys are empty, and only a
+        // read can show that.
         (Departure::Unserved { has_tried: false }, None) => {
             let Some(result) = group_commit::pop(client, &blocked.command).await.transpose() else { return };
             result.into()
@@ -287,7 +291,7 @@ async fn lead_round(client: &mut Client) {
             Vec::new()
         }
         Err(error) if error.code == Code::Unknown => vec![Reply::Error(error); round.commands.len()],
-        // Each of the others gets its own refusal in its turn.
+        // Only the first command gets this error. Each of the others runs in a later round and gets its own result.
         Err(error) => vec![Reply::Error(error)],
     };
     round.outcomes.fill(Outcome::NotRun);
@@ -297,7 +301,8 @@ async fn lead_round(client: &mut Client) {
     round.tokens = store.session.tokens();
 }
 
-/// The replies to all of the commands, or only to the first if they cannot run together. None if that one is withdrawn.
+/// Returns the replies to all commands, or only to the first if they cannot run together. Returns no reply if the first
+/// command is withdrawn.
 async fn run_round(store: &mut Store, db: usize, commands: &[Command], pops: &[PendingPop]) -> Result<Vec<Reply>> {
     let deadline = Instant::now() + store.timeout();
     for (count, is_exclusive) in [(commands.len(), false), (1, true)] {

@@ -1,4 +1,5 @@
-//! Tells whether the client of a blocking pop still waits. An element that is popped for one that does not is lost.
+//! Tracks whether the client of a blocking pop still waits, because an element that is popped for a client that has
+//! left is lost.
 
 use std::sync::{
     Arc,

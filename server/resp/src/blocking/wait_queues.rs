@@ -26,7 +26,7 @@ const ROUND_COMMANDS_MAX: usize = 256;
 
 const ABANDONED: Error = Error::coded(Code::Unknown, "the connection that ran the command has ended");
 
-/// Lower ones came first.
+/// Identifies a wait. Tickets increase in the order of arrival.
 pub type Ticket = u64;
 
 type Tokens = BTreeMap<String, Arc<SessionToken>>;
@@ -34,11 +34,12 @@ type Tokens = BTreeMap<String, Arc<SessionToken>>;
 /// What the clients of one queue have in common, so that if one finds nothing, neither would the others.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Interest {
-    /// It sorts first.
+    /// Any element of a collection. This variant must sort first, because `note_changes` starts its range of queues at
+    /// it.
     Element,
-    /// Of the readers of a stream that are at this id.
+    /// A stream entry above this id.
     EntryAfter(Bytes),
-    /// Of the consumers of this group.
+    /// A stream entry that this consumer group has not read.
     Undelivered(Bytes),
 }
 
@@ -79,13 +80,13 @@ struct Waiter {
 enum State {
     Parked,
     InRound,
-    /// It has left its queues.
+    /// The client has its reply, and has left its queues.
     Served(Reply, Tokens),
 }
 
 /// How a wait has ended.
 pub enum Departure {
-    /// With the tokens of the session that has committed.
+    /// The reply, with the session tokens of the connection that committed the command.
     Served(Reply, Tokens),
     Unserved {
         has_tried: bool,
@@ -110,14 +111,14 @@ pub enum Outcome {
 struct WaitQueue {
     tickets: BTreeSet<Ticket>,
     is_due: bool,
-    /// The size of its next round.
+    /// The number of commands in the queue's next round.
     round_commands: usize,
 }
 
 #[derive(Default)]
 struct Table {
     waiters: BTreeMap<Ticket, Waiter>,
-    /// None is empty.
+    /// The queues that have waiters. An empty queue is removed.
     queues: BTreeMap<QueueKey, WaitQueue>,
     next_ticket: Ticket,
 }
@@ -129,10 +130,10 @@ pub struct WaitQueues(Mutex<Table>);
 pub struct Round<'a> {
     queues: &'a WaitQueues,
     members: Vec<Ticket>,
-    /// The keys of the due queues that it has taken over.
+    /// The keys of the queues that were due when the round started.
     keys: Vec<QueueKey>,
     pub commands: Vec<Command>,
-    /// This and the next have one for each command.
+    /// `pops` and `outcomes` each have one element per command.
     pub pops: Vec<PendingPop>,
     pub outcomes: Vec<Outcome>,
     pub tokens: Tokens,
@@ -210,7 +211,8 @@ impl WaitQueues {
         queues.any(|queue| queue.is_due || queue.tickets.first().is_some_and(is_in_round))
     }
 
-    /// A new queue is due, because no notice of its key has been noted so far.
+    /// Adds a client to the queues of its keys. A new queue starts as due, because a change of its key before the queue
+    /// existed was not recorded.
     pub fn join(&self, request: Request) -> Ticket {
         let mut table = self.0.lock();
         let ticket = table.next_ticket;
@@ -237,7 +239,7 @@ impl WaitQueues {
         }
     }
 
-    /// Any key of the database may have changed.
+    /// Makes every queue of a database due, because any of its keys may have changed.
     pub fn note_gap(&self, db: usize) {
         let mut table = self.0.lock();
         let keys: Vec<QueueKey> = table.queues.keys().filter(|(key, _)| key.0 == db).cloned().collect();
@@ -257,7 +259,7 @@ impl WaitQueues {
         }
     }
 
-    /// `None` unless the client is first in a due queue.
+    /// Starts a round that the client leads. Returns `None` unless the client is first in a due queue.
     pub fn start_round(&self, ticket: Ticket) -> Option<Round<'_>> {
         let mut guard = self.0.lock();
         let table = &mut *guard;

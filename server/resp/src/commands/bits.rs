@@ -60,7 +60,8 @@ fn edit(
     change: impl FnOnce(&mut [u8]),
 ) -> Result<()> {
     let length = length.max(value.bytes.len());
-    // The view must not hold a second reference.
+    // The view's copy is replaced first. A second reference to the bytes would force a copy instead of an edit in
+    // place.
     view.put(key, Value::default());
     let allocated = if value.bytes.is_unique() { length - value.bytes.len() } else { length };
     let charged = view.charge(allocated);
@@ -99,7 +100,7 @@ pub fn setbit(view: &mut View<'_>, args: &[Bytes]) -> Result {
 struct Bounds {
     first: i64,
     last: Option<i64>,
-    /// The bits in one of their units.
+    /// The bits per unit of `first` and `last`: 8 for `BYTE`, 1 for `BIT`.
     unit: i64,
 }
 

@@ -25,7 +25,7 @@ pub fn ping(_: &mut View<'_>, args: &[Bytes]) -> Result {
     }
 }
 
-/// Also `CLIENT NO-TOUCH`. Both always hold, because nothing is evicted.
+/// `CLIENT NO-EVICT` and `CLIENT NO-TOUCH`. Both only check their argument, and change nothing.
 pub fn no_evict(_: &mut View<'_>, args: &[Bytes]) -> Result {
     if matches!(keyword(&args[2]).as_str(), "on" | "off") { Ok(OK) } else { Err(SYNTAX) }
 }
@@ -49,7 +49,7 @@ pub async fn auth(client: &mut Client, args: &[Bytes]) -> Result {
     }
 }
 
-/// The secret is a token or a password. After a failure the connection keeps its earlier credential.
+/// Authenticates with a token or a password. After a failure the connection keeps its earlier credential.
 async fn sign_in(client: &mut Client, user: &[u8], secret: &[u8]) -> Result<()> {
     let is_token = secret.starts_with(b"kvkey_") || (secret.starts_with(b"kv_") && secret.get(19) == Some(&b'_'));
     let header = if is_token {
@@ -128,7 +128,8 @@ fn label(what: &str, text: &Bytes) -> Result<String> {
     Ok(String::from_utf8_lossy(text).into_owned())
 }
 
-/// A client that knows its id may pass it to `CLIENT TRACKING REDIRECT`.
+/// `CLIENT ID`. Opens the connection's inbox, because a client that knows its id may pass it to `CLIENT TRACKING
+/// REDIRECT`.
 pub fn id(client: &mut Client, _: &[Bytes]) -> Result {
     client.open_inbox()?;
     Ok(Reply::Integer(client.store.link.id as i64))
@@ -162,7 +163,7 @@ pub fn reply(client: &mut Client, args: &[Bytes]) -> Result {
             output.skipped = 0;
         }
         "off" => output.is_muted = true,
-        // Its own reply and the next.
+        // `SKIP` drops the reply to this command and the reply to the next one.
         "skip" => output.skipped = 2,
         _ => return Err(SYNTAX),
     }

@@ -13,7 +13,7 @@ pub fn nearest(text: &[u8]) -> Option<f64> {
     if number.is_nan() { None } else { Some(number) }
 }
 
-/// The same, and `None` for a number that is too large or too small for a double.
+/// As `nearest`, but also returns `None` for a number that is too large or too small for a double.
 pub fn parse(text: &[u8]) -> Option<f64> {
     let number = nearest(text)?;
     if number.is_finite() && number != 0.0 {

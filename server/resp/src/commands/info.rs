@@ -17,7 +17,8 @@ use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
 const SECTIONS: [&str; 10] =
     ["Server", "Clients", "Memory", "Persistence", "Stats", "Replication", "CPU", "Cluster", "Kvorum", "Keyspace"];
 
-/// How long other nodes have to report what a bounded keyspace holds. Client libraries send `INFO` when they connect.
+/// How long `INFO` waits for other nodes to report what a bounded keyspace holds. The wait is short, because client
+/// libraries send `INFO` when they connect.
 const USAGE_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub async fn info(client: &mut Client, args: &[Bytes]) -> Result {

@@ -75,7 +75,7 @@ pub fn rpoplpush(view: &mut View<'_>, args: &[Bytes]) -> Result {
 pub fn move_element(view: &mut View<'_>, args: &[Bytes], from: End, to: End) -> Result {
     let source = &args[1];
     let target = &args[2];
-    // So that both keys are fetched together.
+    // The target is looked up before any early return, so that both keys are fetched together.
     view.head(target);
     let length = view.len::<List>(source)?;
     if length == 0 {
@@ -144,9 +144,9 @@ pub fn ltrim(view: &mut View<'_>, args: &[Bytes]) -> Result {
 struct Search<'a> {
     wanted: &'a Bytes,
     is_reversed: bool,
-    /// How many matches it passes over first.
+    /// The number of matches to skip first.
     skipped: u64,
-    /// For this and the next, 0 is no limit.
+    /// In `found_max` and `compared_max`, 0 means no limit.
     found_max: u64,
     compared_max: u64,
 }

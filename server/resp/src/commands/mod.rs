@@ -69,7 +69,7 @@ pub enum Handler {
     Script(ScriptCommand),
     /// Reads or changes the connection's state.
     Session(fn(&mut Client, &[Bytes]) -> Result),
-    /// The same, and calls the cluster.
+    /// As `Session`, but asynchronous, so that the handler can call the cluster.
     Waiting(Async),
     /// Runs at once, also inside `MULTI`, and authenticates by itself.
     Control(Async),
@@ -105,7 +105,7 @@ pub struct Keys {
 #[derive(Clone, Copy, Debug)]
 enum Movable {
     None,
-    /// They follow their number, which is the argument `at`, and are `step` arguments apart.
+    /// The argument at index `at` is the number of keys. The keys follow it, `step` arguments apart.
     Counted {
         at: usize,
         step: usize,
@@ -121,36 +121,37 @@ enum Movable {
 pub enum Shortcut {
     None,
     Get,
-    /// Unless an option makes it read.
+    /// A blind write, unless an option makes the command read.
     Put,
     Add(Sign),
     Delete,
-    /// It joins the commands of collections before it.
+    /// The command may join the batch of collection commands before it.
     Expire,
 }
 
 /// What sets a few commands apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flag {
-    /// A subscriber may send it in RESP2.
+    /// A subscriber may send the command in RESP2.
     WhileSubscribed,
-    /// It needs no credentials.
+    /// The command needs no credentials.
     SignsIn,
-    /// Later commands rely on it, so it runs even while the node's grants are stale.
+    /// The command runs even while the node's grants are stale. If it were refused, the commands that follow it in a
+    /// pipeline could run outside their transaction.
     OpensTransaction,
-    /// With more keys than a transaction takes, it runs in parts.
+    /// With more keys than a transaction takes, the command runs in parts.
     ManyKeys,
-    /// It changes a string without copying it.
+    /// The command changes a string without copying it.
     EditsInPlace,
-    /// It compares an expiry with the node's time.
+    /// The command compares an expiry with the node's time.
     ReadsTtl,
-    /// It takes, returns or stores a Unix time.
+    /// The command takes, returns or stores a Unix time.
     UnixTime,
-    /// A script may not call it, as in Redis.
+    /// A script may not call the command, as in Redis.
     NoScript,
-    /// It visits any key of a database, which a script cannot.
+    /// The command may visit any key of a database, which is not supported in scripts.
     WholeDatabase,
-    /// It writes no key, but a read-only script may not call it.
+    /// The command writes no key, but a read-only script may not call it.
     SideEffect,
 }
 
@@ -493,7 +494,7 @@ static BY_NAME: LazyLock<Vec<Vec<&'static Spec>>> = LazyLock::new(|| {
     buckets
 });
 
-/// The same in upper and lower case.
+/// The bucket of a command's name, which does not depend on letter case.
 fn bucket_of(name: &[u8]) -> usize {
     let mut hash = 0_usize;
     for byte in name.iter().take(HASHED_BYTES_MAX) {

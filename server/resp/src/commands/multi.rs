@@ -51,7 +51,8 @@ pub async fn exec(client: &mut Client, _: &[Bytes]) -> Result {
 /// node fetches no value, and a concurrent write to one of the many keys is no conflict.
 fn is_large_delete(commands: &[Command]) -> bool {
     let keys: usize = commands.iter().map(|command| command.args.len() - 1).sum();
-    // Repeated keys count here. Beyond the limit the ordinary path decides, which counts each key once.
+    // This count includes repeated keys. If it exceeds the limit, the ordinary path decides, which counts each key
+    // once.
     keys > TXN_OPERATIONS_MAX
         && check_count(keys).is_ok()
         && commands.iter().all(|command| command.spec.shortcut == Shortcut::Delete)
@@ -60,13 +61,14 @@ fn is_large_delete(commands: &[Command]) -> bool {
 pub async fn watch(client: &mut Client, args: &[Bytes]) -> Result {
     let db = client.db;
     let is_new = |key: &&Bytes| can_exist(key) && !client.watches.contains_key(&(db, (*key).clone()));
-    // Copies, which do not keep the input buffer alive.
+    // The keys are copied, so that the watches do not keep the connection's input buffer alive.
     let keys: BTreeSet<Bytes> = args[1..].iter().filter(is_new).map(|key| Bytes::copy_from_slice(key)).collect();
     let keys = Vec::from_iter(keys);
     check_count(client.watches.len() + keys.len())?;
     let (watches, reply) = match start_watches(&mut client.store, db, &keys).await {
         Ok(watches) => (watches, Ok(OK)),
-        // A pipeline goes on after the error, and its `EXEC` must not commit unguarded.
+        // The keys count as changed. A pipeline continues after the error, and its `EXEC` must not commit without the
+        // watch.
         Err(error) if error.code == Code::TryAgain => (vec![Watch::Broken; keys.len()], Err(error)),
         Err(error) => return Err(error),
     };

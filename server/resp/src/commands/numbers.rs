@@ -52,7 +52,7 @@ pub fn incrbyfloat(view: &mut View<'_>, args: &[Bytes]) -> Result {
 /// processor; binary floating point is used only beyond its range.
 pub struct Float {
     binary: f64,
-    /// The same in units of the last decimal place, if that fits.
+    /// The number in units of the last decimal place, if that fits.
     units: Option<i128>,
 }
 

@@ -14,7 +14,8 @@ use rand::{Rng as _, SeedableRng as _, rngs::SmallRng, seq::index};
 
 /// The arguments after the key.
 struct Sample {
-    /// If it is negative, elements may repeat. Without it, the reply is one element and no array.
+    /// The number of elements. If it is negative, elements may repeat. Without a count, the reply is one element and
+    /// not an array.
     count: Option<i64>,
     /// Whether each element comes with its value or score.
     has_pairs: bool,

@@ -25,11 +25,11 @@ pub enum By {
 /// The variants of `ZRANGE`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Form {
-    /// Its options say what its bounds and its direction are.
+    /// `ZRANGE`, whose options choose the kind of bounds and the direction.
     General,
-    /// The same, and it returns no scores.
+    /// `ZRANGESTORE`, which has the same options except `WITHSCORES`.
     Store,
-    /// Its name says what its bounds are, and from which end it reads.
+    /// A variant whose name fixes the kind of bounds and the end from which it reads.
     Fixed(By, End),
 }
 

@@ -27,7 +27,7 @@ use kvorum_server_core::{
 use std::{collections::BTreeSet, sync::Arc};
 use tokio::task::coop::consume_budget;
 
-/// Opening a scan costs more than a hundred keys do.
+/// The default `COUNT`. It is this large because opening a scan costs more than reading a hundred keys.
 const COUNT_DEFAULT: u64 = 100;
 const COUNT_MAX: u64 = 10_000;
 const PATTERN_BYTES_MAX: usize = 1 << 10;
@@ -90,7 +90,7 @@ struct Keys {
     page: std::vec::IntoIter<proto::Entry>,
     keyspace: Arc<Keyspace>,
     wanted_type: Option<&'static str>,
-    /// How many rows it has read, and the last one's key; both count rows that it has left out.
+    /// The number of rows read, and the key of the last one. Both include rows that the type filter left out.
     rows: u64,
     last: Bytes,
 }
@@ -101,7 +101,7 @@ impl Keys {
         Keys::open_typed(store, db, pattern, request, None).await
     }
 
-    /// The same, for the keys of one type. Only a scan with values tells the types.
+    /// As `open`, for the keys of one type. The scan then fetches values, because a keys-only scan does not show types.
     async fn open_typed(
         store: &Store,
         db: usize,
@@ -117,7 +117,8 @@ impl Keys {
             let keyspace = store.keyspace(db).await?;
             request.header = store.session.header(&keyspace);
             let pages = services::scan::open(frontend, &store.caller, request.clone()).await;
-            // Otherwise it was held across a swap, with a token of the old keyspace.
+            // If a conversion replaced the keyspace meanwhile, the scan is opened again, because its request carried a
+            // session token of the old keyspace.
             if frontend.successor_of(&keyspace).is_none() {
                 let pages = pages?;
                 return Ok(Keys {
@@ -179,7 +180,7 @@ pub async fn scan(client: &mut Client, args: &[Bytes]) -> Result {
         if after.is_empty() || cursor_of(&after, keys.keyspace.converted_id()) == cursor {
             break keys;
         }
-        // The cursor is from before a conversion.
+        // The cursor is from before a conversion, which may have changed the order of keys, so the scan starts again.
         after.clear();
     };
     let found = keys.matching(store, pattern).await?;
@@ -188,8 +189,8 @@ pub async fn scan(client: &mut Client, args: &[Bytes]) -> Result {
     Ok(Reply::Array(vec![Reply::text(next), Reply::Array(found)]))
 }
 
-/// Empty for the start. If no node remembers the cursor and its key is gone, the scan starts again, since `SCAN` may
-/// repeat keys.
+/// The key after which a scan continues; empty for the start. If no node remembers the cursor and its key is gone, the
+/// scan starts again, which is allowed because `SCAN` may repeat keys.
 async fn key_of_cursor(store: &mut Store, db: usize, pattern: &[u8], cursor: u64) -> Result<Bytes> {
     if cursor == 0 {
         return Ok(Bytes::new());
@@ -273,8 +274,9 @@ async fn delete_all(store: &mut Store, db: usize, has_deleted: &mut bool) -> Res
         Err(error) if error.code == Code::TryAgain => {}
         outcome => return outcome,
     }
-    // A full replica refuses the read repair of a value, but not of a tombstone. So the scan can succeed once the keys
-    // that fewer replicas list are deleted, and only then is the keyspace known to be empty.
+    // A replica with a full disk refuses the read repair of a value, but not of a tombstone. So the keys that a weaker
+    // scan finds are deleted first. The scan at `level` can then succeed, and only that scan proves that the keyspace
+    // is empty.
     delete_found(store, db, Some(weaker), has_deleted).await?;
     delete_found(store, db, level, has_deleted).await
 }

@@ -18,12 +18,13 @@ pub fn time(view: &mut View<'_>, _: &[Bytes]) -> Result {
     Ok(Reply::Array(vec![Reply::text(view.now_ms / 1_000), Reply::text(view.now_ms % 1_000 * 1_000)]))
 }
 
-/// Every node takes writes.
+/// `ROLE`. Every node reports `master`, because every node accepts writes.
 pub fn role(_: &mut View<'_>, _: &[Bytes]) -> Result {
     Ok(Reply::Array(vec![Reply::text("master"), Reply::Integer(0), Reply::Array(Vec::new())]))
 }
 
-/// Also `WAITAOF`. A write is replicated before its reply, so this only states to how many other replicas at least.
+/// `WAIT` and `WAITAOF`. A write is replicated before its reply, so neither command waits. The reply is the least
+/// number of other replicas that have each acknowledged write.
 pub async fn wait(client: &mut Client, args: &[Bytes]) -> Result {
     let numbers = args[1..].iter().map(integer).collect::<Result<Vec<_>>>()?;
     if numbers.last().is_some_and(|timeout| *timeout < 0) {

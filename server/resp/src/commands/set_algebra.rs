@@ -18,7 +18,7 @@ use kvorum_collections::{Kind, Set, SortedSet};
 use std::{cmp::Ordering, collections::BTreeMap, ops::Range};
 
 const NEGATIVE_LIMIT: &str = "LIMIT can't be negative";
-/// Of each member of a set.
+/// The score of each member of a plain set.
 const SET_SCORE: f64 = 1.0;
 /// A collection with more elements never fits into its row.
 const SMALL_LENGTH_MAX: u64 = 4_096;
@@ -79,7 +79,7 @@ struct Source<'a> {
 }
 
 impl<'a> Source<'a> {
-    /// It must be a set, or of the kind `widest`.
+    /// Opens a source, which must be a set or of the kind `widest`.
     fn open(view: &mut View<'_>, key: &'a Bytes, widest: Kind) -> Result<Self> {
         let kind = view.head_in(view.db, key).and_then(|head| head.kind);
         let is_sorted = widest == Kind::SortedSet && kind == Some(Kind::SortedSet);
@@ -87,7 +87,7 @@ impl<'a> Source<'a> {
         Ok(Source { key, is_sorted, length, weight: 1.0 })
     }
 
-    /// With their weighted scores.
+    /// The members at these ranks, with their weighted scores.
     fn members(&self, view: &mut View<'_>, ranks: Range<u64>) -> Result<Vec<Scored>> {
         let mut members: Vec<Scored> = if self.is_sorted {
             view.read(self.key, |set: &SortedSet, pages| Ok(set.range(pages, ranks)?))?
@@ -121,11 +121,11 @@ impl<'a> Source<'a> {
 /// An operation and its arguments.
 struct Combination<'a> {
     operator: Operator,
-    /// At least one.
+    /// The sources; never empty.
     sources: Vec<Source<'a>>,
     aggregate: Aggregate,
     has_scores: bool,
-    /// Of a count; 0 for none.
+    /// The `LIMIT` of `SINTERCARD` or `ZINTERCARD`; 0 for no limit.
     limit: u64,
 }
 
@@ -138,7 +138,7 @@ impl<'a> Combination<'a> {
         Ok(Combination { operator, sources, aggregate: Aggregate::Sum, has_scores: false, limit: 0 })
     }
 
-    /// For a command of sorted sets.
+    /// Parses the keys and options of a sorted set command.
     fn parse(view: &mut View<'_>, args: &'a [Bytes], operator: Operator, output: Output) -> Result<Self> {
         let counted = if output == Output::Store { &args[2..] } else { &args[1..] };
         let count = integer(&counted[0])?;
@@ -186,7 +186,7 @@ impl<'a> Combination<'a> {
     }
 
     fn union(&self, view: &mut View<'_>) -> Result<Vec<Scored>> {
-        // For the merge. A union that is too large fails before it reads a page.
+        // The merge is charged first, so that a union that is too large fails before it reads a page.
         for source in &self.sources {
             view.charge(source.length as usize * VISIT_BYTES)?;
         }
@@ -201,7 +201,7 @@ impl<'a> Combination<'a> {
                     }
                 }
                 Ok(_) => {}
-                // It goes on after a missing page, so that the pages of all sources are fetched together.
+                // The loop continues after a missing page, so that the pages of all sources are fetched together.
                 Err(error) => {
                     view.charge(0)?;
                     failure = Some(error);

@@ -37,7 +37,7 @@ pub fn smembers(view: &mut View<'_>, args: &[Bytes]) -> Result {
 pub fn smove(view: &mut View<'_>, args: &[Bytes]) -> Result {
     let source = &args[1];
     let target = &args[2];
-    // So that both keys are fetched together.
+    // The target is looked up before any early return, so that both keys are fetched together.
     view.head(target);
     if view.len::<Set>(source)? == 0 {
         return Ok(false.into());

@@ -18,7 +18,7 @@ const NOT_A_SCORE: Error = Error::fixed("One or more scores can't be converted i
 #[derive(Default)]
 struct Options<'a> {
     by: Option<&'a Bytes>,
-    /// A pattern of `BY` has no star.
+    /// Whether a `BY` pattern has no star, which turns sorting off.
     is_unsorted: bool,
     gets: Vec<&'a Bytes>,
     offset: u64,
@@ -156,7 +156,7 @@ fn look_up_all(view: &mut View<'_>, pattern: &[u8], elements: &[Bytes]) -> Resul
         field = Some(&suffix[arrow + 2..]);
         suffix = &suffix[..arrow];
     }
-    // It goes on after a missing page, so that the pages of all hashes are fetched together.
+    // The loop continues after a missing page, so that the pages of all hashes are fetched together.
     let mut values = Vec::with_capacity(elements.len());
     for element in elements {
         let key = Bytes::from([&pattern[..star], &element[..], suffix].concat());

@@ -34,7 +34,7 @@ const FORWARDED_ID_BIT: u64 = 1 << 63;
 
 /// What a forwarded batch has beyond a local one.
 pub struct Origin {
-    /// Without a body.
+    /// The batch's note, still without a body.
     note: Note,
     declined: OnceLock<Decline>,
 }
@@ -54,7 +54,8 @@ pub fn serve(server: &Arc<Server>) {
     let weak = Arc::downgrade(server);
     server.frontend.node.server_calls().serve_async(Topic::RedisBatch, move |body| {
         let Some(server) = weak.upgrade() else { return std::future::ready(Bytes::new()).boxed() };
-        // A task of its own: it may commit for other clients too, and must not hold up the peer's connection.
+        // The batch runs in its own task, because it may commit for other clients too and must not block the peer's
+        // connection.
         let task = server.frontend.tasks.spawn(answer(server.clone(), body).boxed());
         async move { task.await.unwrap_or_else(|_| Answer::Failed(super::IN_DOUBT).encode()) }.boxed()
     });
@@ -104,7 +105,8 @@ fn check_serves(server: &Server, request: &ForwardedBatch) -> std::result::Resul
     if frontend.node.map().revision < request.revision || frontend.is_draining() || frontend.check_time().is_err() {
         return Err(Decline::Other);
     }
-    // A conversion's floor must cover the id, or a sender that settles after the swap would not look in this shard.
+    // The clock advances to the id's stamp, so that the floor of a later conversion covers the id. Otherwise a sender
+    // that settles the batch after the swap would not look for the note in this shard.
     frontend.advance_clock(request.note.request.first_sent).map_err(|_| Decline::Other)?;
     let route = server.route_of(request.db as usize, &request.note.key).ok_or(Decline::Other)?;
     match server.leader_of(&route) {
@@ -214,7 +216,7 @@ fn is_in_one_shard(server: &Server, batches: &[Arc<Batch>], evaluation: &Evaluat
         && only_shard(keyspace, keys).is_some()
 }
 
-/// Withdraws the batch whose note, the one with this index, the shard has refused.
+/// Withdraws the forwarded batch whose note the shard has refused. `index` is the note's position in the commit.
 pub fn withdraw_settled(batches: &[Arc<Batch>], index: usize) {
     origins(batches).nth(index).expect("each note is of a forwarded batch").decline(Decline::Settled);
 }

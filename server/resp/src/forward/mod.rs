@@ -58,9 +58,10 @@ use tokio::{
 };
 use wire::{Answer, Decline, ForwardedBatch, Request, Results};
 
-/// The batches that a node has forwarded at a time, and so the notes that a shard keeps for it. Others run here.
+/// The most batches that a node forwards at a time, which also bounds the notes that a shard keeps for the node.
+/// Further batches run here.
 const IN_FLIGHT_MAX: usize = 1_024;
-/// Of one batch: about 1 MiB, or 1,000 commands.
+/// The largest weight of a forwarded batch: about 1 MiB, or 1,000 commands.
 const WEIGHT_MAX: usize = 1_024;
 const WATCHES_MAX: usize = 64;
 /// The leader proposes no blocking pop that was sent longer ago, in case its sender cannot cancel it.
@@ -81,7 +82,7 @@ const IN_DOUBT: Error = Error::coded(
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Unforwardable {
     Node(NodeId),
-    /// By database, and by the hash of its text or digest.
+    /// A script, identified by its database and by the hash of its text or digest.
     Script(usize, u64),
 }
 
@@ -163,12 +164,13 @@ fn is_forwardable(batch: &Batch) -> bool {
         && batch.watches.as_ref().is_none_or(has_few_watches)
 }
 
-/// `None` if a batch that may write `key` runs on this node.
+/// The leader to which a batch that may write `key` is forwarded; `None` if the batch runs on this node.
 pub fn destination(store: &Store, batch: &Batch, key: &Bytes) -> Option<Destination> {
     let server = &store.server;
     let route = server.route_of(batch.db, key)?;
     let node = server.leader_of(&route)?;
-    // A tracking connection must learn what its commands read, and which changes are its own.
+    // A tracking connection's batch is not forwarded, because the connection must learn what its commands read and
+    // which changes are its own.
     if node == server.frontend.id || store.is_tracking || server.frontend.is_draining() {
         return None;
     }
@@ -245,7 +247,8 @@ fn request_of(store: &Store, batch: &Batch, to: &Destination, note: Note) -> For
     }
 }
 
-/// Waits for the answer while the node leads, and the clients of the pops wait.
+/// Sends the request and waits for the answer. Gives up, with the batch in doubt, once the node no longer leads or the
+/// batch is withdrawn.
 async fn call(store: &Store, batch: &Batch, to: &Destination, request: Bytes) -> Answer {
     let server = &store.server;
     let mut timeout = store.timeout();
@@ -273,7 +276,7 @@ async fn call(store: &Store, batch: &Batch, to: &Destination, request: Bytes) ->
     }
 }
 
-/// Ends the doubt about a batch. Returns as [`send`] does.
+/// Finds out whether a batch in doubt was committed, and cancels it if it was not. Returns as [`send`] does.
 async fn settle(store: &mut Store, batch: &Batch, note: Note) -> Result<Option<Outcome>> {
     let body = first_note(store, batch.db, Arc::new(note)).await;
     if body.as_ref().is_some_and(Bytes::is_empty) {
@@ -288,7 +291,8 @@ async fn settle(store: &mut Store, batch: &Batch, note: Note) -> Result<Option<O
 
 /// Commits an empty note, and returns the body that the shard then has. `None` if the shard does not tell.
 async fn first_note(store: &mut Store, db: usize, empty: Arc<Note>) -> Option<Bytes> {
-    // The outcome must not depend on the user's rate, or on grants that it has lost since.
+    // The note is committed with the node's credential, so that the user's rate limit or a grant that was revoked
+    // meanwhile cannot leave the batch in doubt.
     let mut node = store.server.caller(&store.link);
     node.credential = Credential::Node(None);
     let mut retries = Retries::new(store);
@@ -301,7 +305,8 @@ async fn first_note(store: &mut Store, db: usize, empty: Arc<Note>) -> Option<By
         let operations = vec![store.operation(db, Step::Note(empty.clone()))];
         if let Ok(reply) = store.session.transact(&node, TxnRequest { operations, ..TxnRequest::default() }).await {
             let Some(failure) = reply.failure else { return Some(Bytes::new()) };
-            // A transaction that was itself repeated has a large value cut from its outcome.
+            // If this transaction was itself retried, its stored outcome may omit a large value. The loop then asks
+            // again.
             if !failure.value_forgotten {
                 return failure.current.map(|entry| entry.value);
             }
@@ -318,7 +323,8 @@ fn leaderless_keyspace(server: &Server, db: usize) -> Option<KeyspaceId> {
     if row.mode == Mode::Ap { Some(row.id) } else { None }
 }
 
-/// Messages leave from this node, so that those of one connection keep their order, and survive the leader.
+/// Decodes a committed batch's results and publishes its messages. The messages are sent from this node, so that those
+/// of one connection keep their order and survive a failure of the leader.
 async fn finish(store: &Store, batch: &Batch, body: Bytes) -> Result<Outcome> {
     let Results { mut replies, publications } = Results::decode(body).map_err(|_| IN_DOUBT)?;
     if replies.len() != batch.commands.len() {

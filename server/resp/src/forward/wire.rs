@@ -30,12 +30,12 @@ pub enum Request {
 pub struct ForwardedBatch {
     /// A digest of the sender's databases and script limits.
     pub settings: u64,
-    /// Of the sender's cluster map.
+    /// The revision of the sender's cluster map.
     pub revision: u64,
     pub credential: ForwardedCredential,
     /// The client's address, for the audit log.
     pub remote: String,
-    /// Without a body.
+    /// The batch's note, still without a body.
     pub note: Note,
     pub db: u32,
     pub commands: Vec<Vec<Bytes>>,
@@ -52,9 +52,9 @@ pub enum Answer {
         /// Encoded [`Results`].
         body: Bytes,
         version: Option<Version>,
-        /// `None` if they are too many.
+        /// The written keys; `None` if they are too many.
         written: Option<Vec<Bytes>>,
-        /// Empty unless the keyspace reads at `session`.
+        /// The session token; empty unless the keyspace reads at `session`.
         token: Bytes,
     },
     WatchBroken,
@@ -66,9 +66,9 @@ pub enum Answer {
 /// Why a node has not committed a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decline {
-    /// It has other settings, or no Redis port.
+    /// The node has other settings, or no Redis port.
     Settings,
-    /// With the leader that it knows.
+    /// The node does not lead the shard. It names the leader if it knows one.
     NotLeader(Option<NodeId>),
     /// The commands turned out to span shards.
     Shards,

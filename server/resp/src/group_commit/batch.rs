@@ -28,7 +28,7 @@ pub struct Batch {
     pub origin: Option<Origin>,
 }
 
-/// Only the first two can have written.
+/// How a batch ended. Only `Replies` and `Encoded` can follow a write.
 pub enum Outcome {
     Replies {
         replies: Vec<Reply>,
@@ -71,7 +71,7 @@ impl Batch {
         self.pops.iter().filter_map(|pop| pop.deadline).min()
     }
 
-    /// Whether it must not be proposed here. That never becomes false again.
+    /// Whether the batch must not be proposed on this node. Once true, this stays true.
     pub fn is_withdrawn(&self) -> bool {
         self.pops.iter().any(PendingPop::is_over) || self.origin.as_ref().is_some_and(Origin::is_declined)
     }

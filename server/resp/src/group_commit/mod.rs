@@ -80,7 +80,7 @@ pub async fn pop(client: &mut Client, command: &Command) -> Result<Option<Reply>
             return Ok(Some(replies.remove(0)));
         }
     }
-    // The rest of its pipeline must not run without it.
+    // The connection closes, so that the rest of its pipeline does not run without the pop.
     client.is_closing = true;
     Ok(None)
 }
@@ -122,7 +122,8 @@ fn can_share(store: &Store, db: usize, commands: &[Command]) -> bool {
 /// Runs a client's batch to its outcome.
 async fn run(client: &mut Client, batch: &Arc<Batch>) -> Result<Outcome> {
     let commands = &batch.commands;
-    // Libraries of queues and scripts do not repeat a `TRYAGAIN`. Commands on strings report it at once, as `SET` does.
+    // Scripts and collection commands are retried here, because the libraries that use them, such as job queues, do not
+    // retry a `TRYAGAIN`. Commands on strings report it at once, as `SET` does.
     let is_repeated = scripts::is_among(commands) || commands.iter().any(|command| command.spec.is_collection());
     let mut retries = Retries::new(&client.store);
     let mut slot = None;
@@ -148,7 +149,8 @@ async fn run(client: &mut Client, batch: &Arc<Batch>) -> Result<Outcome> {
     if let Ok(Outcome::Replies { db, tracked, .. }) = &result {
         client.db = *db;
         if let Some(tracking) = &mut client.tracking {
-            // Notices are handled only between commands, so those of changes since the reads are still waiting.
+            // The keys can be noted after the reads. Notices are handled only between commands, so the notices of
+            // changes since the reads are still waiting.
             for (db, key) in tracked {
                 tracking.note_key(*db, key);
             }
@@ -170,7 +172,8 @@ pub async fn attempt(store: &mut Store, batch: &Arc<Batch>, deadline: Instant) -
     {
         return Ok(outcome);
     }
-    // The wait for a leader that has failed must leave time for a turn here.
+    // The deadline is extended by the time spent on forwarding, so that waiting for a failed leader leaves time to run
+    // the batch here.
     queue::run(store, batch, keys, deadline + started.elapsed()).await
 }
 

@@ -32,7 +32,7 @@ impl Pipelined {
         self.commands.is_empty()
     }
 
-    /// Whether a command can join those that it has.
+    /// Whether `command` can join the commands collected so far.
     pub fn takes(&self, store: &Store, db: usize, command: &Command) -> bool {
         let Some(first) = self.commands.first() else { return false };
         let spec = command.spec;
@@ -45,14 +45,16 @@ impl Pipelined {
     fn mixes(&self, store: &Store, db: usize, command: &Command) -> bool {
         let table = store.server.frontend.router.table();
         let Ok(keyspace) = table.keyspace(&store.server.databases[db]) else { return false };
-        // A shard gives the default time to live only at the commit, so later commands would not see it.
+        // With a default time to live, commands are not mixed. The shard applies that default only at the commit, so
+        // later commands in the batch would not see it.
         if keyspace.row.mode != Mode::Cp || keyspace.row.options.bound.default_ttl_ms > 0 {
             return false;
         }
         let is_worthwhile = match (self.may_write, command.spec.may_contend()) {
             (true, true) => true,
             (false, false) => false,
-            // A read is not worth a commit across shards.
+            // Reads and writes are mixed only within one shard, because a commit across shards costs more than a
+            // separate read.
             (true, false) => only_shard(keyspace, keys(&self.commands[0]).chain(keys(command))).is_some(),
             (false, true) => only_shard(keyspace, self.commands.iter().flat_map(keys).chain(keys(command))).is_some(),
         };
@@ -62,7 +64,8 @@ impl Pipelined {
     pub fn add(&mut self, command: Command) {
         self.weight += weight_in_pipeline(&command);
         self.may_write |= command.spec.may_contend();
-        // Only a plain run grows beyond the limit.
+        // Only a plain run grows beyond the weight limit. It can then no longer become a batch, so its further commands
+        // are not kept here.
         if self.commands.is_empty() || self.weight <= BATCH_WEIGHT_MAX {
             self.commands.push(command);
         }
@@ -72,7 +75,7 @@ impl Pipelined {
         std::mem::take(self).commands
     }
 
-    /// Keeps its allocation.
+    /// Empties the list and keeps its allocation.
     pub fn clear(&mut self) {
         self.commands.clear();
         self.weight = 0;

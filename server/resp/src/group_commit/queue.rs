@@ -32,7 +32,7 @@ use tokio::{
 
 /// The weight of the commands of several connections in one commit.
 const COMBINED_WEIGHT_MAX: usize = 1_024;
-/// A transaction that takes longer goes on beside the next one.
+/// How long a batch keeps its turn. A transaction that takes longer continues, but the next one starts beside it.
 const TURN_TIME_MAX: Duration = Duration::from_secs(1);
 
 const NO_TURN: Error = Error::coded(Code::TryAgain, "other commands on its key took too long: send it again");
@@ -52,8 +52,9 @@ impl Group {
         let authorizer = store.caller.authorizer()?;
         let growth = Operation::Increment { key: Bytes::new(), delta: 1, return_previous: false };
         let is_over_quota = authorizer.check_room(&store.server.databases[db], &[growth]).is_err();
-        // The audit log names the connection of each access, tracking tells a connection's own writes from others, and
-        // a push that the quota refuses must not stop the pops that make room.
+        // Three kinds of connection share no transaction. The audit log must name the connection of each access.
+        // Tracking must tell a connection's own writes from others. Over quota, a refused push must not fail the pops
+        // that would make room.
         let is_alone = authorizer.audits_data() || store.is_tracking || is_over_quota;
         let connection = if is_alone { Some(store.link.id) } else { None };
         Ok(Group { id_space: authorizer.id_space(), connection })
@@ -159,7 +160,7 @@ impl Queue {
         Some(waiters.remove(index))
     }
 
-    /// `own`, and the waiters that join it.
+    /// Returns `own` and the waiters that can share its transaction, which leave the queue.
     fn take_group(&self, own: Waiter) -> Vec<Waiter> {
         if own.batch.is_exclusive {
             return vec![own];
@@ -210,7 +211,7 @@ pub async fn run(store: &mut Store, batch: &Arc<Batch>, keys: BTreeSet<Bytes>, d
                     }
                     (Some(_), Err(_)) if batch.is_withdrawn() => return Ok(Outcome::Withdrawn),
                     (Some(_), Err(_)) => return Err(NO_TURN),
-                    // Another connection is running it.
+                    // Another connection has taken the batch into its transaction, and will answer it.
                     (None, turn) => {
                         drop(turn);
                         answered.await
@@ -227,14 +228,15 @@ pub async fn run(store: &mut Store, batch: &Arc<Batch>, keys: BTreeSet<Bytes>, d
     answer.result
 }
 
-/// Adds the lone writes that other connections have ready for the same shard. Empty if one of those has taken this one.
+/// Adds the lone writes that other connections have ready for the same shard. Returns no members if another connection
+/// has taken this write into its own transaction.
 async fn combine_in_shard(store: &Store, mut members: Vec<Waiter>) -> Vec<Waiter> {
     let [only] = members.as_slice() else { return members };
     let batch = only.batch.clone();
     let ids = BTreeSet::from_iter(shard_queue_of(store, only));
     let Some(place) = Place::enter(&store.server.queues.by_shard, batch.db, ids) else { return members };
     place.queue.waiters.lock().append(&mut members);
-    // The other connections with input run first.
+    // Yielding lets the other connections that have input add their writes to the queue first.
     tokio::task::yield_now().await;
     match place.queue.remove(&batch) {
         Some(own) => place.queue.take_group(own),
@@ -242,7 +244,8 @@ async fn combine_in_shard(store: &Store, mut members: Vec<Waiter>) -> Vec<Waiter
     }
 }
 
-/// For a script or a collection's write that names one key, unless it is likely to delay the writes beside it.
+/// The shard queue for a script or a collection write that names one key; `None` if the command is likely to delay the
+/// writes that would share its transaction.
 fn shard_queue_of(store: &Store, waiter: &Waiter) -> Option<ShardQueueId> {
     let server = &store.server;
     let batch = &waiter.batch;
@@ -252,8 +255,8 @@ fn shard_queue_of(store: &Store, waiter: &Waiter) -> Option<ShardQueueId> {
     if !is_shareable || batch.is_exclusive || !batch.pops.is_empty() || !waiter.group.is_shared() {
         return None;
     }
-    // The others would share the wait, or the `TRYAGAIN`, of a command that reads a whole collection, reads other
-    // shards as `SORT BY` does, or needs a time that is in doubt.
+    // A command stays alone if it reads a whole collection, may read other shards as `SORT BY` does, or runs while the
+    // time is in doubt. The other writes would share its delay or its `TRYAGAIN`.
     if matches!(command.spec.name, "sort" | "lrem" | "linsert") || server.frontend.node.time_doubt().is_some() {
         return None;
     }
@@ -333,7 +336,8 @@ fn distribute(store: &Store, members: Vec<Waiter>, execution: Execution) {
         let outcome = if member.batch.origin.is_some() {
             Outcome::Encoded(notes.next().expect("a forwarded batch has a note").body.clone(), written.clone())
         } else {
-            // A batch that selects a database, or tracks keys, has no other beside it.
+            // A batch that selects a database or tracks keys never shares its transaction, so `db` and `tracked` are
+            // its own.
             Outcome::Replies { replies, db: evaluation.db, tracked: std::mem::take(&mut evaluation.tracked) }
         };
         member.finish(store, Ok(outcome));

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep_until};
 
-/// Added to a lease by the node that grants it, for clocks that run at different rates.
+/// The time that the granting node adds to a lease, because the clocks of two nodes may run at different rates.
 const LEASE_MARGIN: Duration = Duration::from_millis(100);
 
 struct Leases {
@@ -91,7 +91,7 @@ impl Inbound {
             } else if batch.first == source.last_first {
                 receivers.push(source.last_receivers.get(receivers.len()).copied().unwrap_or(0));
             } else {
-                // It has arrived after its sender gave up on it.
+                // The message has arrived after its sender gave up on it, and is dropped to keep the order.
                 receivers.push(0);
             }
             position.number += 1;
@@ -109,7 +109,7 @@ impl Inbound {
         Receipt { receivers, is_idle }
     }
 
-    /// Returns once no other node takes this one for idle.
+    /// Ends this node's idle leases, and returns once no other node skips it as idle.
     pub async fn declare_interest(&self, broker: &Broker) -> Interest {
         self.leases.lock().holders += 1;
         let interest = Interest(self.leases.clone());
@@ -146,7 +146,8 @@ impl Inbound {
         }
     }
 
-    /// No subscription exists while leases are ended, so none misses the messages before `next`.
+    /// Skips the messages before `next`. No subscriber misses them, because no subscription exists while leases are
+    /// ended.
     fn skip_to(&self, node: NodeId, next: Position) {
         let source = self.source(node);
         let mut source = source.lock();

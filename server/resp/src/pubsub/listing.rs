@@ -69,7 +69,8 @@ pub fn help(_: &mut Client, _: &[Bytes]) -> Result {
     Ok(Reply::Array(lines.into_iter().map(Reply::Status).collect()))
 }
 
-/// By name. A node that is known to be down has no subscribers that a message could reach.
+/// Counts the subscribers of all nodes by name. Nodes that are known to be down are skipped, because no message could
+/// reach their subscribers.
 async fn count_subscribers(store: &Store, kind: Kind, selection: Selection) -> Result<BTreeMap<Bytes, u64>> {
     let broker = &store.server.broker;
     let frontend = &store.server.frontend;

@@ -23,9 +23,9 @@ const IDLE_CAPACITY: usize = 64;
 /// Why a subscriber's connection ends.
 #[derive(Clone, Debug)]
 pub enum End {
-    /// Its node may have missed a message.
+    /// The subscriber's node may have missed a message.
     Missed,
-    /// It does not read fast enough.
+    /// The subscriber does not read fast enough.
     Slow,
     /// Its credential or a grant is no longer valid.
     Revoked(Error),
@@ -46,7 +46,7 @@ impl SharedMessage {
         let contents = message.channel.len() + message.payload.len();
         let charged_bytes = MESSAGE_OVERHEAD_BYTES + contents + receivers * size_of::<Delivery>();
         node_bytes.fetch_add(charged_bytes, Ordering::Relaxed);
-        // Copies, which do not keep a peer's whole frame alive.
+        // The channel and payload are copied, so that a mailbox does not keep a peer's whole frame alive.
         Arc::new(SharedMessage {
             kind: message.kind,
             channel: Bytes::copy_from_slice(&message.channel),
@@ -121,7 +121,8 @@ impl Mailbox {
         true
     }
 
-    /// Drops the waiting messages. Many subscribers may close at once, and each would need its own copy.
+    /// Closes the mailbox and drops its waiting messages. They are not delivered, because many subscribers may close at
+    /// once, and each would need its own copy in its output.
     pub fn close(&self, end: End) {
         self.close_locked(&mut self.state.lock(), end);
     }

@@ -40,11 +40,11 @@ use std::{
 use tokio::time::{Instant, sleep};
 use wire::Request;
 
-/// Of a channel or a pattern.
+/// The longest name of a channel or a pattern.
 const NAME_BYTES_MAX: usize = 1 << 10;
 /// How long a command waits for another node.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
-/// For how long a node's answer that it has no subscribers spares it the messages of another node.
+/// How long a node stops sending messages to another node that has reported that it has no subscribers.
 const IDLE_LEASE: Duration = Duration::from_secs(1);
 /// How long a task delivers messages before others get their turn.
 const TURN_MAX: Duration = Duration::from_millis(2);
@@ -58,7 +58,7 @@ pub struct Broker {
     pub registry: Registry,
     inbound: Inbound,
     outbound: Outbound,
-    /// At the last check.
+    /// Whether the node was cut off at the last isolation check.
     was_cut_off: AtomicBool,
 }
 

@@ -32,7 +32,8 @@ const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// A batch ends with the message that takes it beyond this.
 const BATCH_BYTES: usize = 256 << 10;
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-/// No longer than a lease, so that the subscribers of a restarted node do not get a batch of its earlier run again.
+/// How long a batch is retried. The period is no longer than a lease, so that the subscribers of a restarted node do
+/// not get a batch that its earlier run has already delivered.
 const RETRY_PERIOD: Duration = IDLE_LEASE;
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -52,7 +53,7 @@ struct Attempt {
 /// The messages for one node. Pure, apart from a counter.
 #[derive(Default)]
 struct Queue {
-    /// The newest has the number before `next`.
+    /// The unconfirmed messages. The newest has the number `next - 1`.
     messages: VecDeque<Queued>,
     bytes: usize,
     next: u64,
@@ -86,7 +87,8 @@ impl Queue {
         let (receivers, count) = oneshot::channel();
         self.bytes += message.bytes();
         self.messages.push_back(Queued { message: message.clone(), receivers });
-        // A large batch may take longer than publishers wait.
+        // A large batch may stay in flight longer than publishers wait. The count of a message behind it is then not
+        // awaited.
         let is_overdue = self.sent_at.is_some_and(|sent_at| now >= sent_at + PEER_TIMEOUT);
         if is_overdue { None } else { Some(count) }
     }
@@ -122,7 +124,7 @@ impl Queue {
     fn confirm(&mut self, attempt: Attempt, receipt: &Receipt) {
         self.sent_at = None;
         for (number, count) in (attempt.first..).zip(&receipt.receivers) {
-            // The queue may have overflowed meanwhile.
+            // The message may be gone, because the queue is cleared when it overflows.
             if number == self.first()
                 && let Some(queued) = self.messages.pop_front()
             {
@@ -133,7 +135,8 @@ impl Queue {
         }
         self.confirmed = attempt.first + receipt.receivers.len() as u64;
         self.is_down = false;
-        // The end of a lease can overtake the receipt that granted it.
+        // The idle lease is ignored if a lease was ended since the batch was sent, because the end of a lease can
+        // overtake the receipt that granted it.
         if receipt.is_idle && attempt.ended_leases == self.ended_leases {
             self.idle_until = Some(attempt.sent_at + IDLE_LEASE);
         }
@@ -141,7 +144,8 @@ impl Queue {
 
     fn fail(&mut self, attempt: Attempt) {
         self.sent_at = None;
-        // A node that has ended its lease since then is up, and ignores the messages from before that.
+        // A node that has ended a lease since the batch was sent is up, so it is not marked as down. It ignores the
+        // messages from before that point.
         if attempt.ended_leases == self.ended_leases {
             self.is_down = true;
             self.clear();
@@ -184,7 +188,8 @@ impl Outbound {
     pub fn push(&self, to: NodeId, message: &Arc<Message>) -> Option<oneshot::Receiver<u64>> {
         let link = self.link(to);
         let count = link.queue.lock().push(message, Instant::now())?;
-        // Otherwise there is nothing to send, or the link's task is busy already.
+        // The task is woken only if `push` returned a receiver. Otherwise there is nothing to send, or the task is
+        // already busy.
         link.has_messages.notify_one();
         Some(count)
     }
@@ -207,7 +212,8 @@ impl Outbound {
     }
 }
 
-/// Repeats a batch whose connection broke, as a key rotation makes it do. The receiver ignores what it has seen.
+/// Sends a batch, and repeats it if the connection breaks, as it does at a key rotation. The receiver ignores the
+/// messages that it has already seen.
 async fn call_with_retries(
     frontend: &Frontend,
     to: NodeId,

@@ -23,7 +23,8 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// The default limit of a value. Every subscriber's connection copies the payload.
+/// The largest payload, which equals the default limit of a value. It is limited because every subscriber's connection
+/// copies the payload.
 const PAYLOAD_BYTES_MAX: usize = 1 << 20;
 
 /// A message that is not sent yet.
@@ -34,7 +35,7 @@ pub struct Publication {
     /// The index of its command or script.
     pub command: usize,
     pub(super) db: usize,
-    /// Without a keyspace and an audience until it is authorized.
+    /// The message. Its keyspace and audience are empty until it is authorized.
     pub(super) message: Message,
 }
 
@@ -50,7 +51,7 @@ pub fn publish(view: &mut View<'_>, args: &[Bytes], kind: Kind) -> Result {
         return Err(Error::fixed("a message has at most 1 MiB: store it under a key, and publish the key"));
     }
     view.charge(MESSAGE_OVERHEAD_BYTES + view.databases * ELEMENT_BYTES + channel.len() + payload.len())?;
-    // Copies, which do not keep the input buffer alive.
+    // The channel and payload are copied, so that the message does not keep the connection's input buffer alive.
     let channel = Bytes::copy_from_slice(channel);
     let payload = Bytes::copy_from_slice(payload);
     let message = Message { kind, keyspace: String::new(), audience: Vec::new(), channel, payload };

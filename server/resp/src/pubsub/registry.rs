@@ -24,7 +24,7 @@ use std::{
 
 /// What a subscription costs in memory besides its name, here and in its connection.
 const SUBSCRIPTION_BYTES: usize = 512;
-/// Different patterns. Every message is matched against each.
+/// The most distinct patterns on a node. The limit is needed because every message is matched against each pattern.
 const PATTERNS_MAX: usize = 10_000;
 /// The sum of [`backtracking_bytes`] over the different patterns.
 const BACKTRACKING_BYTES_MAX: usize = 16 << 10;
@@ -64,7 +64,7 @@ pub struct Registry {
     /// Keyspace names, by database number.
     databases: Vec<String>,
     state: RwLock<State>,
-    /// What the subscriptions may take, and again the messages in all mailboxes.
+    /// The memory limit of the subscriptions. The messages in all mailboxes have a separate limit of the same size.
     budget_bytes: usize,
     backlog_bytes: Arc<AtomicUsize>,
     subscriptions: metrics::Gauge,
@@ -210,7 +210,8 @@ impl Registry {
         let caller = subscription.subscriber.caller.read();
         let authorizer = match caller.authorizer() {
             Ok(authorizer) => authorizer,
-            // The denial may be over before the connection notices it, and the message would be lost silently.
+            // The mailbox is closed here, because the denial may end before the connection notices it, and the message
+            // would then be lost silently.
             Err(denial) => {
                 subscription.subscriber.mailbox.close(End::Revoked(denial.into()));
                 return false;

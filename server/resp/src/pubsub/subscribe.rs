@@ -29,7 +29,7 @@ use std::{
     sync::Arc,
 };
 
-/// Of one connection and one kind.
+/// The most subscriptions of one kind on one connection.
 const CHANNELS_MAX: usize = 100_000;
 const PATTERNS_MAX: usize = 1_000;
 /// Messages stay in the mailbox, where subscribers share them, while a connection has this much to send.
@@ -40,7 +40,7 @@ const KINDS: [Kind; 3] = [Kind::Channel, Kind::Pattern, Kind::Shard];
 struct Registration {
     broker: Arc<Broker>,
     subscriber: Arc<Subscriber>,
-    /// By kind, with the database that was selected.
+    /// The subscribed names by kind, each with the database that was selected at the time.
     names: [BTreeMap<Bytes, usize>; 3],
     revoked: BoxFuture<'static, Denial>,
     _interest: Interest,
@@ -174,7 +174,7 @@ pub async fn subscribe(client: &mut Client, args: &[Bytes], kind: Kind) -> Resul
         if is_invalidations(kind, name) {
             client.open_inbox()?;
         } else if !client.subscriptions.contains(kind, name) {
-            // A copy, which does not keep the input buffer alive.
+            // The name is copied, so that the subscription does not keep the connection's input buffer alive.
             new.insert(Bytes::copy_from_slice(name));
         }
     }
@@ -263,7 +263,8 @@ pub fn unsubscribe(client: &mut Client, args: &[Bytes], kind: Kind) -> Result {
     if names.is_empty() {
         confirmations.push(confirmation(&command, None, subscriptions.confirmed_count(kind)));
     }
-    // Their publishers have counted this connection.
+    // The waiting messages are delivered before the confirmations, because their publishers have already counted this
+    // connection as a receiver.
     deliver(client, usize::MAX);
     client.subscriptions.release_if_unused();
     Ok(confirm(client, confirmations))
@@ -279,7 +280,8 @@ pub fn deliver(client: &mut Client, bytes_max: usize) {
     for delivery in deliveries {
         client.output.encode(&delivery.into_reply());
     }
-    // Clients hand an error to the application, but reconnect and subscribe again after a plain close.
+    // Only a revocation sends an error. Clients hand an error to the application, but after a plain close they
+    // reconnect and subscribe again.
     let reason = match end {
         None => return,
         Some(End::Missed) => "missed",

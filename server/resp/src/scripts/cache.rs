@@ -16,7 +16,7 @@ use std::{
 };
 use tokio::sync::Notify;
 
-/// By class.
+/// The size limit of each class of scripts.
 const BYTES_MAX: [usize; 2] = [4 << 20, 28 << 20];
 /// What an entry costs besides its script.
 const ENTRY_BYTES: usize = 512;
@@ -43,12 +43,12 @@ pub struct Cache {
 #[derive(Default)]
 struct State {
     entries: BTreeMap<Name, Entry>,
-    /// By class, as `bytes` is.
+    /// The entries in order of last use. This and `bytes` are indexed by class.
     by_use: [BTreeMap<u64, Name>; 2],
     bytes: [usize; 2],
     uses: u64,
     by_change: BTreeMap<u64, Name>,
-    /// Of the last change.
+    /// The position of the last change.
     position: Position,
     /// The entries that this node's clients have changed, until they are pushed.
     unsent: BTreeSet<Name>,
@@ -137,7 +137,7 @@ impl Cache {
         }
     }
 
-    /// A user's generation, and those of the scripts that are known.
+    /// Returns a user's generation, and the scripts among `digests` that this cache has.
     pub fn select(&self, user: u128, digests: &[Digest]) -> Update {
         let state = self.state.lock();
         let mut update = state.update_of(digests.iter().map(|digest| (user, *digest)));

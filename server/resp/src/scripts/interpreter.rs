@@ -32,7 +32,7 @@ use std::{
 };
 use tokio::sync::{mpsc, oneshot};
 
-/// Also what a run ends in that its supervisor has left, where no client sees it.
+/// The error of a killed script. A run whose supervisor has stopped waiting ends with it too, but no client sees that.
 pub const KILLED: Error = Error::fixed("Script killed by user with SCRIPT KILL.");
 const NOT_ALLOWED: Error = Error::fixed("This Redis command is not allowed from script");
 
@@ -83,7 +83,8 @@ impl Job {
     }
 }
 
-/// Its methods return a command's own error as a reply. Their `Err` fails the whole transaction.
+/// Runs the commands of one job. Its methods return a command's own error as a reply; an `Err` from them fails the
+/// whole transaction.
 struct Interpreter {
     job: Job,
     /// Whether a fetched key expires.
@@ -297,7 +298,8 @@ impl ScriptHost<'_, '_> {
                 let name = spec.name.to_uppercase();
                 return Err(Error::new(format!("Kvorum does not support {name} in scripts: use KEYS with a prefix")));
             }
-            // Tracking follows a database from the moment that the connection selects it.
+            // Tracking must follow a database from the moment that the connection selects it, which a script cannot
+            // arrange.
             "select" if self.interpreter.job.is_tracking => {
                 return Err(Error::fixed("a script cannot SELECT while CLIENT TRACKING is on"));
             }
@@ -314,7 +316,8 @@ impl ScriptHost<'_, '_> {
         let view = &mut *self.view;
         let reads_before = view.reads.len();
         let reply = self.interpreter.run_command(view, command)?;
-        // Its conversion to Lua cannot be interrupted, and equal strings take no more of the script's memory.
+        // The size is checked here, because converting the reply to Lua cannot be interrupted. The script's memory
+        // limit does not bound that work, since equal strings take no additional memory.
         if reply.bytes() > REPLY_BYTES_MAX {
             return Err(REPLY_TOO_LARGE);
         }
@@ -330,13 +333,15 @@ impl ScriptHost<'_, '_> {
                 }
             }
         }
-        // A command that ran out of working memory has failed, which the script must not get past.
+        // If the command ran out of working memory, the whole transaction fails, so that the script cannot catch the
+        // error and continue.
         view.charge(0)?;
         Ok(reply)
     }
 }
 
-/// Redis has other words for a script's mistakes than for a client's. The refusal of a missing feature stays.
+/// Rewords an error as Redis does for a command that a script calls. The error for an unsupported feature stays
+/// unchanged.
 fn reword_for_script(error: Error) -> Error {
     if error.message.starts_with("wrong number of arguments") {
         Error::fixed("Wrong number of args calling command from script")

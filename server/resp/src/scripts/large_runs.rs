@@ -30,7 +30,8 @@ impl LargeRuns {
     /// Blocks until no other large script runs.
     pub fn run<T>(&self, work: impl FnOnce(&mut Sandbox) -> T) -> Result<T> {
         let _turn = self.turn.lock();
-        // A generous `redis.script_memory_max` would never fit.
+        // The claim is capped at a quarter of the limit, because a large `redis.script_memory_max` could otherwise
+        // never be claimed.
         let _claim = self.limit.claim(self.bytes_max.min(self.limit.bytes_max() / 4)).map_err(|_| NO_MEMORY)?;
         Ok(work(&mut Sandbox::new(self.bytes_max)))
     }

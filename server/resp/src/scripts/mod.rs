@@ -74,7 +74,7 @@ impl Scripts {
         }
     }
 
-    /// Returns whether there was one.
+    /// Stops the slow scripts of one user, or of all. Returns whether there was one.
     pub fn stop_slow_runs(&self, only_user: Option<u128>) -> bool {
         self.slow_runs.stop(only_user)
     }

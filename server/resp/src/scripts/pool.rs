@@ -10,7 +10,8 @@ use std::{
     thread,
 };
 
-/// More than the cores that scripts should use, because a thread also waits for the keys of its script.
+/// The most threads in the pool. There are more than the cores that scripts should use, because a thread also waits
+/// while the keys of its script are fetched.
 pub const THREADS_MAX: usize = 8;
 const WAITING_MAX: usize = 16_384;
 
@@ -78,7 +79,8 @@ impl Shared {
     fn work(&self, memory_bytes_max: usize) {
         let mut sandbox = Sandbox::new(memory_bytes_max);
         while let Some(job) = self.next_job() {
-            // The job's supervisor notices that it has ended, and the pool keeps its thread.
+            // A panic is caught so that the pool keeps its thread, with a new sandbox. The job's supervisor notices
+            // that the job has ended.
             if catch_unwind(AssertUnwindSafe(|| job(&mut sandbox))).is_err() {
                 sandbox = Sandbox::new(memory_bytes_max);
             }

@@ -32,7 +32,7 @@ pub struct Reads {
     is_snapshot: bool,
     /// Whether rows that this node leads are read without a read round.
     may_be_local: bool,
-    /// Whether one was, so that it may be stale.
+    /// Whether a row was read without a read round, and so may be stale.
     has_local: bool,
     bytes: usize,
 }
@@ -48,7 +48,8 @@ pub struct LocalReader {
 }
 
 impl LocalReader {
-    /// Blocks. `None` if the supervisor must fetch them, which also reports any error.
+    /// Reads one key on the calling thread, and blocks meanwhile. Returns `None` if the supervisor must fetch the rows
+    /// instead, which also reports any error.
     pub fn read(&self, wanted: &[Fetch]) -> Option<Fetched> {
         let [Fetch::Key(key), rest @ ..] = wanted else { return None };
         if rest.iter().any(|other| *other != wanted[0])
@@ -85,7 +86,8 @@ pub async fn likely_keys(store: &Store, db: usize, commands: &[Command]) -> Resu
     for db in databases {
         require_cp(store, db).await?;
     }
-    // A script may only write one of its `KEYS`, or take it as a pattern.
+    // Keys that the caller may not read are not prefetched. A script may only write such a key, or use it as a pattern,
+    // and must not be denied for a read that it never makes.
     let authorizer = store.caller.authorizer()?;
     keys.retain(|(db, key)| can_exist(key) && authorizer.allows(Need::read(&store.server.databases[*db], key)));
     keys.extend(view.reads);

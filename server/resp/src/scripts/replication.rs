@@ -25,7 +25,8 @@ use tokio::{
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// No client waits for a pull, so it has time for a slow link.
 const PULL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The interval grows with the node's uptime, so that it has its scripts before the next node restarts.
+/// The shortest interval between pulls. The interval starts short and grows with the uptime, so that a restarted node
+/// has its scripts before the next node restarts.
 const PULL_INTERVAL_MIN: Duration = Duration::from_millis(50);
 const PULL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 const FIND_DIGESTS_MAX: usize = 16_384;
@@ -82,7 +83,8 @@ impl Replication {
         if !changes.is_empty() {
             self.broadcast(Request::Find { user, digests: Vec::new() }).await;
         }
-        // Not earlier: a flush that this node had missed may just have dropped them.
+        // Known scripts are filtered out only after the broadcast, which may reveal a flush that this node had missed
+        // and so drop them.
         changes.loaded.retain(|name| self.cache.class_of(user, *name) != Some(Class::Loaded));
         wanted.sort_unstable();
         wanted.dedup();

@@ -39,9 +39,10 @@ use tokio::{
 const TICK: Duration = Duration::from_millis(50);
 /// A run that has taken this long is slow.
 const SLOW: Duration = Duration::from_millis(250);
-/// So that threads are left for ordinary scripts.
+/// The most slow runs on a node, which leaves threads for ordinary scripts.
 const SLOW_RUNS_MAX: usize = THREADS_MAX / 2;
-/// A thread waits this long for a fetch. Then it is given up, and the script starts again once the fetch is done.
+/// How long a script's thread waits for a fetch. After that the run is abandoned to free the thread, and the script
+/// starts again once the fetch is done.
 const FETCH_WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// The stop flags of slow runs, each with the id space of its user.
@@ -104,14 +105,15 @@ pub async fn read_and_evaluate(
     let mut keys = likely_keys(transaction.store, transaction.db, transaction.commands).await?;
     keys.extend(transaction.watched_keys());
     if keys.is_empty() {
-        // Otherwise the fetch counts against the user's rate.
+        // A script without keys to fetch is counted against the user's rate here. For any other script, the fetch is
+        // counted.
         let store = &*transaction.store;
         store.server.frontend.admit(&store.caller.authorizer()?, [], Cost::RateOnly)?;
     }
     let user = transaction.store.caller.authorizer()?.id_space();
     let changes = transaction.store.server.scripts.replication.prepare(user, transaction.commands).await;
     yield_if_large(transaction.commands.len()).await;
-    // A stale row must not break a watch.
+    // With watched keys, rows are not read locally, because a stale row would wrongly break a watch.
     let mut reads = Reads::new(transaction.may_read_locally() && transaction.watched_keys().next().is_none());
     reads.fetch(transaction.store, keys.into_iter().map(Fetch::Key).collect(), None).await?;
     loop {

@@ -9,15 +9,15 @@ const FORMAT: u8 = 1;
 /// The classes have separate room, so that a flood of `EVAL` evicts no loaded script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Class {
-    /// Only `EVAL` has used it.
+    /// Only `EVAL` has used the script.
     Evaluated,
-    /// `SCRIPT LOAD` or `EVALSHA` has used it.
+    /// `SCRIPT LOAD` or `EVALSHA` has used the script.
     Loaded,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SharedScript {
-    /// An id space.
+    /// The id space of the user who owns the script.
     pub user: u128,
     pub class: Class,
     pub source: Bytes,
@@ -34,7 +34,7 @@ pub struct Position {
 /// A part of a node's cache, and the answer to every request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Update {
-    /// By user. A script whose user is not listed is of generation 0.
+    /// The flush generations, by user. A script whose user is not listed is of generation 0.
     pub generations: BTreeMap<u128, u64>,
     pub scripts: Vec<SharedScript>,
     /// Whether scripts were left out to bound its size.

@@ -26,7 +26,8 @@ use std::{
 };
 use tokio::{sync::broadcast, task::JoinSet, time::sleep};
 
-/// A connection that is further behind misses notices, and so invalidates everything.
+/// The capacity of the channel of notices. A connection that falls further behind misses notices, and so invalidates
+/// everything.
 const NOTICES_MAX: usize = 8_192;
 const NOTICE_BYTES: usize = 4 << 10;
 /// Changes that are remembered as announced. An older one may be announced twice, which is harmless.
@@ -36,7 +37,7 @@ const REOPEN_DELAY: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug)]
 pub struct Change {
     pub key: Bytes,
-    /// Of the write; `None` for an expiry, and for a write whose outcome is unknown.
+    /// The version of the write; `None` for an expiry, and for a write whose outcome is unknown.
     pub version: Option<Version>,
 }
 
@@ -73,7 +74,7 @@ impl Default for Announcer {
 }
 
 impl Announcer {
-    /// When it returns, each of the changes is in every connection's queue, or was before.
+    /// Announces changes. On return, each change has been queued for every connection, by this call or an earlier one.
     pub fn announce(&self, db: usize, changes: impl IntoIterator<Item = Change>) {
         let mut recent = self.recent.lock();
         let mut notice = Vec::new();
@@ -90,7 +91,7 @@ impl Announcer {
                 }
             }
             bytes += ELEMENT_BYTES + key.len();
-            // A copy, which does not keep a larger buffer alive.
+            // The key is copied, so that the notice does not keep a larger buffer alive.
             notice.push(Change { key: Bytes::copy_from_slice(&key), version });
             if bytes >= NOTICE_BYTES {
                 self.send(Notice::Changes(db, std::mem::take(&mut notice).into()));
@@ -114,7 +115,7 @@ impl Announcer {
             }
             Notice::Gap(db) => self.wait_queues.note_gap(*db),
         }
-        // It fails if no connection tracks.
+        // The send fails only if no connection tracks keys, which needs no handling.
         drop(self.notices.send(notice));
     }
 }
@@ -131,7 +132,7 @@ impl Feeds {
         self.open.lock().get(&db).is_some_and(|feed| feed.strong_count() > 0)
     }
 
-    /// Returns once no later change of the database is missed.
+    /// Opens the feed of a database unless it is open, and returns once no later change can be missed.
     pub async fn follow(&self, frontend: &Arc<Frontend>, db: usize, keyspace: &str) -> Result<Arc<Feed>> {
         if let Some(feed) = self.open.lock().get(&db).and_then(Weak::upgrade) {
             return Ok(feed);
@@ -162,7 +163,8 @@ async fn run(frontend: Arc<Frontend>, db: usize, keyspace: String, mut watch: Wa
     loop {
         match watch.next().await {
             Some(Ok(Event::Change(change))) => {
-                // An expiry has the version of the write before it, but is a change of its own.
+                // An expiry carries the version of the write before it. The version is dropped, because the expiry
+                // would otherwise be skipped as already announced.
                 let version = if change.kind == ChangeKind::Expire { None } else { Some(change.version) };
                 changes.push(Change { key: change.key, version });
             }

@@ -34,7 +34,7 @@ use std::{
 use tokio::sync::broadcast::{self, error::TryRecvError};
 
 pub const CHANNEL: &str = "__redis__:invalidate";
-/// Beyond this, a connection invalidates all its keys.
+/// The limit on the memory of one connection's tracked keys. Beyond it, the connection invalidates all its keys.
 const TRACKED_BYTES_MAX: usize = 16 << 20;
 /// Waiting invalidations are merged into messages of about so many keys, because an inbox holds few messages.
 const MESSAGE_KEYS: usize = 256;
@@ -203,7 +203,8 @@ pub async fn next_event(tracking: &mut Option<Tracking>, inbox: &mut Option<Inbo
     }
 }
 
-/// Delivers what is waiting, so that it precedes the next reply. No key may be noted and still unread.
+/// Delivers the waiting invalidations, so that they precede the next reply. Must not be called between noting a key and
+/// reading it, because an invalidation would end the key's tracking too early.
 pub fn deliver_waiting(client: &mut Client) {
     let mut keys = Vec::new();
     for _ in 0..client.tracking.as_ref().map_or(0, |tracking| tracking.notices.len()) {
@@ -256,7 +257,8 @@ fn take_changed(client: &mut Client, db: usize, changes: &[Change]) -> Vec<Bytes
         }
     }
     if !keys.is_empty() {
-        // A key was noted even if its read was denied, and a policy may deny single keys of a prefix.
+        // Each key is authorized before it is sent. A key is noted even if its read was denied, and a policy may deny
+        // single keys of a prefix.
         let authorizer = tracking.rights.as_ref().and_then(|rights| rights.caller.authorizer().ok());
         let name = &client.store.server.databases[db];
         keys.retain(|key| authorizer.as_ref().is_some_and(|it| it.allows(Need::read(name, key))));

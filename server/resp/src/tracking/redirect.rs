@@ -16,7 +16,7 @@ struct Recipient {
     sender: mpsc::Sender<Reply>,
 }
 
-/// By connection id.
+/// The inboxes of the node's connections, by connection id.
 #[derive(Clone, Debug, Default)]
 pub struct Inboxes(Arc<Mutex<BTreeMap<u64, Recipient>>>);
 

@@ -35,12 +35,12 @@ pub struct Fetched {
 #[derive(Clone, Debug)]
 pub struct Listing {
     pub keys: Vec<Bytes>,
-    /// Shows a commit whether they are unchanged.
+    /// Lets a commit check that the keys are unchanged.
     pub fingerprint: Bytes,
 }
 
 impl Fetched {
-    /// What was fetched before stays, because commands have seen it.
+    /// Adds newly fetched state. Rows that were fetched before are kept, because commands have already seen them.
     pub fn extend(&mut self, more: Fetched) {
         for (key, entry) in more.entries {
             self.entries.entry(key).or_insert(entry);

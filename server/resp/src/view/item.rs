@@ -9,7 +9,7 @@ use kvorum_collections::{Collection, Hash, List, Set, SortedSet, Stream};
 #[derive(Clone, Debug, Default)]
 pub struct Value {
     pub bytes: Bytes,
-    /// A time to live stays one until it is stored, so that it is counted on the shard's clock.
+    /// The expiry. A time to live stays relative until it is stored, so that it is counted on the shard's clock.
     pub expiry: Option<Expiry>,
 }
 
@@ -38,7 +38,8 @@ pub struct Item {
 
 impl Head {
     pub fn of(entry: &Entry) -> Head {
-        // Another protocol's time to live can end later than any time that a write may name.
+        // The expiry is clamped, because a time to live that another protocol set can end later than any time that a
+        // write may name.
         let expiry = Expiry::own_ms(entry.expires_ms).map(|expires_ms| Expiry::At(expires_ms.min(EXPIRES_MS_MAX)));
         Head { kind: entry.descriptor().map(|descriptor| descriptor.kind), expiry }
     }
@@ -49,7 +50,7 @@ impl Item {
         Item { content, expiry, element_bytes: 0 }
     }
 
-    /// Reads no page.
+    /// Decodes a stored entry without reading any page.
     pub fn open(entry: &Entry) -> Result<Item> {
         let content = match entry.descriptor() {
             Some(descriptor) => Content::Collection(Collection::open(&entry.value, &descriptor)?),

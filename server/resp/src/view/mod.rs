@@ -37,7 +37,8 @@ const OPENED_MAX: usize = 256;
 /// About how much larger a collection is in memory than stored.
 const DECODED_FACTOR: usize = 3;
 
-/// What a rollback restores. Reads stay, because they have led to it.
+/// What a rollback restores. The recorded reads are kept, because the decision to roll back depended on them and the
+/// commit must check them.
 #[derive(Debug)]
 struct Savepoint {
     db: usize,
@@ -441,7 +442,7 @@ impl<'a> View<'a> {
         }
     }
 
-    /// Opens a savepoint, which one of the next four methods closes. Savepoints nest.
+    /// Opens a savepoint, which `keep`, `end_command`, `rewind` or `roll_back` closes. Savepoints nest.
     pub fn begin(&mut self) {
         self.savepoints.push(Savepoint {
             db: self.db,

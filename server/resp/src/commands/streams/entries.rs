@@ -111,7 +111,7 @@ pub fn xadd(view: &mut View<'_>, args: &[Bytes]) -> Result {
         }
         let id = new_id.choose(stream.header().last_id, now_ms)?;
         stream.add(pages, id, fields)?;
-        // The entry is added, so a trim that is too large must not fail the command.
+        // The entry is already added, so a trim that is too large becomes approximate instead of failing the command.
         if let Some(threshold) = trim.threshold {
             trim.is_approximate = trim.is_approximate || !stream.can_trim(pages, threshold)?;
         }

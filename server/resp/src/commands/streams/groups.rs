@@ -25,9 +25,9 @@ pub struct Recipient<'a> {
 /// What a command has given to a consumer.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Activity {
-    /// Nothing. That is not recorded, or every poll would be a replicated write.
+    /// No entries. An existing consumer is not updated, because otherwise every poll would be a replicated write.
     Idle,
-    /// Entries that it owned already, or need not acknowledge.
+    /// Entries that the consumer owned already, or need not acknowledge.
     Seen,
     /// New pending entries.
     Active,
@@ -51,7 +51,7 @@ impl Recipient<'_> {
         Ok(stream.put_pending(pages, self.group, entries)?)
     }
 
-    /// The record of an entry that it gets now.
+    /// The pending record of an entry that is delivered to the consumer now.
     pub fn delivery(self, id: StreamId, deliveries: u64) -> PendingEntry {
         PendingEntry { id, consumer: self.consumer.clone(), delivered_ms: self.now_ms, deliveries }
     }

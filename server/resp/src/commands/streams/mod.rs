@@ -15,7 +15,8 @@ use crate::reply::{Code, ELEMENT_BYTES, Error, REPLY_BYTES_MAX, Reply, shown};
 use bytes::Bytes;
 use kvorum_collections::StreamEntry;
 
-/// The pending entries that fit into a reply. They are far larger there than in their pages.
+/// The most pending entries in one reply. They need a limit of their own, because they are far larger in a reply than
+/// in their pages.
 const PENDING_ROWS_MAX: usize = REPLY_BYTES_MAX / (5 * ELEMENT_BYTES);
 
 fn entry_reply(entry: StreamEntry) -> Reply {
@@ -26,7 +27,8 @@ fn entries_reply(entries: Vec<StreamEntry>) -> Reply {
     Reply::Array(entries.into_iter().map(entry_reply).collect())
 }
 
-/// Never negative, although another node's clock may have given `since_ms`.
+/// The time since `since_ms`. It is clamped to zero, because `since_ms` may come from another node's clock that is
+/// ahead.
 fn idle_ms(now_ms: i64, since_ms: i64) -> i64 {
     now_ms.saturating_sub(since_ms).max(0)
 }

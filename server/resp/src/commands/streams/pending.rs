@@ -181,7 +181,8 @@ pub fn xclaim(view: &mut View<'_>, args: &[Bytes]) -> Result {
                 deleted.extend(stored.map(|old| old.id));
                 continue;
             };
-            // An id that is named twice meets its first claim.
+            // An id that is named twice is checked against the result of its first claim, not against the stored
+            // record.
             let new = match claimed.get(&entry.id).or(stored.as_ref()) {
                 Some(old) if claim.may_take(old) => claim.transfer(entry.id, old.deliveries),
                 None if claim.is_forced => claim.transfer(entry.id, 1),

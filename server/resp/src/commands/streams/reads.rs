@@ -180,7 +180,8 @@ pub fn xreadgroup(view: &mut View<'_>, args: &[Bytes]) -> Result {
     let read = StreamRead::parse(args, Reader::Group)?;
     let (group, consumer) = read.names.ok_or(Error::fixed("Missing GROUP option for XREADGROUP"))?;
     let recipient = Recipient { group, consumer, now_ms: view.now_ms };
-    // A row that is not fetched has no group. Without this, each pass would stop there, and fetch only one more key.
+    // All keys are looked up first, so that they are fetched together. A row that is not fetched appears to have no
+    // group, so each pass would otherwise stop at it and fetch only one more key.
     for key in read.keys {
         drop(view.len::<Stream>(key));
     }
