@@ -31,7 +31,7 @@ pub fn found(found: ReadResult, key: &[u8], keyspace: &KeyspaceRow) -> frame::Ou
 ///
 /// # Errors
 /// The write was not attempted: its request id has expired, or a key is outside the shard. Or it increments a
-/// collection, for which the released replies have no status.
+/// collection, for which an operation's result has no status.
 pub fn written(written: WriteResult, keyspace: kvorum_api::KeyspaceId) -> Result<frame::Outcome, WriteError> {
     let WriteResult { outcome, receipt } = written;
     match outcome {
@@ -108,7 +108,8 @@ pub fn entry(entry: Entry) -> frame::Entry {
     let Some(state) = entry.crdt() else {
         let value = entry.value.unwrap_or_default();
         let values = match entry.collection {
-            // A scan of keys only has emptied the value, and the descriptor would then pass for an element of a set.
+            // A keys-only scan has emptied the value. The descriptor is then left out, because a client would mistake
+            // it for an element of a set.
             Some(descriptor) if !value.is_empty() => vec![descriptor.encode()],
             _ => Vec::new(),
         };
