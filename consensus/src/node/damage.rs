@@ -99,6 +99,10 @@ impl DamageRepair {
     }
 
     fn check_may_copy(&self, node: &Node) -> StepResult {
+        // An operator may still go back to the release that wrote the data, which would not find the copy.
+        if node.map().is_below_minimum_version() {
+            return Err("the damaged engine is copied once the cluster has raised its feature version".into());
+        }
         let mut pause = self.copy_pause.lock();
         let is_full = node.is_disk_full();
         if pause.was_full && !is_full {

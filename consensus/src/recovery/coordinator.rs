@@ -182,9 +182,6 @@ impl<'a> Coordinator<'a> {
             | ShardRecoverability::HasMajority
             | ShardRecoverability::AwaitingTakeover => None,
         }));
-        if older_node.is_some() {
-            row.shards.retain(|recovered| map.mode_of(recovered.shard) == Mode::Cp);
-        }
         let known = metadata.is_some().then(|| map.encode());
         let metadata = metadata.map(|new_group| new_group.voters).unwrap_or_default();
         let command = MetadataCommand::Recover(Box::new(Recovery { row, metadata, newest_known_map: known }));

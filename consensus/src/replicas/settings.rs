@@ -69,7 +69,7 @@ fn changed_settings(applied: &Settings, desired: &Settings) -> Option<Settings> 
     if desired.bounds.changed_ms < applied.bounds.changed_ms {
         desired.bounds = applied.bounds;
     }
-    // Below the minimum version the leader logs no settings at all: this build derives them as for that version, and
+    // Below the minimum version the leader logs no change of settings: this build derives them as for that version, and
     // a replica of an older release would apply them differently.
     let version_min = applied.feature_version.max(FEATURE_VERSION_MIN);
     if desired.feature_version < version_min || desired == *applied { None } else { Some(desired) }

@@ -56,7 +56,7 @@ fn inherited_spec(map: &ClusterMap, source: &KeyspaceRow, request: &KeyspaceSpec
     if mode != source.mode {
         return spec;
     }
-    let mut spec = defaults::with_following_read_level(map, source, &spec);
+    let mut spec = defaults::with_following_read_level(source, &spec);
     if spec.read_level.is_none() && spec.options.reads_locally != Some(true) {
         spec.read_level = Some(source.read_level);
         spec.options.reads_locally = spec.options.reads_locally.or(Some(zones.reads_locally));

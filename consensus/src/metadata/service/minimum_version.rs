@@ -1,7 +1,7 @@
 //! Raises a cluster with the data of an older release to the minimum feature version.
 //!
 //! The raise is the command of `kvctl cluster upgrade finalize`, with the same blockers: every node must answer, and
-//! must have announced a build that supports the version. It is one row of the map, so a crash leaves it done or
+//! must have announced this build or a later one. It is one row of the map, so a crash leaves it done or
 //! undone, and the next metadata leader tries again. No log is migrated: each shard's leader then logs the new version,
 //! and earlier entries are replayed under the version that they were logged with.
 //!
@@ -44,11 +44,10 @@ fn blockers(map: &ClusterMap, lost: &BTreeSet<NodeId>) -> Vec<String> {
     let mut blockers = upgrade_blockers(map, lost);
     for row in map.nodes.values() {
         let is_listed = lost.contains(&row.node) || row.build.is_empty();
-        if row.feature_version < MINIMUM && !is_listed {
-            blockers.push(format!(
-                "node {} last announced a build that supports feature versions up to {}",
-                row.node, row.feature_version.0
-            ));
+        // A build that supports just the minimum is the last release, whose operator has chosen not to finalize. One
+        // restarted node must not take away the way back for the whole cluster.
+        if row.feature_version <= MINIMUM && !is_listed {
+            blockers.push(format!("node {} last ran an older build", row.node));
         }
     }
     blockers
@@ -101,8 +100,11 @@ mod tests {
         assert!(plan(&map, &raise, 0, &none).is_ok());
 
         map.nodes.get_mut(&NodeId(2)).unwrap().feature_version = ClusterVersion(5);
-        assert_eq!(blockers(&map, &none), ["node 2 last announced a build that supports feature versions up to 5"]);
+        assert_eq!(blockers(&map, &none), ["node 2 last ran an older build"]);
         assert!(plan(&map, &raise, 0, &none).is_err(), "the leader checks its own map again");
+
+        map.nodes.get_mut(&NodeId(2)).unwrap().feature_version = MINIMUM;
+        assert_eq!(blockers(&map, &none), ["node 2 last ran an older build"]);
     }
 
     #[test]

@@ -100,7 +100,8 @@ impl<'a> SharedLimit<'a> {
 
     /// The shares to record for the seal of `parent`. The other shards keep theirs.
     fn after_split(&self, parent: &ShardRow) -> Shares {
-        if self.bytes == 0 {
+        // Shares of history need a row format that the release of a map below the minimum version cannot read.
+        if self.bytes == 0 || (self.limit == Limit::History && self.map.is_below_minimum_version()) {
             return Shares::new();
         }
         let mut shares = self.all_shares();
