@@ -22,6 +22,8 @@ mod expiry;
 pub mod feature;
 pub mod frame;
 pub mod ids;
+#[doc(hidden)]
+pub mod keyspace_options;
 pub mod level;
 pub mod limits;
 pub mod merge;
@@ -29,6 +31,7 @@ pub mod merge;
 pub mod ordered_watch;
 mod permission;
 pub mod placement;
+mod placement_modes;
 pub mod receipt;
 mod row_cache;
 pub mod snapshot;
@@ -50,11 +53,14 @@ pub use expiry::Expiry;
 #[doc(hidden)]
 pub use feature::Feature;
 pub use ids::{Actor, ClusterId, ConsumerId, GroupId, KeyspaceId, NodeId, OperatorId, ReplicaId, ShardId, StartCount};
+#[doc(inline)]
+pub use keyspace_options::KeyspaceOptions;
 pub use level::{Mode, ReadLevel, WriteAck};
 pub use limits::Limits;
 pub use merge::MergeRule;
 pub use permission::Permission;
 pub use placement::{PlacementRange, Sharding, prefix_end};
+pub use placement_modes::{LeaderMode, SplitMode};
 pub use receipt::Receipt;
 pub use row_cache::RowCachePolicy;
 pub use snapshot::{ReadAt, SnapshotId};

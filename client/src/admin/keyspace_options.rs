@@ -8,103 +8,11 @@ use crate::{
     kv::write::with_timeout,
     retry::RetryPolicy,
 };
-use kvorum_api::{NodeId, RowCachePolicy, WriteOrder, proto};
+use kvorum_api::{KeyspaceOptions, NodeId, RowCachePolicy, proto};
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
-
-/// Options of a keyspace. In a request, `None` keeps the default (create) or the current value (alter).
-///
-/// ```no_run
-/// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
-/// use kvorum_client::admin::{KeyspaceOptions, KeyspaceSpec, RowCachePolicy};
-///
-/// let options = KeyspaceOptions::default().columnar(true).row_cache(RowCachePolicy::WriteAround);
-/// client.admin().create_keyspace_with("events", KeyspaceSpec::default(), options).await?;
-/// # Ok(())
-/// # }
-/// ```
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct KeyspaceOptions {
-    /// Whether each replica keeps a columnar mirror for queries.
-    pub columnar: Option<bool>,
-    /// The mirror's columns; empty = inferred.
-    pub schema: Option<String>,
-    /// How the servers' row cache treats the keyspace.
-    pub row_cache: Option<RowCachePolicy>,
-    /// What orders the writes. Only an AP keyspace that merges by `lww` has this.
-    pub write_order: Option<WriteOrder>,
-    /// Whether it refuses writes. This and the following are listed only while they are in use.
-    pub read_only: Option<bool>,
-    /// The replicas of each zone, as in `eu=3,us=3` (AP). Only a conversion changes them.
-    pub zone_replicas: Option<String>,
-    /// Whether it refuses leases and locks that would store a pinned key outside its region.
-    pub strict_regions: Option<bool>,
-    /// Whether it has one replica only until the cluster has three nodes. In a request, `true` sets the count aside.
-    pub default_replicas: Option<bool>,
-}
-
-impl KeyspaceOptions {
-    /// Switches the columnar mirror on or off.
-    #[must_use]
-    pub fn columnar(self, columnar: bool) -> Self {
-        KeyspaceOptions { columnar: Some(columnar), ..self }
-    }
-
-    /// Declares the mirror's columns.
-    #[must_use]
-    pub fn schema(self, schema: impl Into<String>) -> Self {
-        KeyspaceOptions { schema: Some(schema.into()), ..self }
-    }
-
-    /// Sets the row cache policy.
-    #[must_use]
-    pub fn row_cache(self, policy: RowCachePolicy) -> Self {
-        KeyspaceOptions { row_cache: Some(policy), ..self }
-    }
-
-    /// Sets what orders the writes.
-    #[must_use]
-    pub fn write_order(self, order: WriteOrder) -> Self {
-        KeyspaceOptions { write_order: Some(order), ..self }
-    }
-
-    /// Refuses or allows writes.
-    #[must_use]
-    pub fn read_only(self, is_read_only: bool) -> Self {
-        KeyspaceOptions { read_only: Some(is_read_only), ..self }
-    }
-
-    /// Sets the replicas of each zone, as in `eu=3,us=3`.
-    #[must_use]
-    pub fn zone_replicas(self, counts: impl Into<String>) -> Self {
-        KeyspaceOptions { zone_replicas: Some(counts.into()), ..self }
-    }
-
-    /// Refuses or allows leases and locks that would store a pinned key outside its region.
-    #[must_use]
-    pub fn strict_regions(self, is_strict: bool) -> Self {
-        KeyspaceOptions { strict_regions: Some(is_strict), ..self }
-    }
-
-    pub(super) fn into_proto(self) -> proto::KeyspaceOptions {
-        let row_cache = self.row_cache.map(|policy| policy.to_string());
-        let write_order = self.write_order.map(|order| order.to_string());
-        let KeyspaceOptions { columnar, schema, read_only, zone_replicas, strict_regions, default_replicas, .. } = self;
-        proto::KeyspaceOptions {
-            columnar,
-            schema,
-            row_cache,
-            write_order,
-            read_only,
-            zone_replicas,
-            strict_regions,
-            default_replicas,
-        }
-    }
-}
 
 /// The row cache of one node, since that node started.
 #[derive(Clone, Debug)]
@@ -185,33 +93,7 @@ impl Admin {
             keyspaces_stub(channel).list_options(with_timeout(proto::ListOptionsRequest {}, budget)).await
         };
         let reply = self.call(RetryPolicy::Always, send).await.map_err(Failure::without_effect)?;
-        let read = |(name, options): (String, proto::KeyspaceOptions)| {
-            let row_cache = options.row_cache.as_deref().and_then(RowCachePolicy::parse);
-            let write_order = options.write_order.as_deref().and_then(WriteOrder::parse);
-            let proto::KeyspaceOptions {
-                columnar,
-                schema,
-                read_only,
-                zone_replicas,
-                strict_regions,
-                default_replicas,
-                ..
-            } = options;
-            (
-                name,
-                KeyspaceOptions {
-                    columnar,
-                    schema,
-                    row_cache,
-                    write_order,
-                    read_only,
-                    zone_replicas,
-                    strict_regions,
-                    default_replicas,
-                },
-            )
-        };
-        Ok(reply.keyspaces.into_iter().map(read).collect())
+        Ok(reply.keyspaces.into_iter().map(|(name, options)| (name, KeyspaceOptions::from(&options))).collect())
     }
 
     /// For each zone, the age of the oldest AP write that one of its replicas is not known to have. Only the writes on

@@ -77,7 +77,7 @@ impl KeyspaceSettings {
         proto::ChangeKeyspaceRequest {
             name: name.to_owned(),
             spec: Some(self.spec),
-            options: if has_options { Some(self.options.into_proto()) } else { None },
+            options: if has_options { Some(self.options.into()) } else { None },
             placement: if has_placement { Some(self.placement.into()) } else { None },
             history: self.history.map(HistoryOptions::into_proto),
             bound: self.bound.map(BoundOptions::into_proto),
@@ -111,8 +111,8 @@ impl Admin {
         name: &str,
         settings: KeyspaceSettings,
     ) -> Result<KeyspaceDescription, ClientError> {
-        if settings.options.default_replicas == Some(true) {
-            Box::pin(self.require(Feature::DefaultReplicas)).await?;
+        if let Some(feature) = settings.options.required_feature() {
+            Box::pin(self.require(feature)).await?;
         }
         self.send_keyspace_change(change, settings.into_request(name)).await
     }

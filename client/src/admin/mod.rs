@@ -51,13 +51,13 @@ pub use bounds::{BoundDescription, BoundOptions, BoundSettings, ShardBound};
 pub use conversions::{ConversionPlan, ConversionStatus, ConvertOptions};
 pub use drops::{DropOptions, DropOutcome, DroppedKeyspace, Drops, UndropOptions};
 pub use indexes::IndexInfo;
-pub use keyspace_options::{KeyspaceOptions, KeyspaceRowCache, RowCacheStats};
+pub use keyspace_options::{KeyspaceRowCache, RowCacheStats};
 pub(crate) use keyspace_settings::Change;
 pub use keyspace_settings::KeyspaceSettings;
 pub use kvorum_api::proto::KeyspaceDescription;
 pub use kvorum_api::proto::{Capability, KeyspaceSpec, NodeDescription, ShardDescription, ShardReplica};
-pub use kvorum_api::{EvictionPolicy, RowCachePolicy, WriteOrder};
-pub use placement::{LeaderMode, MisplacedReplica, Placement, PlacementOptions, Region, SplitMode};
+pub use kvorum_api::{EvictionPolicy, KeyspaceOptions, LeaderMode, RowCachePolicy, SplitMode, WriteOrder};
+pub use placement::{MisplacedReplica, Placement, PlacementOptions, Region};
 pub use splits::{Split, SplitOptions};
 
 /// Handle for administrative requests, from [`Client::admin`]. Cheap to clone.

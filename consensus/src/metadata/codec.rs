@@ -58,8 +58,8 @@ use super::{
 };
 use bytes::Bytes;
 use kvorum_api::{
-    EvictionPolicy, KeyspaceId, Limits, MergeRule, Mode, NodeId, OperatorId, PlacementRange, ReadLevel, ReplicaId,
-    ShardId, Sharding, WriteAck,
+    EvictionPolicy, KeyspaceId, LeaderMode, Limits, MergeRule, Mode, NodeId, OperatorId, PlacementRange, ReadLevel,
+    ReplicaId, ShardId, Sharding, SplitMode, WriteAck,
 };
 use kvorum_storage::{
     StorageError,
@@ -148,6 +148,8 @@ record!(Limits as Meta { key_bytes_max, value_bytes_max, batch_operations_max, b
 tagged!(Mode as Meta { 1 => Cp {}, 2 => Ap {} });
 tagged!(Sharding as Meta { 1 => Range {}, 2 => Hash {} });
 tagged!(WriteAck as Meta { 1 => One {}, 2 => Quorum {}, 3 => All {}, 4 => LocalQuorum {} });
+tagged!(SplitMode as Meta { 0 => Off {}, 1 => Manual {}, 2 => Auto {} });
+tagged!(LeaderMode as Meta { 0 => Spread {}, 1 => Together {}, 2 => Auto {} });
 tagged!(MergeRule as Meta { 0 => Lww {}, 1 => Siblings {}, 2 => Counter {}, 3 => Set {} });
 tagged!(ChangeImages as Meta { 1 => Keys {}, 2 => New {}, 3 => NewAndOld {} });
 tagged!(NodeState { 1 => Active {}, 2 => Draining {}, 3 => Forgetting {} });
@@ -1047,7 +1049,7 @@ pub(super) mod tests {
 
     #[test]
     fn split_and_layout_golden_bytes() {
-        use crate::metadata::{LeaderMode, Region, SplitMode, SplitNotice};
+        use crate::metadata::{Region, SplitNotice};
         let check = |row: Row, expected: Bytes| {
             assert_eq!(row.encode(), expected, "{row:?}");
             assert_eq!(Row::decode(row.key(), expected), Ok(row));

@@ -19,13 +19,12 @@ mod wire;
 
 pub use crate::config::METADATA_SHARD;
 pub use bound::{BoundOptions, check_bound};
+pub use kvorum_api::{LeaderMode, SplitMode};
 pub use model::consumer::{ConsumerChange, ConsumerRequest, ConsumerRow, RunCause, SinkRef};
 pub use model::conversion::{Conversion, ConversionEnd, ConversionStep, ConvertCommand, ConvertState, Predecessor};
 pub use model::drop_state::{DropCommand, DropId, DropState, UndoableDrop};
-pub use model::layout::{
-    LayoutOptions, LayoutSpec, MisplacedReplica, Region, SPLIT_BYTES_DEFAULT, SplitMode, SplitNotice,
-};
-pub use model::leaders::{LeaderCommand, LeaderMode};
+pub use model::layout::{LayoutOptions, LayoutSpec, MisplacedReplica, Region, SPLIT_BYTES_DEFAULT, SplitNotice};
+pub use model::leaders::LeaderCommand;
 pub use model::operator::{OperatorResult, OperatorRow, OperatorState, Origin, Task};
 pub use model::recovery::{RecoveredShard, RecoveryId, RecoveryRow, TornTransaction, TornTransactions};
 pub use model::split::{LostSplit, SplitCommand, SplitRequest, SplitRow};

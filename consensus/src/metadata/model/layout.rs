@@ -2,10 +2,10 @@
 //!
 //! **Invariant.** Regions do not overlap. A shard belongs to a region only if its whole range lies inside it.
 
-use super::{ClusterMap, ShardRow, leaders::LeaderMode};
+use super::{ClusterMap, ShardRow};
 use bytes::Bytes;
 use kvorum_api::{
-    KeyspaceId, NodeId, PlacementRange, ShardId,
+    KeyspaceId, LeaderMode, NodeId, PlacementRange, ShardId, SplitMode,
     placement::{HASH_BYTES, kept_prefix},
     prefix_end,
 };
@@ -17,18 +17,6 @@ pub const SPLIT_BYTES_DEFAULT: u64 = 512 << 20;
 
 /// The number of hash positions.
 pub(in crate::metadata) const HASH_POSITIONS: u32 = 1 << (8 * HASH_BYTES);
-
-/// What splits the shards of a keyspace.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum SplitMode {
-    /// Nothing has asked for a split. The first request changes the mode to `Manual`.
-    #[default]
-    Off,
-    /// An administrator, or a new region.
-    Manual,
-    /// Also size and lasting load.
-    Auto,
-}
 
 /// Whether the nodes know that a keyspace may split. A node that does not know could answer a session read from a
 /// parent that lacks the session's writes to a child.
@@ -90,35 +78,10 @@ pub struct MisplacedReplica {
     pub region: Region,
 }
 
-tagged!(SplitMode { 0 => Off {}, 1 => Manual {}, 2 => Auto {} });
 tagged!(SplitNotice { 0 => None {}, 1 => Given { 0: serial }, 2 => Known {} });
 record!(Region { prefix, zones });
 record!(LayoutOptions { split, split_bytes, notice, keep_together, regions, leader_zone, leaders, is_spread_by_load });
 record!(LayoutSpec { split, split_bytes, keep_together, regions, leader_zone, leaders });
-
-impl SplitMode {
-    /// The word used on the wire and on the command line.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            SplitMode::Off => "off",
-            SplitMode::Manual => "manual",
-            SplitMode::Auto => "auto",
-        }
-    }
-
-    /// The reverse of [`SplitMode::as_str`].
-    #[must_use]
-    pub fn parse(word: &str) -> Option<Self> {
-        [SplitMode::Off, SplitMode::Manual, SplitMode::Auto].into_iter().find(|mode| mode.as_str() == word)
-    }
-}
-
-impl fmt::Display for SplitMode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
-}
 
 impl Region {
     /// The keys that begin with its prefix.

@@ -3,21 +3,8 @@
 //! **Invariant.** The mode only chooses among a shard's replicas. A pinned leader and the leader zone override it.
 
 use super::{ClusterMap, ShardRow, layout::LayoutOptions};
-use kvorum_api::{KeyspaceId, PlacementRange, ShardId};
+use kvorum_api::{KeyspaceId, LeaderMode, PlacementRange, ShardId};
 use kvorum_storage::tagged;
-use std::fmt;
-
-/// How the preferred leaders of a keyspace are placed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum LeaderMode {
-    /// Evenly over the nodes. It is what an absent setting means; the server asks for `Auto` for new keyspaces.
-    #[default]
-    Spread,
-    /// On as few nodes as possible.
-    Together,
-    /// Together, except while they need more CPU than one node has, or their shards split by load.
-    Auto,
-}
 
 /// A change of what decides a leader's place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,32 +15,7 @@ pub enum LeaderCommand {
     SetSpread { keyspace: KeyspaceId, is_spread: bool },
 }
 
-tagged!(LeaderMode { 0 => Spread {}, 1 => Together {}, 2 => Auto {} });
 tagged!(LeaderCommand { 1 => Unpin { 0: shard }, 2 => SetSpread { keyspace, is_spread } });
-
-impl LeaderMode {
-    /// The word used on the wire and on the command line.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            LeaderMode::Spread => "spread",
-            LeaderMode::Together => "together",
-            LeaderMode::Auto => "auto",
-        }
-    }
-
-    /// The reverse of [`LeaderMode::as_str`].
-    #[must_use]
-    pub fn parse(word: &str) -> Option<Self> {
-        [LeaderMode::Spread, LeaderMode::Together, LeaderMode::Auto].into_iter().find(|mode| mode.as_str() == word)
-    }
-}
-
-impl fmt::Display for LeaderMode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
-}
 
 impl LayoutOptions {
     /// Whether the keyspace's leaders belong together at present.
