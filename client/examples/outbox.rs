@@ -15,7 +15,7 @@ use kvorum_client::{
     Client, Condition, Options, Put, ReadLevel,
     admin::KeyspaceSpec,
     txn::TxnError,
-    watch::{Change, Event},
+    watch::{Change, Event, Image},
 };
 use std::error::Error;
 
@@ -43,7 +43,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
 /// Runs the example in keyspaces of its own, and drops them.
 pub async fn run(client: &Client) -> Result<(), Box<dyn Error>> {
     for (name, mode) in [(STOCK, "cp"), (ORDERS, "cp"), (OUTBOX, "cp"), (FEED, "ap")] {
-        client.admin().create_keyspace(name, KeyspaceSpec { mode: mode.to_owned(), ..KeyspaceSpec::default() }).await?;
+        client
+            .admin()
+            .create_keyspace_from(name, KeyspaceSpec { mode: mode.to_owned(), ..KeyspaceSpec::default() }.into())
+            .await?;
     }
     client.keyspace(STOCK).put("kettle", "5").await?;
 
@@ -123,12 +126,16 @@ async fn relay(client: &Client, mut events: usize) -> Result<(), Box<dyn Error>>
     let mut watch = outbox.watch_prefix("").initial().await?;
     while events > 0 {
         let Some(Event::Change(Change { key, entry, .. })) = watch.try_next().await? else { continue };
-        if let Some(entry) = entry.entry() {
-            feed.put(&key, &entry.value).await?;
-            outbox.delete(&key).await?;
-            println!("relayed {key:?}: {:?}", entry.value);
-            events -= 1;
-        }
+        let entry = match entry {
+            Image::Present(entry) => entry,
+            Image::Absent => continue,
+            _ => return Err(format!("the watch has no value for {key:?}, so it stays in the outbox").into()),
+        };
+        // `whole_value` refuses a Redis collection, which the put would turn into a string.
+        feed.put(&key, entry.whole_value()?).await?;
+        outbox.delete(&key).await?;
+        println!("relayed {key:?}: {:?}", entry.value);
+        events -= 1;
     }
     Ok(())
 }

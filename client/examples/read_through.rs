@@ -23,7 +23,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
 /// Runs the example in a keyspace of its own, and drops that.
 pub async fn run(client: &Client) -> Result<(), Box<dyn Error>> {
-    client.admin().create_keyspace(KEYSPACE, KeyspaceSpec::default()).await?;
+    client.admin().create_keyspace_from(KEYSPACE, KeyspaceSpec::default().into()).await?;
     let settings = client.keyspace(KEYSPACE);
     let bound = Duration::from_millis(500);
     settings.put("flags/theme", "light").await?;

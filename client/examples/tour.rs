@@ -29,7 +29,7 @@ pub async fn tour(endpoints: Vec<String>) -> Result<(), ClientError> {
     let admin = client.admin();
     for name in KEYSPACES {
         let spec = KeyspaceSpec { shard_by: "range".to_owned(), ..KeyspaceSpec::default() };
-        let created = admin.create_keyspace(name, spec).await?;
+        let created = admin.create_keyspace_from(name, spec.into()).await?;
         println!("{name}: {} shards, map revision {}", created.shards.len(), created.map_revision);
     }
     first_steps(&client).await?;

@@ -23,7 +23,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
 /// Runs the example in a keyspace of its own, and drops that.
 pub async fn run(client: &Client) -> Result<(), Box<dyn Error>> {
-    client.admin().create_keyspace(KEYSPACE, KeyspaceSpec::default()).await?;
+    client.admin().create_keyspace_from(KEYSPACE, KeyspaceSpec::default().into()).await?;
     let keyspace = client.keyspace(KEYSPACE);
     let strategy = Strategy::WriteBehind(WriteBehind::default().flush_interval(Duration::from_secs(1)));
     let positions = keyspace.near_cache(CacheOptions::new(strategy, Duration::from_millis(500))).await?;

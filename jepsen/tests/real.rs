@@ -12,7 +12,7 @@ use bytes::Bytes;
 use kvorum_api::{ReadLevel, limits};
 use kvorum_client::{
     Client, Options,
-    admin::{KeyspaceOptions, KeyspaceSpec, PlacementOptions, Region},
+    admin::{KeyspaceSettings, KeyspaceSpec, LeaderMode, PlacementOptions, Region},
 };
 use kvorum_jepsen::real::{
     cluster::{Cluster, ClusterSize, Features},
@@ -378,7 +378,7 @@ async fn largest_write_commits_over_slow_and_distant_links() {
     let largest = Bytes::from(vec![7; limits::VALUE_BYTES_CEILING]);
     let write = async |mode: &str| {
         let spec = KeyspaceSpec { mode: mode.to_owned(), value_bytes_max: largest.len() as u64, ..Default::default() };
-        client.admin().create_keyspace(mode, spec).await.unwrap();
+        client.admin().create_keyspace_from(mode, spec.into()).await.unwrap();
         let keyspace =
             client.keyspace(mode).with_level(if mode == "cp" { ReadLevel::Linearizable } else { ReadLevel::Quorum });
         while keyspace.put("small", "v").await.is_err() {}
@@ -459,7 +459,11 @@ async fn three_regions_keep_their_rows_and_leaders() {
         ("led-from-us", PlacementOptions::default().leader_zone("us"), false),
     ] {
         let spec = KeyspaceSpec { leases: Some(has_leases), ..KeyspaceSpec::default() };
-        client.admin().create_keyspace_placed(name, spec, KeyspaceOptions::default(), placement).await.unwrap();
+        client
+            .admin()
+            .create_keyspace_from(name, KeyspaceSettings::from(spec).placement(placement.leaders(LeaderMode::Spread)))
+            .await
+            .unwrap();
     }
     for shard in client.admin().keyspaces(&["pinned"]).await.unwrap().remove(0).shards {
         if let Some(zone) = shard.start.strip_suffix(b"/") {

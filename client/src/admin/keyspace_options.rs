@@ -1,13 +1,7 @@
 //! Keyspace options (such as the columnar mirror), row cache statistics and the lag of zones, through [`Admin`].
 
-use super::{Change, keyspaces_stub, status::broadcast};
-use crate::{
-    admin::{Admin, KeyspaceDescription, KeyspaceSettings, KeyspaceSpec, PlacementOptions},
-    error::ClientError,
-    failure::Failure,
-    kv::write::with_timeout,
-    retry::RetryPolicy,
-};
+use super::{keyspaces_stub, status::broadcast};
+use crate::{admin::Admin, error::ClientError, failure::Failure, kv::write::with_timeout, retry::RetryPolicy};
 use kvorum_api::{KeyspaceOptions, NodeId, RowCachePolicy, proto};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -58,32 +52,6 @@ impl KeyspaceRowCache {
 }
 
 impl Admin {
-    /// As [`Admin::create_keyspace`], with options.
-    ///
-    /// # Errors
-    /// As [`Admin::create_keyspace`].
-    pub async fn create_keyspace_with(
-        &self,
-        name: &str,
-        spec: KeyspaceSpec,
-        options: KeyspaceOptions,
-    ) -> Result<KeyspaceDescription, ClientError> {
-        self.change_keyspace(Change::Create, name, KeyspaceSettings::from(spec).options(options)).await
-    }
-
-    /// As [`Admin::alter_keyspace`], with options.
-    ///
-    /// # Errors
-    /// As [`Admin::create_keyspace_with`].
-    pub async fn alter_keyspace_with(
-        &self,
-        name: &str,
-        spec: KeyspaceSpec,
-        options: KeyspaceOptions,
-    ) -> Result<KeyspaceDescription, ClientError> {
-        self.alter_keyspace_placed(name, spec, options, PlacementOptions::default()).await
-    }
-
     /// The options of every keyspace, by name.
     ///
     /// # Errors

@@ -12,7 +12,7 @@ use crate::{
 };
 use kvorum_api::{Feature, Retry, proto};
 
-/// All settings of a new keyspace. What is not set gets its default.
+/// All settings of a keyspace. What is not set gets its default (create) or keeps its value (alter).
 ///
 /// ```no_run
 /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
@@ -31,12 +31,24 @@ pub struct KeyspaceSettings {
     placement: PlacementOptions,
     history: Option<HistoryOptions>,
     bound: Option<BoundOptions>,
-    is_protected: bool,
+    protect: Option<bool>,
 }
 
 impl From<KeyspaceSpec> for KeyspaceSettings {
     fn from(spec: KeyspaceSpec) -> Self {
         KeyspaceSettings { spec, ..KeyspaceSettings::default() }
+    }
+}
+
+impl From<KeyspaceOptions> for KeyspaceSettings {
+    fn from(options: KeyspaceOptions) -> Self {
+        KeyspaceSettings::default().options(options)
+    }
+}
+
+impl From<PlacementOptions> for KeyspaceSettings {
+    fn from(placement: PlacementOptions) -> Self {
+        KeyspaceSettings::default().placement(placement)
     }
 }
 
@@ -68,7 +80,7 @@ impl KeyspaceSettings {
     /// Sets whether it refuses drops.
     #[must_use]
     pub fn protect(self, is_protected: bool) -> Self {
-        KeyspaceSettings { is_protected, ..self }
+        KeyspaceSettings { protect: Some(is_protected), ..self }
     }
 
     fn into_request(self, name: &str) -> proto::ChangeKeyspaceRequest {
@@ -81,7 +93,7 @@ impl KeyspaceSettings {
             placement: if has_placement { Some(self.placement.into()) } else { None },
             history: self.history.map(HistoryOptions::into_proto),
             bound: self.bound.map(BoundOptions::into_proto),
-            protect: if self.is_protected { Some(true) } else { None },
+            protect: self.protect,
         }
     }
 }
@@ -96,16 +108,32 @@ impl Admin {
     /// Creates a keyspace with all its settings, or not at all.
     ///
     /// # Errors
-    /// As [`Admin::create_keyspace`].
+    /// [`FailureKind::Conflict`] if the name is taken, [`FailureKind::Request`] if a setting is invalid,
+    /// [`FailureKind::Unavailable`] if the metadata group is unavailable. The effect shows whether the keyspace may
+    /// have been created.
     pub async fn create_keyspace_from(
+        &self,
+        name: &str,
+        mut settings: KeyspaceSettings,
+    ) -> Result<KeyspaceDescription, ClientError> {
+        // A new keyspace is not protected, and a Rego policy would judge the field as a change of protection.
+        settings.protect.take_if(|is_protected| !*is_protected);
+        Box::pin(self.change_keyspace(Change::Create, name, settings)).await
+    }
+
+    /// Changes all the settings that are set, or none. Replicas and leaders follow in the background.
+    ///
+    /// # Errors
+    /// As [`Admin::create_keyspace_from`]; also [`FailureKind::Request`] if the keyspace does not exist.
+    pub async fn alter_keyspace(
         &self,
         name: &str,
         settings: KeyspaceSettings,
     ) -> Result<KeyspaceDescription, ClientError> {
-        self.change_keyspace(Change::Create, name, settings).await
+        Box::pin(self.change_keyspace(Change::Alter, name, settings)).await
     }
 
-    pub(super) async fn change_keyspace(
+    async fn change_keyspace(
         &self,
         change: Change,
         name: &str,

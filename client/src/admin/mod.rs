@@ -68,7 +68,7 @@ pub use splits::{Split, SplitOptions};
 ///
 /// let admin = client.admin();
 /// let spec = KeyspaceSpec { shard_by: "hash".to_owned(), shards: 8, replicas: 3, ..KeyspaceSpec::default() };
-/// let orders = admin.create_keyspace("orders", spec).await?;
+/// let orders = admin.create_keyspace_from("orders", spec.into()).await?;
 /// println!("{} shards, map revision {}", orders.shards.len(), orders.map_revision);
 /// # Ok(())
 /// # }
@@ -149,24 +149,6 @@ impl Admin {
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = finite(timeout);
         self
-    }
-
-    /// Creates a keyspace. Unset fields of `spec` get their defaults.
-    ///
-    /// # Errors
-    /// [`crate::FailureKind::Conflict`] if the name is taken, [`crate::FailureKind::Request`] if the spec is invalid,
-    /// [`crate::FailureKind::Unavailable`] if the metadata group is unavailable. The effect shows whether the keyspace
-    /// may have been created.
-    pub async fn create_keyspace(&self, name: &str, spec: KeyspaceSpec) -> Result<KeyspaceDescription, ClientError> {
-        self.change_keyspace(Change::Create, name, spec.into()).await
-    }
-
-    /// Alters a keyspace. Unset fields of `spec` are left unchanged.
-    ///
-    /// # Errors
-    /// As [`Admin::create_keyspace`]; also [`crate::FailureKind::Request`] if the keyspace does not exist.
-    pub async fn alter_keyspace(&self, name: &str, spec: KeyspaceSpec) -> Result<KeyspaceDescription, ClientError> {
-        self.change_keyspace(Change::Alter, name, spec.into()).await
     }
 
     /// Drops a keyspace and all its data; [`Admin::undrop_keyspace`] undoes that for a while. Returns its id, which is

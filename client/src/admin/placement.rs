@@ -1,8 +1,8 @@
 //! A keyspace's placement settings, through [`Admin`]: when its shards split, and where replicas and leaders go.
 
-use super::{Change, Stub, keyspaces_stub};
+use super::{Stub, keyspaces_stub};
 use crate::{
-    admin::{Admin, KeyspaceDescription, KeyspaceOptions, KeyspaceSettings, KeyspaceSpec, ShardDescription},
+    admin::{Admin, ShardDescription},
     error::ClientError,
     failure::{Failure, FailureKind},
     kv::write::with_timeout,
@@ -48,7 +48,7 @@ pub struct PlacementOptions {
     /// As [`Placement::leader_zone`].
     pub leader_zone: Option<String>,
     /// As [`Placement::leaders`]. Without it, [`Admin::create_keyspace_from`] takes the cluster's default, usually
-    /// [`LeaderMode::Auto`], and [`Admin::create_keyspace_placed`] takes [`LeaderMode::Spread`].
+    /// [`LeaderMode::Auto`].
     pub leaders: Option<LeaderMode>,
 }
 
@@ -165,8 +165,8 @@ impl Placement {
         }
     }
 
-    /// The options that give a new keyspace these settings through [`Admin::create_keyspace_placed`]. Those that are
-    /// off are left unset, and so is [`LeaderMode::Spread`].
+    /// These settings as options. Those that are off are left unset, and so is [`LeaderMode::Spread`]: set
+    /// [`PlacementOptions::leaders`] too if a new keyspace must not get the cluster's default.
     #[must_use]
     pub fn to_options(&self) -> PlacementOptions {
         PlacementOptions {
@@ -206,49 +206,6 @@ impl MisplacedReplica {
 }
 
 impl Admin {
-    /// As [`Admin::create_keyspace_with`], with placement settings that hold from the keyspace's first moment.
-    /// Leaders are spread unless `placement` has a mode. [`Admin::create_keyspace_from`] takes the cluster's default.
-    ///
-    /// ```no_run
-    /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
-    /// use kvorum_client::admin::{KeyspaceOptions, KeyspaceSpec, PlacementOptions, SplitMode};
-    ///
-    /// let placement = PlacementOptions::default().split(SplitMode::Auto).keep_together("/");
-    /// let options = KeyspaceOptions::default();
-    /// client.admin().create_keyspace_placed("tenants", KeyspaceSpec::default(), options, placement).await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    /// As [`Admin::create_keyspace`]. A region with too few nodes is refused, and nothing is created then.
-    pub async fn create_keyspace_placed(
-        &self,
-        name: &str,
-        spec: KeyspaceSpec,
-        options: KeyspaceOptions,
-        placement: PlacementOptions,
-    ) -> Result<KeyspaceDescription, ClientError> {
-        let leaders = placement.leaders.unwrap_or(LeaderMode::Spread);
-        let settings = KeyspaceSettings::from(spec).options(options).placement(placement.leaders(leaders));
-        self.change_keyspace(Change::Create, name, settings).await
-    }
-
-    /// As [`Admin::alter_keyspace_with`], with placement settings. Replicas and leaders follow in the background.
-    ///
-    /// # Errors
-    /// As [`Admin::create_keyspace_placed`].
-    pub async fn alter_keyspace_placed(
-        &self,
-        name: &str,
-        spec: KeyspaceSpec,
-        options: KeyspaceOptions,
-        placement: PlacementOptions,
-    ) -> Result<KeyspaceDescription, ClientError> {
-        let settings = KeyspaceSettings::from(spec).options(options).placement(placement);
-        self.change_keyspace(Change::Alter, name, settings).await
-    }
-
     /// Lets the balancer move a leader that [`Admin::transfer_leader`] has pinned. Returns whether it was pinned.
     ///
     /// # Errors

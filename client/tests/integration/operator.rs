@@ -20,17 +20,17 @@ async fn keyspace_is_created_used_altered_and_dropped() {
     let client = connected(&fake).await;
     let admin = client.admin();
     let spec = KeyspaceSpec { shards: 8, shard_by: "hash".to_owned(), ..KeyspaceSpec::default() };
-    let created = admin.create_keyspace("carts", spec.clone()).await.unwrap();
+    let created = admin.create_keyspace_from("carts", spec.clone().into()).await.unwrap();
     assert_eq!((created.name.as_str(), created.spec), ("carts", Some(spec.clone())));
     client.keyspace("carts").put("a", "1").await.unwrap();
     assert_eq!(admin.keyspaces(&["carts"]).await.unwrap().len(), 1);
     assert_eq!(admin.keyspaces(&[]).await.unwrap().len(), 3);
-    assert_eq!(admin.alter_keyspace("carts", spec.clone()).await.unwrap().spec, Some(spec.clone()));
+    assert_eq!(admin.alter_keyspace("carts", spec.clone().into()).await.unwrap().spec, Some(spec.clone()));
 
-    let error = admin.create_keyspace("carts", spec.clone()).await.unwrap_err();
+    let error = admin.create_keyspace_from("carts", spec.clone().into()).await.unwrap_err();
     assert_eq!((error.effect(), error.failure().unwrap().kind), (Effect::None, FailureKind::Conflict));
     assert_eq!(admin.drop_keyspace("carts").await.unwrap(), created.id);
-    let error = admin.alter_keyspace("carts", spec).await.unwrap_err();
+    let error = admin.alter_keyspace("carts", spec.into()).await.unwrap_err();
     assert_eq!(
         (error.failure().unwrap().kind, error.failure().unwrap().reason.as_str()),
         (FailureKind::Request, "NOT_FOUND")
@@ -46,7 +46,7 @@ async fn change_with_unknown_outcome_is_not_retried() {
     for node in 0..3 {
         fake.fault(node, Fault::Lose);
     }
-    let error = admin.create_keyspace("carts", KeyspaceSpec::default()).await.unwrap_err();
+    let error = admin.create_keyspace_from("carts", KeyspaceSpec::default().into()).await.unwrap_err();
     assert_eq!((error.effect(), fake.world.lock().changes), (Effect::Unknown, 1), "{error}");
 }
 
@@ -56,7 +56,7 @@ async fn change_is_retried_while_metadata_is_unavailable() {
     let admin = connected(&fake).await.admin();
     let metadata = [("effect", "none"), ("retry", "later"), ("retry_after_ms", "5")];
     fake.fault(0, Fault::Refuse(ScriptedError::new(Code::Unavailable, "METADATA_UNAVAILABLE", &metadata)));
-    admin.create_keyspace("carts", KeyspaceSpec::default()).await.unwrap();
+    admin.create_keyspace_from("carts", KeyspaceSpec::default().into()).await.unwrap();
     assert_eq!(fake.world.lock().changes, 2);
     fake.fault(0, Fault::Lose);
     assert_eq!(admin.keyspaces(&[]).await.unwrap().len(), 3, "a lookup may be repeated");
@@ -129,7 +129,7 @@ async fn option_of_an_unfinalized_upgrade_is_refused_before_it_is_sent() {
     let admin = connected(&fake).await.admin();
     let mut options = KeyspaceOptions::default();
     options.default_replicas = Some(true);
-    let error = admin.create_keyspace_with("carts", KeyspaceSpec::default(), options).await.unwrap_err();
+    let error = admin.create_keyspace_from("carts", options.into()).await.unwrap_err();
     assert_eq!((error.effect(), error.failure().unwrap().kind), (Effect::None, FailureKind::Request));
     assert!(error.to_string().contains("kvctl cluster upgrade finalize"), "{error}");
     assert_eq!(fake.world.lock().changes, 0);

@@ -36,14 +36,14 @@ async fn live_client_follows_a_recreated_keyspace() {
     let cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
     let admin = client_of(&cluster).await.admin();
     let spec = KeyspaceSpec { shard_by: "hash".to_owned(), shards: 2, ..KeyspaceSpec::default() };
-    admin.create_keyspace("orders", spec.clone()).await.unwrap();
+    admin.create_keyspace_from("orders", spec.clone().into()).await.unwrap();
     let live = client_of(&cluster).await;
     let orders = live.keyspace("orders");
     let old = orders.session();
     old.put("k", "old").await.unwrap();
     for round in 0..3 {
         admin.drop_keyspace("orders").await.unwrap();
-        let created = admin.create_keyspace("orders", spec.clone()).await.unwrap();
+        let created = admin.create_keyspace_from("orders", spec.clone().into()).await.unwrap();
         // Nodes learn of it at different times; until then they reject requests or serve the dropped keyspace.
         let session = wait_until("the new keyspace to be written", || async {
             let session = orders.session();

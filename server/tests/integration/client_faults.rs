@@ -29,7 +29,7 @@ fn client_of(endpoints: Vec<String>) -> Client {
 async fn start(nodes: u64, spec: KeyspaceSpec) -> (Cluster, Keyspace<Cp>) {
     let cluster = Cluster::start_with(nodes, |_| CONFIG.to_owned()).await;
     let client = client_of(cluster.endpoints());
-    client.admin().create_keyspace("app", spec).await.unwrap();
+    client.admin().create_keyspace_from("app", spec.into()).await.unwrap();
     (cluster, client.keyspace("app"))
 }
 
@@ -120,7 +120,7 @@ async fn write_behind_stores_the_delete_behind_puts_that_wait_for_disk_space() {
     let config = format!("{CONFIG}[fault]\ndisk_free_from = \"{}\"\n", free.display());
     let cluster = Cluster::start_with(1, |_| config.clone()).await;
     let client = client_of(cluster.endpoints());
-    client.admin().create_keyspace("app", KeyspaceSpec::default()).await.unwrap();
+    client.admin().create_keyspace_from("app", KeyspaceSpec::default().into()).await.unwrap();
     let keyspace = client.keyspace("app");
     keyspace.put("old", "x").await.unwrap();
     let cache = write_behind(&keyspace, WriteBehind::default().flush_timeout(10 * WAIT_TIMEOUT)).await;

@@ -24,8 +24,11 @@ impl InDoubt {
         let options = || Options { timeout: Duration::from_secs(30), ..Options::default() };
         let client = Client::new(cluster.endpoints(), options()).unwrap();
         let admin = client.admin();
-        admin.create_keyspace("data", calls::hash(1).unwrap()).await.unwrap();
-        admin.create_keyspace("scratch", KeyspaceSpec { replicas: 1, ..KeyspaceSpec::default() }).await.unwrap();
+        admin.create_keyspace_from("data", calls::hash(1).unwrap().into()).await.unwrap();
+        admin
+            .create_keyspace_from("scratch", KeyspaceSpec { replicas: 1, ..KeyspaceSpec::default() }.into())
+            .await
+            .unwrap();
         let primary = client.keyspace("scratch").put("k", "old").await.unwrap().receipt.node.0;
         let live = cluster.node(primary % 3 + 1);
         let client = Client::new([live.address()], options()).unwrap();
@@ -73,7 +76,11 @@ async fn transaction_in_doubt_blocks_only_its_own_keys() {
     }
 
     // A watch from now on starts even if it covers the key, and requests that wait for the key let others pass.
-    client.admin().create_keyspace("later", KeyspaceSpec { replicas: 1, ..KeyspaceSpec::default() }).await.unwrap();
+    client
+        .admin()
+        .create_keyspace_from("later", KeyspaceSpec { replicas: 1, ..KeyspaceSpec::default() }.into())
+        .await
+        .unwrap();
     let mut watch = client.keyspace("data").watch_prefix("").await.unwrap();
     let data = client.keyspace("data").with_timeout(Duration::from_secs(3));
     let mut whole = data.watch_prefix("").transactions().await.unwrap();

@@ -179,7 +179,7 @@ async fn full_disk_pauses_a_build_and_keeps_built_indexes_right() {
     node.start();
     node.ready().await;
     let client = connect(&cluster);
-    client.admin().create_keyspace("users", calls::hash(2).unwrap()).await.unwrap();
+    client.admin().create_keyspace_from("users", calls::hash(2).unwrap().into()).await.unwrap();
     let users = client.keyspace("users");
     let mut model: Model = (0..20).map(|id| (id, id % TEAMS)).collect();
     for (id, team) in &model {

@@ -212,7 +212,7 @@ async fn new_keyspace_takes_a_write_at_all_replicas_at_once() {
             write_ack: "all".to_owned(),
             ..Default::default()
         };
-        client.admin().create_keyspace(&name, spec).await.unwrap();
+        client.admin().create_keyspace_from(&name, spec.into()).await.unwrap();
         client.keyspace(&name).put("k", "v").await.unwrap();
     }
 }

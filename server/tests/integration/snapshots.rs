@@ -322,7 +322,7 @@ async fn snapshot_that_cannot_be_read_is_refused_and_never_answered_from_the_pre
 async fn what_a_moment_cannot_honour_is_refused(node: &Kvd, client: &Client) {
     client
         .admin()
-        .create_keyspace("carts", KeyspaceSpec { mode: "ap".to_owned(), ..Default::default() })
+        .create_keyspace_from("carts", KeyspaceSpec { mode: "ap".to_owned(), ..Default::default() }.into())
         .await
         .unwrap();
     assert_refused(create(node, snapshot_of(&["carts"])).await, "MALFORMED", "AP keyspace");

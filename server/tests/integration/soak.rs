@@ -73,7 +73,7 @@ async fn service_goes_on_through_a_kill_a_rolling_restart_and_a_backup() {
     let length = Duration::from_secs(60 * minutes.parse::<u64>().unwrap());
     let mut cluster = Cluster::start(3).await;
     let client = Client::new(cluster.endpoints(), Options { timeout: SLOW, ..Options::default() }).unwrap();
-    client.admin().create_keyspace("soak", calls::hash(8).unwrap()).await.unwrap();
+    client.admin().create_keyspace_from("soak", calls::hash(8).unwrap().into()).await.unwrap();
     wait_until("every shard", || async { client.transaction().scan("soak", ..).await.ok() }).await;
     let began = Instant::now();
     let (results, recovery) = tokio::join!(load(&client, began, length), events(&mut cluster, began, length));

@@ -269,8 +269,11 @@ async fn bad_transactions_are_refused_with_the_reason_and_write_nothing() {
     let (_cluster, client) = start(1).await;
     let admin = client.admin();
     let data = client.keyspace("data");
-    admin.create_keyspace("carts", KeyspaceSpec { mode: "ap".to_owned(), ..KeyspaceSpec::default() }).await.unwrap();
-    admin.create_keyspace("doomed", KeyspaceSpec::default()).await.unwrap();
+    admin
+        .create_keyspace_from("carts", KeyspaceSpec { mode: "ap".to_owned(), ..KeyspaceSpec::default() }.into())
+        .await
+        .unwrap();
+    admin.create_keyspace_from("doomed", KeyspaceSpec::default().into()).await.unwrap();
     let begun = || client.transaction().put("data", "a", "1").put("default", "a", "1");
     assert_refused(begun().put("carts", "a", "1").await, "carts");
     assert_refused(begun().put("nowhere", "a", "1").await, "nowhere");
@@ -479,7 +482,7 @@ async fn keyspace_is_not_dropped_while_it_holds_a_decision_that_another_needs() 
     let (mut cluster, client) = start(3).await;
     let admin = client.admin();
     let create = async |name: &str| {
-        admin.create_keyspace(name, KeyspaceSpec { replicas: 1, ..KeyspaceSpec::default() }).await.unwrap();
+        admin.create_keyspace_from(name, KeyspaceSpec { replicas: 1, ..KeyspaceSpec::default() }.into()).await.unwrap();
         client.keyspace(name).put("k", "old").await.unwrap().receipt.node.0
     };
     // The keyspace that is created last has the primary shard.

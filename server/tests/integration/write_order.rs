@@ -9,7 +9,7 @@ use crate::{
         wait_until,
     },
 };
-use kvorum_client::admin::{KeyspaceOptions, KeyspaceSpec, WriteOrder};
+use kvorum_client::admin::{KeyspaceOptions, WriteOrder};
 use serde_json::Value;
 use std::fs;
 
@@ -33,7 +33,7 @@ async fn write_order_is_set_shown_dumped_and_restored() {
     let file = cluster.root().join("cluster.yaml");
     fs::write(&file, kvctl(&cluster, &["dump"]).await.ok().out).unwrap();
     let options = KeyspaceOptions::default().write_order(WriteOrder::Quorum);
-    connect(&cluster).admin().alter_keyspace_with("carts", KeyspaceSpec::default(), options).await.unwrap();
+    connect(&cluster).admin().alter_keyspace("carts", options.into()).await.unwrap();
     assert_eq!(order_of(&cluster, "carts").await, "quorum");
     kvctl(&cluster, &["apply", "-f", file.to_str().unwrap()]).await.ok();
     assert_eq!(order_of(&cluster, "carts").await, "clock");

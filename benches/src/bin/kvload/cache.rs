@@ -17,7 +17,7 @@ use clap::Args;
 use hdrhistogram::Histogram;
 use kvorum_client::{
     Client, Cp, Keyspace, Options,
-    admin::{KeyspaceOptions, KeyspaceRowCache, KeyspaceSpec, RowCachePolicy},
+    admin::{KeyspaceOptions, KeyspaceRowCache, RowCachePolicy},
     cache::{CacheOptions, Lookup, NearCache, Record, Source, Strategy, WriteBehind},
 };
 use std::{hint::black_box, path::PathBuf, sync::Arc, time::Duration};
@@ -281,7 +281,7 @@ impl Bench {
     async fn set_policy(&self, policy: RowCachePolicy) -> Result<()> {
         let options = KeyspaceOptions::default().row_cache(policy);
         let began = Instant::now();
-        self.client.admin().alter_keyspace_with(KEYSPACE, KeyspaceSpec::default(), options).await?;
+        self.client.admin().alter_keyspace(KEYSPACE, options.into()).await?;
         while self.row_caches().await?.iter().any(|node| node.policy != policy) {
             ensure!(began.elapsed() < REQUEST_TIMEOUT, "not every node has switched its row cache to {policy}");
             sleep(Duration::from_millis(20)).await;

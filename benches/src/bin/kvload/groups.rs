@@ -193,7 +193,7 @@ async fn get(keyspace: &Keyspace<Cp>, key: Bytes) -> Result<()> {
 async fn create(client: &Client, name: &str, shards: u32) -> Result<Vec<Bytes>> {
     let spec = proto::KeyspaceSpec { shard_by: "hash".to_owned(), shards, ..proto::KeyspaceSpec::default() };
     let admin = client.admin().with_timeout(TIMEOUT);
-    admin.create_keyspace(name, spec).await?;
+    admin.create_keyspace_from(name, spec.into()).await?;
     let until = Instant::now() + TIMEOUT;
     let created = loop {
         let created = admin.keyspaces(&[name]).await?.pop().context("the new keyspace is not listed")?;

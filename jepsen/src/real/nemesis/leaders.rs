@@ -6,7 +6,7 @@ use super::{Cluster, Nemesis, Observation, Outcome, count, details, split::KEYSP
 use crate::{history::Value, real::administrator::Administrator};
 use anyhow::Result;
 use futures::future::BoxFuture;
-use kvorum_client::admin::{KeyspaceOptions, KeyspaceSpec, LeaderMode, PlacementOptions};
+use kvorum_client::admin::{LeaderMode, PlacementOptions};
 use rand::{
     rngs::SmallRng,
     seq::{IndexedRandom as _, SliceRandom as _},
@@ -60,8 +60,7 @@ impl LeaderModes {
             let present = placements.get(name).map_or(LeaderMode::Spread, |placement| placement.leaders);
             let mode = self.draw(present);
             let placement = PlacementOptions::default().leaders(mode);
-            let altered =
-                admin.alter_keyspace_placed(name, KeyspaceSpec::default(), KeyspaceOptions::default(), placement);
+            let altered = admin.alter_keyspace(name, placement.into());
             if let Err(error) = altered.await {
                 refusal = error.to_string();
                 continue;

@@ -147,7 +147,7 @@ impl Store for ClusterStore {
         async move {
             if count.is_multiple_of(AGGREGATES_PER_PHASE) {
                 let options = KeyspaceOptions::default().columnar((count / AGGREGATES_PER_PHASE).is_multiple_of(2));
-                admin.alter_keyspace_with(name, KeyspaceSpec::default(), options).await?;
+                admin.alter_keyspace(name, options.into()).await?;
             }
             let answer = query.await?;
             let group = |row: &Vec<Value>| match &row[..] {

@@ -141,7 +141,7 @@ impl Workload for Webhooks {
     fn prepare<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let admin = caller.admin().with_timeout(ADMIN_TIMEOUT);
-            admin.create_keyspace(DEAD_LETTERS, KeyspaceSpec::default()).await?;
+            admin.create_keyspace_from(DEAD_LETTERS, KeyspaceSpec::default().into()).await?;
             self.0.prepare(caller).await
         })
     }

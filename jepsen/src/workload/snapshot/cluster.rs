@@ -266,7 +266,7 @@ impl super::Client for ClusterClient {
         let columnar = KeyspaceOptions::default().columnar(true);
         let options = HistoryOptions::default().keep(history.keep).bytes_max(history.bytes_max.unwrap_or(0));
         admin.configure_history(name(history.keyspace), options).await?;
-        admin.alter_keyspace_with(SNAPSHOT_HASH, KeyspaceSpec::default(), columnar).await?;
+        admin.alter_keyspace(SNAPSHOT_HASH, columnar.into()).await?;
         let described = admin.describe_history(name(history.keyspace)).await?;
         if described.oldest_ms.is_none() || !described.unreachable_shards.is_empty() {
             return Err(error("not every shard records yet"));

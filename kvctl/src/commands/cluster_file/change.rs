@@ -207,7 +207,7 @@ impl Change {
             }
             Action::AlterKeyspace(settings, _) => {
                 let Settings { spec, options, placement, .. } = Settings::clone(settings);
-                admin.alter_keyspace_placed(name, spec, options, placement).await?;
+                admin.alter_keyspace(name, KeyspaceSettings::from(spec).options(options).placement(placement)).await?;
                 return Ok(());
             }
             Action::ConfigureHistory(options, _) => {

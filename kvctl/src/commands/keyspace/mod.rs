@@ -174,7 +174,7 @@ async fn alter(globals: &Globals, output: &Output, alter: Alter) -> anyhow::Resu
     let altered = if spec == KeyspaceSpec::default() && options == KeyspaceOptions::default() && !changes_placement {
         find(&admin, name).await?
     } else {
-        admin.alter_keyspace_placed(name, spec, options.clone(), placement).await?
+        admin.alter_keyspace(name, KeyspaceSettings::from(spec).options(options.clone()).placement(placement)).await?
     };
     // After the changes that may be refused, because evictions and a shorter history cannot be undone.
     let mut new_bound = None;

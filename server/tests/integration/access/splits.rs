@@ -3,7 +3,7 @@
 use super::*;
 use crate::cluster::wait_until;
 use kvorum_api::{OperatorId, Permission, ShardId};
-use kvorum_client::admin::{KeyspaceOptions, KeyspaceSpec, PlacementOptions, SplitMode, SplitOptions};
+use kvorum_client::admin::{PlacementOptions, SplitMode, SplitOptions};
 
 #[tokio::test]
 async fn splits_need_the_cluster_grant_and_show_no_key_to_a_monitor() {
@@ -12,10 +12,8 @@ async fn splits_need_the_cluster_grant_and_show_no_key_to_a_monitor() {
     let owner = secured.client(&secured.user("owner", vec![grant(Action::Admin, SHOP, "")]).await).admin();
     let monitor = secured.client(&secured.user("monitor", vec![Permission::Monitor.on("", "")]).await).admin();
     let manual = PlacementOptions::default().split(SplitMode::Manual);
-    let spec = KeyspaceSpec::default;
-    let options = KeyspaceOptions::default;
-    owner.alter_keyspace_placed(SHOP, spec(), options(), manual.clone()).await.unwrap();
-    let denied = monitor.alter_keyspace_placed(SHOP, spec(), options(), manual).await.unwrap_err();
+    owner.alter_keyspace(SHOP, manual.clone().into()).await.unwrap();
+    let denied = monitor.alter_keyspace(SHOP, manual.into()).await.unwrap_err();
     assert_eq!(denied.failure().unwrap().reason, "DENIED");
 
     for key in [MARKER, "z"] {

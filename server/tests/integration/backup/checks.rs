@@ -47,7 +47,7 @@ async fn damaged_backup_is_not_built_on_and_replaces_no_good_one() {
 async fn backup_whose_own_file_is_gone_writes_no_manifest() {
     let (cluster, client) = start(1).await;
     let place = destination(&cluster);
-    client.admin().create_keyspace("orders", calls::hash(8).unwrap()).await.unwrap();
+    client.admin().create_keyspace_from("orders", calls::hash(8).unwrap().into()).await.unwrap();
     fill(&client, "orders", 0..400, 1_000).await;
     let arguments = ["backup", "create", &place, "--rate", "150KiB"];
     let remove = wait_until("a data file", || async {

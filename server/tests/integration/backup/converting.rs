@@ -44,8 +44,8 @@ async fn read_only_keyspace_is_restored_as_ap_and_back() {
 async fn counters_become_integers_and_what_does_not_fit_is_refused() {
     let (cluster, client) = start(1).await;
     let place = destination(&cluster);
-    client.admin().create_keyspace("likes", ap("counter")).await.unwrap();
-    client.admin().create_keyspace("tags", ap("set")).await.unwrap();
+    client.admin().create_keyspace_from("likes", ap("counter").into()).await.unwrap();
+    client.admin().create_keyspace_from("tags", ap("set").into()).await.unwrap();
     client.keyspace("likes").counters().increment("k", -7).await.unwrap();
     run(&cluster, &format!("backup create {place}")).await.ok();
     for (flags, named) in [
@@ -102,7 +102,7 @@ async fn restore_keeps_the_zone_counts_that_its_cluster_can_hold() {
 async fn backups_follow_a_keyspace_through_conversions() {
     let (cluster, client) = start(1).await;
     let place = destination(&cluster);
-    client.admin().create_keyspace("carts", KeyspaceSpec::default()).await.unwrap();
+    client.admin().create_keyspace_from("carts", KeyspaceSpec::default().into()).await.unwrap();
     fill(&client, "carts", 0..20, 20).await;
     fill(&client, "default", 0..3_000, 1_000).await;
     // The other keyspace keeps the backup running. Whenever the conversion ends, the backup must have the carts.
@@ -128,7 +128,7 @@ async fn continuous_backups_have_the_moments_before_and_after_a_conversion() {
     let whole = destination(&cluster);
     let alone = destination(&elsewhere);
     let spec = KeyspaceSpec { changes: "new".into(), ..KeyspaceSpec::default() };
-    client.admin().create_keyspace("carts", spec).await.unwrap();
+    client.admin().create_keyspace_from("carts", spec.into()).await.unwrap();
     fill(&client, "carts", 0..20, 20).await;
     let before = rows(&client, "carts").await;
     let of_whole = Background::start(&cluster, &["backup", "create", &whole, "--continuous"], &[]);

@@ -7,7 +7,7 @@ use crate::full_disk::SmallDisk;
 async fn damaged_or_missing_file_is_named_and_leaves_no_keyspace() {
     let (cluster, client) = start(1).await;
     let place = destination(&cluster);
-    client.admin().create_keyspace("orders", calls::hash(2).unwrap()).await.unwrap();
+    client.admin().create_keyspace_from("orders", calls::hash(2).unwrap().into()).await.unwrap();
     fill(&client, "orders", 0..100, 100).await;
     let full = kvctl_json(&cluster, &["backup", "create", &place, "-k", "orders"]).await;
     fill(&client, "orders", 0..1, 100).await;
@@ -37,7 +37,7 @@ async fn damaged_or_missing_file_is_named_and_leaves_no_keyspace() {
 async fn killed_backup_is_continued_and_killed_restore_leaves_nothing_under_its_name() {
     let (cluster, client) = start(1).await;
     let place = destination(&cluster);
-    client.admin().create_keyspace("carts", KeyspaceSpec { shards: 1, ..ap("lww") }).await.unwrap();
+    client.admin().create_keyspace_from("carts", KeyspaceSpec { shards: 1, ..ap("lww") }.into()).await.unwrap();
     for name in ["default", "carts"] {
         fill(&client, name, 0..2_000, 1_000).await;
     }

@@ -12,7 +12,7 @@ async fn keyspaces_that_are_restored_one_by_one_fit_together() {
     let place = destination(&cluster);
     for (name, shards) in [("checking", 4), ("savings", 1)] {
         let spec = KeyspaceSpec { changes: "new".into(), ..calls::hash(shards).unwrap() };
-        client.admin().create_keyspace(name, spec).await.unwrap();
+        client.admin().create_keyspace_from(name, spec.into()).await.unwrap();
     }
     let transfer = async || {
         client.transaction().increment("checking", "money", -1).increment("savings", "money", 1).await.unwrap();
@@ -46,7 +46,11 @@ async fn keyspaces_that_are_restored_one_by_one_fit_together() {
 async fn restore_names_the_newer_data_that_an_unavailable_keyspace_holds_back() {
     let ((mut source, client), (target, restored)) = tokio::join!(start(3), start(1));
     let place = destination(&source);
-    client.admin().create_keyspace("scratch", KeyspaceSpec { replicas: 1, ..KeyspaceSpec::default() }).await.unwrap();
+    client
+        .admin()
+        .create_keyspace_from("scratch", KeyspaceSpec { replicas: 1, ..KeyspaceSpec::default() }.into())
+        .await
+        .unwrap();
     let holder = client.admin().keyspaces(&["scratch"]).await.unwrap()[0].shards[0].replicas[0].node;
     let default = client.keyspace("default");
     default.put("state", "1").await.unwrap();

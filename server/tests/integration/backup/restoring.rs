@@ -4,7 +4,7 @@ use super::*;
 use crate::cluster::http;
 use kvorum_client::{
     Security,
-    admin::KeyspaceOptions,
+    admin::{KeyspaceOptions, KeyspaceSettings},
     auth::{Action, grant},
 };
 
@@ -17,10 +17,16 @@ async fn populate(client: &Client) {
     let auth = client.auth();
     let century = 99 * 365 * 24 * HOUR;
     let ranges = KeyspaceSpec { split_at: vec!["m".into()], changes: "new".into(), ..KeyspaceSpec::default() };
-    admin.create_keyspace("orders", calls::hash(4).unwrap()).await.unwrap();
-    admin.create_keyspace_with("ranges", ranges, KeyspaceOptions::default().columnar(true)).await.unwrap();
+    admin.create_keyspace_from("orders", calls::hash(4).unwrap().into()).await.unwrap();
+    admin
+        .create_keyspace_from(
+            "ranges",
+            KeyspaceSettings::from(ranges).options(KeyspaceOptions::default().columnar(true)),
+        )
+        .await
+        .unwrap();
     for (name, merge) in [("carts", "lww"), ("likes", "counter"), ("tags", "set"), ("drafts", "siblings")] {
-        admin.create_keyspace(name, ap(merge)).await.unwrap();
+        admin.create_keyspace_from(name, ap(merge).into()).await.unwrap();
     }
     let writes = client.transaction().put("orders", "1", "new").put("orders", "2", "new");
     writes.put("ranges", "a", r#"{"n":1}"#).put("ranges", "z", "").await.unwrap();
@@ -133,7 +139,7 @@ async fn backup_of_format_1_is_restored() {
 #[tokio::test]
 async fn increment_is_small_with_or_without_a_changelog() {
     let (mut cluster, client) = start(1).await;
-    client.admin().create_keyspace("carts", ap("lww")).await.unwrap();
+    client.admin().create_keyspace_from("carts", ap("lww").into()).await.unwrap();
     let place = destination(&cluster);
     let backup = async |cluster: &Cluster| kvctl_json(cluster, &["backup", "create", &place, "--incremental"]).await;
     for name in ["default", "carts"] {
@@ -179,8 +185,8 @@ async fn increment_is_small_with_or_without_a_changelog() {
 async fn dropped_keyspace_comes_back_as_of_any_moment() {
     let (cluster, client) = start(1).await;
     let place = destination(&cluster);
-    client.admin().create_keyspace("orders", calls::hash(2).unwrap()).await.unwrap();
-    client.admin().create_keyspace("carts", ap("lww")).await.unwrap();
+    client.admin().create_keyspace_from("orders", calls::hash(2).unwrap().into()).await.unwrap();
+    client.admin().create_keyspace_from("carts", ap("lww").into()).await.unwrap();
     let backup = Background::start(&cluster, &["backup", "create", &place, "--continuous"], &[]);
     finished(&place, 1).await;
     // The time of a write, once the clock has passed it.

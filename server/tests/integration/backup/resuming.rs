@@ -23,8 +23,8 @@ async fn killed_restore_is_continued_without_loading_again_and_counts_once() {
     let ((source, client), (target, restored)) = tokio::join!(start(1), start(1));
     let place = destination(&source);
     let admin = client.admin();
-    admin.create_keyspace("carts", ap("lww")).await.unwrap();
-    admin.create_keyspace("likes", ap("counter")).await.unwrap();
+    admin.create_keyspace_from("carts", ap("lww").into()).await.unwrap();
+    admin.create_keyspace_from("likes", ap("counter").into()).await.unwrap();
     fill(&client, "carts", 0..600, 1_000).await;
     fill(&client, "default", 0..50, 1_000).await;
     for number in 0..300 {
@@ -64,7 +64,7 @@ async fn killed_restore_is_continued_without_loading_again_and_counts_once() {
 async fn restore_that_has_named_some_keyspaces_is_finished_at_its_own_moment() {
     let ((source, client), (target, restored)) = tokio::join!(start(1), start(1));
     let place = destination(&source);
-    client.admin().create_keyspace("orders", KeyspaceSpec::default()).await.unwrap();
+    client.admin().create_keyspace_from("orders", KeyspaceSpec::default().into()).await.unwrap();
     fill(&client, "default", 0..10, 1_000).await;
     fill(&client, "orders", 0..100, 1_000).await;
     let first = kvctl_json(&source, &["backup", "create", &place]).await;
@@ -105,7 +105,7 @@ async fn empty_keyspaces_of_the_configuration_make_way_and_large_siblings_can_be
     let ((source, client), target) = tokio::join!(start(1), Cluster::start_with(1, |_| configured.to_owned()));
     let restored = connect(&target);
     let place = destination(&source);
-    client.admin().create_keyspace("orders", KeyspaceSpec::default()).await.unwrap();
+    client.admin().create_keyspace_from("orders", KeyspaceSpec::default().into()).await.unwrap();
     fill(&client, "orders", 0..3, 10).await;
     kvctl(&source, &["backup", "create", &place]).await.ok();
     kvctl(&target, &["backup", "restore", &place]).await.ok();

@@ -103,7 +103,7 @@ async fn more_shards_than_streams_are_backed_up_and_an_unchanged_chain_is_only_s
     let client = connect(&cluster);
     let store = MockS3::start(Conditions::Enforced).await;
     let run = async |arguments: &[&str]| run_on(&cluster, &store, arguments).await;
-    client.admin().create_keyspace("wide", calls::hash(SHARDS as u32).unwrap()).await.unwrap();
+    client.admin().create_keyspace_from("wide", calls::hash(SHARDS as u32).unwrap().into()).await.unwrap();
     fill(&client, "wide", 0..300, 10).await;
     run(&["create", PLACE]).await.ok();
     assert_eq!(store.count(Method::GET, ".rows"), 0);

@@ -66,7 +66,7 @@ async fn schedules_take_up_renewed_credentials_and_exit_when_they_are_refused() 
 async fn continuous_backup_replaces_a_lost_file_follows_an_undrop_and_exits_without_its_cluster() {
     let (mut cluster, client) = start(1).await;
     let place = destination(&cluster);
-    client.admin().create_keyspace("orders", calls::hash(1).unwrap()).await.unwrap();
+    client.admin().create_keyspace_from("orders", calls::hash(1).unwrap().into()).await.unwrap();
     client.keyspace("orders").put("a", "1").await.unwrap();
     let arguments = ["backup", "create", &place, "--continuous", "--retry-for", "3s", "--timeout", "3s"];
     let mut backup = Background::start(&cluster, &arguments, &[]);

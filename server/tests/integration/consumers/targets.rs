@@ -76,7 +76,7 @@ impl Bench {
         let admin = client.admin();
         for (name, changes) in [("hooked", "new"), ("pulled", "new"), ("new", "new"), ("keys", "keys")] {
             let spec = KeyspaceSpec { changes: changes.to_owned(), ..KeyspaceSpec::default() };
-            admin.create_keyspace(name, spec).await.unwrap();
+            admin.create_keyspace_from(name, spec.into()).await.unwrap();
         }
         let mut hooked = ConsumerSpec::new("hooked", "hooked");
         hooked.sink = Some("hook".to_owned());

@@ -35,7 +35,7 @@ pub(super) fn configuration() -> String {
 async fn start_with_jobs(shards: u32) -> (Cluster, Client, Redis) {
     let cluster = Cluster::start_with(1, |_| configuration()).await;
     let client = connect(&cluster);
-    client.admin().create_keyspace("jobs", calls::hash(shards).unwrap()).await.unwrap();
+    client.admin().create_keyspace_from("jobs", calls::hash(shards).unwrap().into()).await.unwrap();
     let redis = open(&cluster, 0);
     (cluster, client, redis)
 }

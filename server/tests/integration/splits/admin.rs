@@ -257,7 +257,7 @@ async fn keyspace_with_the_most_shards_does_not_split() {
     let cluster = Cluster::start(1).await;
     let admin = client_of(&cluster).admin();
     let spec = KeyspaceSpec { shard_by: "hash".to_owned(), shards: SHARDS_MAX, ..KeyspaceSpec::default() };
-    admin.create_keyspace("full", spec).await.unwrap();
+    admin.create_keyspace_from("full", spec.into()).await.unwrap();
     let shard = wait_until("a ready shard", || async {
         shards_of(&cluster, "full").await.into_iter().find(|shard| shard.state == "ready")
     })

@@ -7,7 +7,7 @@ use crate::{
 };
 use kvorum_client::{
     Client,
-    admin::{KeyspaceOptions, KeyspaceSpec, LeaderMode},
+    admin::{KeyspaceSpec, LeaderMode},
 };
 use serde_json::json;
 use std::{collections::BTreeSet, fs};
@@ -86,17 +86,10 @@ async fn auto_is_the_default_and_copies_of_a_keyspace_keep_its_setting() {
         run(&cluster, &format!("keyspace create {line}")).await.ok();
     }
     let admin = client_of(&cluster).admin();
-    admin.create_keyspace("auto-library", KeyspaceSpec::default()).await.unwrap();
+    admin.create_keyspace_from("auto-library", KeyspaceSpec::default().into()).await.unwrap();
     let placement = admin.placement("spread").await.unwrap().to_options();
     assert_eq!(placement.leaders, None);
-    Box::pin(admin.create_keyspace_placed(
-        "spread-library",
-        KeyspaceSpec::default(),
-        KeyspaceOptions::default(),
-        placement,
-    ))
-    .await
-    .unwrap();
+    Box::pin(admin.create_keyspace_from("spread-library", placement.leaders(LeaderMode::Spread).into())).await.unwrap();
     let plain = calls::keyspace_change("auto-grpc", calls::hash(1));
     cluster.nodes[0].keyspaces().create(plain).await.unwrap();
 

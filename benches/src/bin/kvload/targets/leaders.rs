@@ -5,7 +5,7 @@ use crate::drivers::Target;
 use anyhow::{Context as _, Result, ensure};
 use kvorum_client::{
     Admin, Client, Options,
-    admin::{KeyspaceOptions, KeyspaceSpec, LeaderMode, Placement, PlacementOptions},
+    admin::{KeyspaceSettings, KeyspaceSpec, LeaderMode, Placement, PlacementOptions},
 };
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -24,7 +24,7 @@ pub async fn keyspace_with_leaders(target: &Target, shards: u32, leaders: Leader
     if !admin.placements().await?.contains_key(&name) {
         let spec = KeyspaceSpec { shard_by: "hash".to_owned(), shards, ..KeyspaceSpec::default() };
         let placement = PlacementOptions::default().leaders(leaders);
-        admin.create_keyspace_placed(&name, spec, KeyspaceOptions::default(), placement).await?;
+        admin.create_keyspace_from(&name, KeyspaceSettings::from(spec).placement(placement)).await?;
         // Nodes may have no replica in common, so any number of them may lead.
         wait_for_leaders(&admin, &name, |_| true).await?;
         let created = Target { keyspace: name.clone(), ..target.clone() };
@@ -45,7 +45,7 @@ pub async fn set_leaders(target: &Target, leaders: LeaderMode) -> Result<()> {
         return Ok(());
     }
     let placement = PlacementOptions::default().leaders(leaders);
-    admin.alter_keyspace_placed(name, KeyspaceSpec::default(), KeyspaceOptions::default(), placement).await?;
+    admin.alter_keyspace(name, placement.into()).await?;
     let is_placed = |nodes: &[u64]| {
         let most = nodes.iter().map(|node| nodes.iter().filter(|other| *other == node).count()).max().unwrap_or(0);
         if leaders == LeaderMode::Spread {

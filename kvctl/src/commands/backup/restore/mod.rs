@@ -318,7 +318,7 @@ impl<'a> Restore<'a> {
             }
             let by_clock = KeyspaceOptions::default().write_order(WriteOrder::Clock);
             if backup.is_ordered_by_clock
-                && let Err(error) = admin.alter_keyspace_with(name, KeyspaceSpec::default(), by_clock).await
+                && let Err(error) = admin.alter_keyspace(name, by_clock.into()).await
             {
                 print_stderr(&format!("warning: keyspace {name} had --write-order clock, and has not now: {error}"));
             }
