@@ -1,14 +1,19 @@
 //! A keyspace's settings in the cluster file. Their names and syntax are those of the flags of `keyspace create`, whose
 //! parser reads them. A setting can change if `keyspace alter` has the flag too.
 //!
-//! A new flag needs one line in [`Settings::values`], and its rules, if it has any, in `plan/rules.rs`.
+//! A new row of [`OPTIONS`] needs nothing here. Another new flag needs one line in [`Settings::values`], and its rules,
+//! if it has any, in `plan/rules.rs`.
 
 use crate::{
     args::{Alter, Create},
-    commands::keyspace::{bound, history, level_text, placement, spec},
+    commands::keyspace::{bound, history, level_text, options::value as option_value, placement, spec},
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use clap::{Arg, ArgAction, Args, Command, FromArgMatches as _};
+use kvorum_api::{
+    MergeRule, Mode,
+    keyspace_options::{KeyspaceOption, OPTIONS},
+};
 use kvorum_client::{
     admin::{BoundOptions, KeyspaceOptions, KeyspaceSpec, PlacementOptions, SplitMode},
     snapshot::HistoryOptions,
@@ -18,6 +23,10 @@ use std::{error::Error as _, ffi::OsString, os::unix::ffi::OsStringExt as _, syn
 
 /// The size at which `split: auto` splits a shard, unless the keyspace has its own.
 const SPLIT_SIZE_DEFAULT: u64 = 512 << 20;
+
+/// The options that a dump has beside a related setting, each with that setting. The others follow `leases`.
+const PLACES: [(&str, &str); 3] =
+    [("strict-regions", "region"), ("write-order", "write-ack"), ("read-only", "default-ttl")];
 
 static CREATE: LazyLock<Command> = LazyLock::new(command::<Create>);
 static ALTER: LazyLock<Command> = LazyLock::new(command::<Alter>);
@@ -152,7 +161,7 @@ impl Settings {
             None if options.default_replicas == Some(true) => json!("default"),
             None => json!(spec.replicas),
         };
-        vec![
+        let others = [
             ("mode", json!(spec.mode)),
             ("merge", or(&spec.merge, "lww")),
             ("durability", json!(durability)),
@@ -163,27 +172,29 @@ impl Settings {
             ("split-size", json!(size_text(placement.split_bytes.unwrap_or(SPLIT_SIZE_DEFAULT)))),
             ("keep-together", key_value(delimiter.unwrap_or(placement::OFF.as_bytes()))),
             ("region", regions.iter().map(|region| key_value(region)).collect()),
-            ("strict-regions", json!(options.strict_regions.unwrap_or(false))),
             ("leader-zone", or(placement.leader_zone.as_deref().unwrap_or_default(), placement::OFF)),
             ("leaders", json!(placement.leaders.unwrap_or_default().as_str())),
             ("replicas", replicas),
             ("read-level", json!(level_text(spec))),
             ("write-ack", or(&spec.write_ack, "quorum")),
-            ("write-order", json!(options.write_order.unwrap_or_default().as_str())),
             ("value-bytes-max", json!(size_text(spec.value_bytes_max))),
             ("changes", or(&spec.changes, if spec.mode == "ap" { "off" } else { "keys" })),
             ("leases", json!(spec.leases.unwrap_or(false))),
-            ("columnar", json!(options.columnar.unwrap_or(false))),
-            ("schema", json!(options.schema.as_deref().unwrap_or_default())),
-            ("row-cache", json!(options.row_cache.unwrap_or_default().as_str())),
             ("history", json!(history::keep_text(*history))),
             ("history-bytes-max", json!(size_text(history::bytes_limit(*history)))),
             ("max-bytes", json!(max_bytes.as_deref().unwrap_or("off"))),
             ("eviction", json!(bound.eviction.unwrap_or_default().as_str())),
             ("default-ttl", json!(bound::ttl_text(*bound))),
-            ("read-only", json!(options.read_only.unwrap_or(false))),
             ("protect", json!(protect.unwrap_or(false))),
-        ]
+        ];
+        let mut values = Vec::new();
+        for (name, value) in others {
+            values.push((name, value));
+            for option in OPTIONS.iter().filter(|option| place_of(option) == name) {
+                values.push((option.flag, option_value(option, options)));
+            }
+        }
+        values
     }
 
     /// Whether a dump of this keyspace has the setting. It has those that are off too, so that applying the dump undoes
@@ -191,7 +202,6 @@ impl Settings {
     pub fn is_dumped(&self, name: &str) -> bool {
         match name {
             "merge" | "durability" | "write-ack" => self.spec.mode == "ap",
-            "write-order" => self.spec.mode == "ap" && ["", "lww"].contains(&self.spec.merge.as_str()),
             "leases" | "history" | "history-bytes-max" | "max-bytes" | "eviction" | "default-ttl" | "split"
             | "leader-zone" | "leaders" => self.spec.mode == "cp",
             "split-at" | "keep-together" => self.spec.shard_by == "range",
@@ -199,7 +209,7 @@ impl Settings {
             "schema" => self.options.columnar == Some(true),
             "replicas" => self.options.default_replicas != Some(true),
             "shards" => false,
-            _ => true,
+            _ => mode_problem(name, &self.spec.mode, &self.spec.merge).is_none(),
         }
     }
 
@@ -214,6 +224,17 @@ impl Settings {
     pub fn shards(&self) -> usize {
         (self.spec.shards as usize).max(self.spec.split_at.len() + 1)
     }
+}
+
+/// The setting that the option follows in a dump.
+fn place_of(option: &KeyspaceOption) -> &'static str {
+    PLACES.iter().find(|(flag, _)| *flag == option.flag).map_or("leases", |(_, place)| *place)
+}
+
+/// Why a keyspace with this mode and merge rule does not have the setting, if that is one of [`OPTIONS`].
+pub fn mode_problem(setting: &str, mode: &str, merge: &str) -> Option<&'static str> {
+    let mode = Mode::parse(mode).unwrap_or(Mode::Cp);
+    KeyspaceOption::with_flag(setting)?.mode_problem(mode, MergeRule::parse(merge).unwrap_or_default())
 }
 
 /// A key or a prefix: text, or else `{b64: …}`.

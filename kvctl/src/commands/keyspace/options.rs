@@ -1,43 +1,65 @@
 //! The flags and the output for a keyspace's options, such as the columnar mirror and the row cache.
 
 use crate::{args::parse::Replicas, output::escaped};
-use clap::Args;
-use kvorum_client::admin::{Admin, KeyspaceOptions, RowCachePolicy, WriteOrder};
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, error::ErrorKind, value_parser};
+use kvorum_api::keyspace_options::{KeyspaceOption, OPTIONS, OptionKind};
+use kvorum_client::admin::{Admin, KeyspaceOptions};
 use serde_json::{Value, json};
 
-#[derive(Debug, Default, Args)]
-pub struct OptionFlags {
-    /// Keep a columnar mirror on each replica, which speeds up `aggregate` and `scan --where`
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    columnar: Option<bool>,
-    /// Declare the mirror's columns (docs/guide/queries.md); an empty text infers them again [default: inferred]
-    #[arg(long, value_name = "COLUMNS")]
-    schema: Option<String>,
-    /// Policy of the nodes' row cache: write-through, write-around or off [default: write-through]
-    #[arg(long, value_name = "POLICY", value_parser = row_cache_policy)]
-    row_cache: Option<RowCachePolicy>,
-    /// What orders the writes (ap with lww): quorum, or clock, which saves a round trip but lets a write lose to an
-    /// earlier one through a node whose clock is ahead [default: quorum]
-    #[arg(long, value_name = "ORDER", value_parser = write_order)]
-    write_order: Option<WriteOrder>,
-    /// Refuse writes, until `alter --read-only=false`
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    read_only: Option<bool>,
-    /// Refuse leases and locks that would store a pinned key outside its region
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    strict_regions: Option<bool>,
+/// The options that [`text`] and [`add_to`] show in a form of their own.
+const SHOWN_APART: [&str; 4] = ["columnar", "schema", "read_only", "strict_regions"];
+
+/// One flag for each row of [`OPTIONS`].
+#[derive(Debug, Default)]
+pub struct OptionFlags(KeyspaceOptions);
+
+fn flag(option: &'static KeyspaceOption) -> Arg {
+    let flag = Arg::new(option.name).long(option.flag).value_name(option.value_name).help(option.help);
+    let flag = flag.action(ArgAction::Set);
+    if option.kind == OptionKind::Boolean {
+        let flag = flag.num_args(0..=1).require_equals(true).default_missing_value("true");
+        return flag.value_parser(value_parser!(bool));
+    }
+    flag.value_parser(move |text: &str| -> Result<String, String> {
+        option.set(&mut KeyspaceOptions::default(), text).map_err(|_| format!("use {}", option.choices()))?;
+        Ok(text.to_owned())
+    })
+}
+
+impl Args for OptionFlags {
+    fn augment_args(command: Command) -> Command {
+        command.args(OPTIONS.iter().map(flag))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl FromArgMatches for OptionFlags {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let mut flags = OptionFlags::default();
+        flags.update_from_arg_matches(matches)?;
+        Ok(flags)
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        for option in OPTIONS {
+            let given = match option.kind {
+                OptionKind::Boolean => matches.get_one::<bool>(option.name).map(ToString::to_string),
+                OptionKind::Text | OptionKind::Word(_) => matches.get_one::<String>(option.name).cloned(),
+            };
+            if let Some(text) = given {
+                option.set(&mut self.0, &text).map_err(|error| clap::Error::raw(ErrorKind::InvalidValue, error))?;
+            }
+        }
+        Ok(())
+    }
 }
 
 impl OptionFlags {
     pub fn to_options(&self) -> KeyspaceOptions {
-        let mut options = KeyspaceOptions::default();
-        options.columnar = self.columnar;
-        options.schema = self.schema.clone();
-        options.row_cache = self.row_cache;
-        options.write_order = self.write_order;
-        options.read_only = self.read_only;
-        options.strict_regions = self.strict_regions;
-        options
+        self.0.clone()
     }
 
     /// Leaves out a flag that is `false`, as it is in every new keyspace. With `read_only` in the request, the node
@@ -51,12 +73,10 @@ impl OptionFlags {
     }
 }
 
-fn row_cache_policy(name: &str) -> Result<RowCachePolicy, &'static str> {
-    RowCachePolicy::parse(name).ok_or("use write-through, write-around or off")
-}
-
-fn write_order(name: &str) -> Result<WriteOrder, &'static str> {
-    WriteOrder::parse(name).ok_or("use quorum or clock")
+/// The option's value in JSON, or else its default.
+pub fn value(option: &KeyspaceOption, options: &KeyspaceOptions) -> Value {
+    let text = option.get_or_default(options);
+    if option.kind == OptionKind::Boolean { json!(text == "true") } else { json!(text) }
 }
 
 /// The options of one keyspace.
@@ -73,11 +93,10 @@ pub fn text(options: &KeyspaceOptions) -> String {
     if let Some(schema) = declared_schema(options) {
         text += &format!(" ({})", escaped(schema.as_bytes()));
     }
-    if let Some(policy) = options.row_cache.filter(|policy| *policy != RowCachePolicy::default()) {
-        text += &format!(", row cache {policy}");
-    }
-    if options.write_order == Some(WriteOrder::Clock) {
-        text += ", write order clock";
+    for option in OPTIONS.iter().filter(|option| !SHOWN_APART.contains(&option.name)) {
+        if let Some(value) = option.get(options).filter(|value| value != option.default) {
+            text += &format!(", {} {}", option.name.replace('_', " "), escaped(value.as_bytes()));
+        }
     }
     if let Some(counts) = &options.zone_replicas {
         text += &format!(", replicas by zone {}", escaped(counts.as_bytes()));
@@ -98,8 +117,10 @@ pub fn add_to(mut keyspace: Value, options: &KeyspaceOptions) -> Value {
         "schema": declared_schema(options),
         "row_cache": options.row_cache.unwrap_or_default().as_str(),
     });
-    if let Some(order) = options.write_order {
-        keyspace["options"]["write_order"] = json!(order.as_str());
+    for option in OPTIONS.iter().filter(|option| !SHOWN_APART.contains(&option.name)) {
+        if option.get(options).is_some() {
+            keyspace["options"][option.name] = value(option, options);
+        }
     }
     if let Some(counts) = &options.zone_replicas {
         keyspace["options"]["zone_replicas"] = json!(counts);

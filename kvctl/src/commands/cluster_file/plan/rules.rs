@@ -3,7 +3,7 @@
 //! The cluster checks them at each change. They are repeated here to refuse a file before its first change.
 
 use crate::commands::{
-    cluster_file::settings::{Settings, size_text},
+    cluster_file::settings::{Settings, mode_problem, size_text},
     keyspace::{bound, placement},
 };
 use kvorum_analytics::keyspace::parse_schema;
@@ -76,13 +76,10 @@ impl Keyspace<'_> {
             "eviction" if bound::has_policy(self.wanted.bound) && self.is("max-bytes", &["off"]) => {
                 kvorum_api::bound::EVICTION_NEEDS_BOUND
             }
-            "write-order" if !is_ap || !self.is("merge", &["lww"]) => {
-                "only an ap keyspace that merges by lww has one: leave it out"
-            }
             "columnar" if is_columnar && self.is("merge", &["siblings", "set"]) => {
                 "a keyspace with several values for each key cannot be queried: merge by lww or counter"
             }
-            _ => return None,
+            _ => mode_problem(setting, self.after["mode"].as_str()?, self.after["merge"].as_str()?)?,
         };
         Some(problem.to_owned())
     }
