@@ -7,6 +7,7 @@ use super::{
 };
 use kvorum_api::{
     AdminError, MergeRule, Mode, RowCachePolicy, ShardId, WriteOrder,
+    keyspace_options::OPTIONS,
     limits::SCHEMA_BYTES_MAX,
     limits::{HISTORY_BYTES_MIN, HISTORY_KEEP_DAYS_MAX},
     snapshot::HISTORY_BYTES_DEFAULT,
@@ -167,12 +168,58 @@ pub struct OptionsSpec {
 }
 
 impl OptionsSpec {
+    /// Takes the options of a request. `read_only` has a command of its own, and `zone_replicas` and `default_replicas`
+    /// belong to the count of replicas, so the caller handles those three.
+    pub fn set_named(&mut self, named: kvorum_api::KeyspaceOptions) {
+        self.columnar = named.columnar;
+        self.row_cache = named.row_cache;
+        self.write_order = named.write_order;
+        self.is_resident = named.strict_regions;
+        self.schema = named.schema;
+    }
+
+    /// The reverse of [`OptionsSpec::set_named`].
+    #[must_use]
+    pub fn named(&self) -> kvorum_api::KeyspaceOptions {
+        let mut named = kvorum_api::KeyspaceOptions::default();
+        named.columnar = self.columnar;
+        named.row_cache = self.row_cache;
+        named.write_order = self.write_order;
+        named.strict_regions = self.is_resident;
+        named.schema.clone_from(&self.schema);
+        named
+    }
+
     fn has_zones(&self) -> bool {
         self.zone_replicas.is_some() || self.reads_locally.is_some() || self.is_resident.is_some()
     }
 }
 
 impl KeyspaceOptions {
+    /// The value of each row of [`OPTIONS`].
+    #[must_use]
+    pub fn named(&self) -> kvorum_api::KeyspaceOptions {
+        kvorum_api::KeyspaceOptions::default()
+            .columnar(self.columnar)
+            .schema(self.schema.as_str())
+            .row_cache(self.row_cache)
+            .write_order(self.write_order)
+            .read_only(self.convert.is_read_only)
+            .strict_regions(self.zones.is_resident)
+    }
+
+    /// The rows of [`OPTIONS`] that a conversion to `mode` keeps during the copy. All else has its default.
+    pub(super) fn inherited(&self, mode: Mode) -> Self {
+        KeyspaceOptions {
+            columnar: self.columnar,
+            schema: self.schema.clone(),
+            row_cache: self.row_cache,
+            write_order: if mode == Mode::Ap { self.write_order } else { WriteOrder::default() },
+            zones: ZoneOptions { is_resident: self.zones.is_resident, ..ZoneOptions::default() },
+            ..KeyspaceOptions::default()
+        }
+    }
+
     /// Whether the shares fit in the bound. They do not for a moment after a split, or a new or lower bound.
     #[must_use]
     pub fn is_bound_divided(&self) -> bool {
@@ -182,8 +229,11 @@ impl KeyspaceOptions {
     /// These options after `spec` is applied to a keyspace of that mode. The planner applies layout and zones.
     pub(super) fn with(&self, spec: &KeyspaceSpec, mode: Mode, merge: MergeRule) -> Result<Self, AdminError> {
         let options = &spec.options;
-        if options.write_order.is_some() && (mode == Mode::Cp || merge != MergeRule::Lww) {
-            return Err(invalid("write_order", "only an ap keyspace that merges by lww has one: leave it out"));
+        let named = options.named();
+        for option in OPTIONS.iter().filter(|option| option.get(&named).is_some()) {
+            if let Some(problem) = option.mode_problem(mode, merge) {
+                return Err(invalid(option.name, problem));
+            }
         }
         if options.drop_changelog && mode == Mode::Cp {
             return Err(invalid("changes", "a cp keyspace always keeps a changelog: use keys for the smallest one"));
@@ -308,6 +358,18 @@ mod tests {
         codec::field::{decode, encode},
         golden::golden,
     };
+
+    #[test]
+    fn every_named_option_reaches_a_request_and_is_read_from_a_row() {
+        for option in OPTIONS {
+            assert_eq!(option.get(&KeyspaceOptions::default().named()).as_deref(), Some(option.default));
+            let mut named = kvorum_api::KeyspaceOptions::default();
+            option.set(&mut named, option.default).unwrap();
+            let mut spec = OptionsSpec::default();
+            spec.set_named(named.clone());
+            assert_eq!(spec.named() == named, option.name != "read_only", "{}", option.name);
+        }
+    }
 
     #[test]
     fn write_order_golden_bytes() {

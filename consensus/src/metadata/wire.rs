@@ -24,7 +24,7 @@ use super::{
     scheduler::dry_run::{DryRun, PlannedMove},
 };
 use bytes::Bytes;
-use kvorum_api::{AdminError, Effect, NodeId, ShardId};
+use kvorum_api::{AdminError, Effect, NodeId, ShardId, keyspace_options::OPTIONS};
 use kvorum_storage::{
     codec::{
         Reader, Writer,
@@ -36,8 +36,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 const FORMAT: u8 = 2;
 
-/// The fields that an error may name. Any other, such as a newer build's, is decoded as `request`.
-const FIELDS: [&str; 50] = [
+/// The fields that an error may name, beside [`OPTIONS`]. Any other, such as a newer build's, is decoded as `request`.
+const FIELDS: [&str; 46] = [
     "name",
     "mode",
     "shard_by",
@@ -65,9 +65,6 @@ const FIELDS: [&str; 50] = [
     "leases",
     "merge",
     "durability",
-    "columnar",
-    "schema",
-    "row_cache",
     "lost",
     "history",
     "history_bytes_max",
@@ -86,7 +83,6 @@ const FIELDS: [&str; 50] = [
     "sink",
     "dead_letter",
     "leaders",
-    "write_order",
     "eviction",
 ];
 
@@ -301,7 +297,8 @@ fn put_tagged<Layout>(writer: &mut Writer, tag: u8, value: &impl Field<Layout>) 
 
 fn invalid(reader: &mut Reader) -> DecodeResult<AdminError> {
     let field = String::get(reader)?;
-    let field = FIELDS.into_iter().find(|known| *known == field).unwrap_or("request");
+    let mut known = FIELDS.into_iter().chain(OPTIONS.iter().map(|option| option.name));
+    let field = known.find(|known| *known == field).unwrap_or("request");
     Ok(AdminError::Invalid { field, problem: Field::get(reader)? })
 }
 

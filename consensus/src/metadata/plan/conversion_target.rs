@@ -74,9 +74,6 @@ fn inherited_spec(map: &ClusterMap, source: &KeyspaceRow, request: &KeyspaceSpec
 fn inherited_options(source: &KeyspaceRow, mode: Mode) -> KeyspaceOptions {
     let old = &source.options;
     let mut options = KeyspaceOptions {
-        columnar: old.columnar,
-        schema: old.schema.clone(),
-        row_cache: old.row_cache,
         is_restoring: true,
         convert: ConvertState {
             converts: Some(source.id),
@@ -84,11 +81,9 @@ fn inherited_options(source: &KeyspaceRow, mode: Mode) -> KeyspaceOptions {
             was_cp: old.convert.was_cp || source.mode == Mode::Cp,
             ..ConvertState::default()
         },
-        ..KeyspaceOptions::default()
+        ..old.inherited(mode)
     };
-    options.zones.is_resident = old.zones.is_resident;
     if mode == Mode::Ap {
-        options.write_order = old.write_order;
         options.layout.keep_together = old.layout.keep_together.clone();
         options.layout.regions = old.layout.regions.clone();
         return options;

@@ -6,13 +6,14 @@
 use super::{ConfigError, Node};
 use bytes::Bytes;
 use kvorum_api::{
-    ClusterId, KeyspaceId, MergeRule, Mode, NodeId, ReadLevel, Sharding, WriteAck,
+    ClusterId, KeyspaceId, KeyspaceOptions, MergeRule, Mode, NodeId, ReadLevel, Sharding, WriteAck,
     capabilities::{LEVELS, offer_of_level},
+    keyspace_options::OPTIONS,
     limits,
     placement::SHARDS_MAX,
     units::{self, UnitError},
 };
-use kvorum_consensus::metadata::{KeyspaceSpec, LayoutSpec, LeaderMode};
+use kvorum_consensus::metadata::{KeyspaceSpec, LayoutSpec, LeaderMode, OptionsSpec};
 use kvorum_storage::command::ChangeImages;
 use std::{collections::BTreeSet, time::Duration};
 use toml::{Table, Value};
@@ -189,15 +190,25 @@ fn keyspace(index: usize, entry: &Value) -> Result<Keyspace, ConfigError> {
             write_ack,
             merge: text("merge").and_then(MergeRule::parse),
             interval_ms,
-            options: kvorum_consensus::metadata::OptionsSpec {
-                columnar: entry.get("columnar").and_then(Value::as_bool),
-                row_cache: text("row_cache").and_then(kvorum_api::RowCachePolicy::parse),
-                write_order: text("write_order").and_then(kvorum_api::WriteOrder::parse),
-                layout: LayoutSpec { leaders: text("leaders").and_then(LeaderMode::parse), ..LayoutSpec::default() },
-                ..Default::default()
-            },
+            options: options(entry),
         },
     })
+}
+
+fn options(entry: &Value) -> OptionsSpec {
+    let mut named = KeyspaceOptions::default();
+    for option in OPTIONS {
+        let text = match entry.get(option.name) {
+            Some(Value::String(text)) => text.clone(),
+            Some(Value::Boolean(is_on)) => is_on.to_string(),
+            _ => continue,
+        };
+        option.set(&mut named, &text).expect("checked: the field has the option's kind");
+    }
+    let leaders = entry.get("leaders").and_then(Value::as_str).and_then(LeaderMode::parse);
+    let mut options = OptionsSpec { layout: LayoutSpec { leaders, ..LayoutSpec::default() }, ..OptionsSpec::default() };
+    options.set_named(named);
+    options
 }
 
 pub(super) fn is_keyspace_name(name: &str) -> bool {

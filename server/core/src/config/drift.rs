@@ -5,7 +5,7 @@
 
 use super::{Config, Keyspace};
 use crate::text::images_name;
-use kvorum_api::{PlacementRange, Sharding};
+use kvorum_api::{PlacementRange, Sharding, keyspace_options::OPTIONS};
 use kvorum_consensus::metadata::{ClusterMap, KeyspaceRow};
 
 /// Returns one message for each configured keyspace that is missing from the map or differs from it.
@@ -57,9 +57,11 @@ fn fields(keyspace: &Keyspace, row: &KeyspaceRow, map: &ClusterMap) -> Vec<Strin
     let has_changelog = row.mode == kvorum_api::Mode::Cp || row.options.ap_changelog;
     let changes = |images| images_name(images).to_owned();
     compare("changes", spec.images.map(changes), if has_changelog { changes(row.images) } else { "off".to_owned() });
-    compare("columnar", spec.options.columnar.map(|is_on| is_on.to_string()), row.options.columnar.to_string());
-    compare("write_order", spec.options.write_order.map(|it| it.to_string()), row.options.write_order.to_string());
-    compare("row_cache", spec.options.row_cache.map(|policy| policy.to_string()), row.options.row_cache.to_string());
+    let listed = spec.options.named();
+    let actual = row.options.named();
+    for option in OPTIONS {
+        compare(option.name, option.get(&listed), option.get_or_default(&actual));
+    }
     compare("leaders", spec.options.layout.leaders.map(|it| it.to_string()), row.options.layout.leaders.to_string());
     compare("leases", spec.has_leases.map(|leases| leases.to_string()), row.has_leases.to_string());
     fields

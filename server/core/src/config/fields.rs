@@ -4,7 +4,11 @@
 //! **Invariant.** Only the fields listed here are accepted, and their defaults are defined only here.
 
 use super::units;
-use kvorum_api::limits::CONSUMER_BATCH_EVENTS_MAX;
+use kvorum_api::{
+    keyspace_options::{OPTIONS, OptionKind},
+    limits::CONSUMER_BATCH_EVENTS_MAX,
+};
+use std::sync::LazyLock;
 
 /// The type of a field's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,8 +62,32 @@ pub const NODE_ID_MAX: u64 = 999;
 const REPLICAS_MAX: u64 = 7;
 
 /// All fields, in the order of the reference page.
+pub static FIELDS: LazyLock<Vec<Field>> = LazyLock::new(|| {
+    let mut fields = Vec::new();
+    for own in OWN_FIELDS {
+        fields.push(*own);
+        if (own.section, own.name) == ("keyspaces", "changes") {
+            fields.extend(option_fields());
+        }
+    }
+    fields
+});
+
+/// The keyspace options that `[[keyspaces]]` takes.
+fn option_fields() -> impl Iterator<Item = Field> {
+    OPTIONS.iter().filter_map(|option| {
+        let kind = match option.kind {
+            OptionKind::Boolean => Kind::Flag,
+            OptionKind::Text => Kind::Text,
+            OptionKind::Word(words) => Kind::Word(words),
+        };
+        Some(field("keyspaces", option.name, kind, None, option.configuration?))
+    })
+}
+
+/// All fields but the keyspace options.
 #[rustfmt::skip]
-pub const FIELDS: &[Field] = &[
+const OWN_FIELDS: &[Field] = &[
     field("cluster", "id", Kind::Text, None,
         "cluster id, 32 hexadecimal digits; required with `[[cluster.nodes]]`, otherwise generated at the first start \
          and stored in the data directory"),
@@ -105,12 +133,6 @@ pub const FIELDS: &[Field] = &[
         "maximum value size, at most 16MiB"),
     field("keyspaces", "changes", Kind::Word(&["keys", "new", "new_and_old"]), None,
         "what a change record contains; cp: default `keys`; ap: no changelog unless set"),
-    field("keyspaces", "columnar", Kind::Flag, None,
-        "keep a columnar mirror on each replica for queries; default off"),
-    field("keyspaces", "row_cache", Kind::Word(&["write-through", "write-around", "off"]), None,
-        "row cache policy; default `write-through`"),
-    field("keyspaces", "write_order", Kind::Word(&["quorum", "clock"]), None,
-        "ap with lww: what orders the writes; default `quorum`. `clock` saves a round trip"),
     field("keyspaces", "leaders", Kind::Word(&["auto", "together", "spread"]), None,
         "cp: where the leaders go; default `auto`, or `spread` without `balance.enabled`"),
     field("keyspaces", "leases", Kind::Flag, None,
@@ -375,7 +397,7 @@ pub fn find(section: &str, name: &str) -> Option<&'static Field> {
 #[must_use]
 pub fn sections() -> Vec<&'static str> {
     let mut sections: Vec<&'static str> = Vec::new();
-    for field in FIELDS {
+    for field in FIELDS.iter() {
         if !sections.contains(&field.section) {
             sections.push(field.section);
         }
@@ -464,7 +486,7 @@ mod tests {
 
     #[test]
     fn every_default_is_valid() {
-        for field in FIELDS {
+        for field in FIELDS.iter() {
             if let Some(default) = field.default {
                 field.read(default).unwrap_or_else(|problem| panic!("{}: {problem}", field.path()));
             }
@@ -481,7 +503,7 @@ mod tests {
     #[test]
     fn reference_lists_every_field_with_its_default() {
         let reference = include_str!("../../../../docs/reference/configuration.md");
-        for field in FIELDS {
+        for field in FIELDS.iter() {
             let default = match field.default {
                 None => "-".to_owned(),
                 Some("") => "empty".to_owned(),

@@ -152,7 +152,7 @@ fn override_field(table: &mut Table, variable: &str, path: &str, text: &str) -> 
 
 /// Inserts the default of every missing field.
 fn fill_defaults(table: &mut Table) {
-    for field in FIELDS {
+    for field in FIELDS.iter() {
         let Some(default) = field.default else { continue };
         let value = || field.read(default).expect("defaults are valid: a test reads each");
         match field.section {

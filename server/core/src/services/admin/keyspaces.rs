@@ -6,7 +6,7 @@ use crate::{
     services::{describe, query::shard::check_merge_rule, row_cache, snapshot::moment::refresh_map},
 };
 use kvorum_analytics::keyspace::parse_schema;
-use kvorum_api::{AdminError, Feature, MergeRule, Mode, RowCachePolicy, WriteOrder, placement::zone_counts, proto};
+use kvorum_api::{AdminError, Feature, KeyspaceOptions, MergeRule, placement::zone_counts, proto};
 use kvorum_consensus::metadata::{ClusterMap, ConvertCommand, DropCommand, KeyspaceRow, KeyspaceSpec, MetadataCommand};
 
 pub async fn list(call: &AdminCall, request: proto::ListKeyspacesRequest) -> Result<proto::ListKeyspacesReply, Error> {
@@ -175,66 +175,37 @@ pub fn parsed(
     existing: Option<MergeRule>,
 ) -> Result<KeyspaceSpec, AdminError> {
     let mut spec = keyspace_spec::parsed(spec.unwrap_or_default())?;
-    let proto::KeyspaceOptions {
-        columnar,
-        schema,
-        row_cache,
-        write_order,
-        read_only: _,
-        zone_replicas,
-        strict_regions,
-        default_replicas,
-    } = options.unwrap_or_default();
-    if default_replicas == Some(true) {
+    let options = KeyspaceOptions::of_request(&options.unwrap_or_default())?;
+    if options.default_replicas == Some(true) {
         spec.replicas = None;
     }
-    if let Some(text) = zone_replicas.filter(|text| !text.is_empty()) {
+    if let Some(text) = options.zone_replicas.as_deref().filter(|text| !text.is_empty()) {
         let invalid = |problem: &str| AdminError::Invalid { field: "zone_replicas", problem: problem.to_owned() };
-        spec.options.zone_replicas = Some(zone_counts(&text).map_err(invalid)?);
+        spec.options.zone_replicas = Some(zone_counts(text).map_err(invalid)?);
     }
-    spec.options.is_resident = strict_regions;
-    if let Some(schema) = &schema {
+    if let Some(schema) = &options.schema {
         parse_schema(schema).map_err(|error| AdminError::Invalid { field: "schema", problem: error.to_string() })?;
     }
-    if columnar == Some(true)
+    if options.columnar == Some(true)
         && let Some(rule) = spec.merge.or(existing)
     {
         check_merge_rule(rule)
             .map_err(|error| AdminError::Invalid { field: "columnar", problem: error.to_string() })?;
     }
-    spec.options.columnar = columnar;
-    spec.options.schema = schema;
-    spec.options.row_cache = row_cache.as_deref().map(row_cache_policy).transpose()?;
-    let write_order = write_order.unwrap_or_default();
-    spec.options.write_order =
-        keyspace_spec::parse_name("write_order", &write_order, WriteOrder::parse, "quorum or clock")?;
+    spec.options.set_named(options);
     Ok(spec)
 }
 
 /// The options of a keyspace. They can be passed back.
 #[must_use]
 pub fn options(map: &ClusterMap, KeyspaceRow { options, mode, merge, .. }: &KeyspaceRow) -> proto::KeyspaceOptions {
-    let has_write_order = *mode == Mode::Ap && *merge == MergeRule::Lww;
-    proto::KeyspaceOptions {
-        columnar: Some(options.columnar),
-        schema: Some(options.schema.clone()),
-        row_cache: Some(options.row_cache.to_string()),
-        write_order: if has_write_order { Some(options.write_order.to_string()) } else { None },
-        read_only: options.convert.is_read_only.then_some(true),
-        zone_replicas: Some(options.zones.replicas_text()).filter(|text| !text.is_empty()),
-        strict_regions: options.zones.is_resident.then_some(true),
-        default_replicas: map.has(Feature::DefaultReplicas).then_some(options.has_default_replicas),
-    }
-}
-
-fn row_cache_policy(name: &str) -> Result<RowCachePolicy, AdminError> {
-    RowCachePolicy::parse(name).ok_or_else(|| AdminError::Invalid {
-        field: "row_cache",
-        problem: format!(
-            "{:?} is not a policy: use write-through, write-around or off",
-            name.chars().take(64).collect::<String>()
-        ),
-    })
+    let mut named = options.named();
+    named.retain_valid(*mode, *merge);
+    named.read_only.take_if(|is_on| !*is_on);
+    named.strict_regions.take_if(|is_on| !*is_on);
+    named.zone_replicas = Some(options.zones.replicas_text()).filter(|text| !text.is_empty());
+    named.default_replicas = map.has(Feature::DefaultReplicas).then_some(options.has_default_replicas);
+    named.into()
 }
 
 pub async fn list_options(call: &AdminCall, _: proto::ListOptionsRequest) -> Result<proto::ListOptionsReply, Error> {

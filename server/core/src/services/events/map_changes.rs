@@ -7,6 +7,7 @@ use super::{of_shard, record};
 use crate::text::images_name;
 use kvorum_api::{
     Mode, ShardId,
+    keyspace_options::{OPTIONS, OptionKind},
     proto::EventRecord,
     text::{self, named},
 };
@@ -213,7 +214,7 @@ fn keyspace_changes(before: &ClusterMap, after: &ClusterMap) -> Vec<EventRecord>
 }
 
 /// What can be altered, by the flags of `kvctl keyspace alter`.
-fn settings(row: &KeyspaceRow) -> [String; 18] {
+fn settings(row: &KeyspaceRow) -> Vec<String> {
     let state = |is_on: bool| if is_on { "on" } else { "off" };
     let options = &row.options;
     let layout = &options.layout;
@@ -225,19 +226,13 @@ fn settings(row: &KeyspaceRow) -> [String; 18] {
         mode => format!("split {mode}"),
     };
     let has_changelog = row.mode == Mode::Cp || options.ap_changelog;
-    [
+    let mut settings = vec![
         format!("replicas {}", row.replicas),
         format!("read-level {}{}", if options.zones.reads_locally { "local_" } else { "" }, row.read_level),
-        format!("read-only {}", state(options.convert.is_read_only)),
-        format!("strict-regions {}", state(options.zones.is_resident)),
         format!("write-ack {}", row.write_ack),
-        format!("write-order {}", options.write_order),
         format!("value-bytes-max {}", text::size(row.limits.value_bytes_max as u64)),
         format!("changes {}", if has_changelog { images_name(row.images) } else { "off" }),
         format!("leases {}", state(row.has_leases)),
-        format!("columnar {}", state(options.columnar)),
-        format!("schema with checksum {:08x}", crc32fast::hash(options.schema.as_bytes())),
-        format!("row-cache {}", options.row_cache),
         format!("protection {}", state(options.drop.is_protected)),
         split,
         format!("keep-together {}", or_off(layout.keep_together.escape_ascii().to_string())),
@@ -248,5 +243,15 @@ fn settings(row: &KeyspaceRow) -> [String; 18] {
         ),
         format!("leader-zone {}", or_off(layout.leader_zone.clone())),
         format!("leaders {}{}", layout.leaders, if layout.is_spread_by_load { " (spread by load)" } else { "" }),
-    ]
+    ];
+    let values = options.named();
+    for option in OPTIONS {
+        let value = option.get_or_default(&values);
+        settings.push(match option.kind {
+            OptionKind::Boolean => format!("{} {}", option.flag, state(value == "true")),
+            OptionKind::Text => format!("{} with checksum {:08x}", option.flag, crc32fast::hash(value.as_bytes())),
+            OptionKind::Word(_) => format!("{} {value}", option.flag),
+        });
+    }
+    settings
 }
