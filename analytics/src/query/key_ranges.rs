@@ -321,7 +321,7 @@ fn intersection(left: Ranges, right: Ranges) -> Ranges {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::query::Clauses;
+    use crate::query::{Bindings, Clauses};
     use proptest::prelude::*;
 
     #[test]
@@ -349,7 +349,8 @@ mod tests {
             (r"_key = '\xff'", "xxxxx"),
         ] {
             let clauses = Clauses { aggregates: "count()", filter, ..Clauses::default() };
-            let ranges = of_statement(&Statement::of_clauses(clauses, Statement::TERMS_MAX).unwrap());
+            let ranges =
+                of_statement(&Statement::of_clauses(clauses, Statement::TERMS_MAX, &Bindings::default()).unwrap());
             let ranges = ranges.unwrap_or_else(|| vec![KeyRange::default()]);
             let held = keys.map(|key| if ranges.iter().any(|range| range.contains(key)) { 'x' } else { '.' });
             assert_eq!(String::from_iter(held), expected, "{filter}");
@@ -374,7 +375,7 @@ mod tests {
             let comparison = format!("_key {operator} '{text}'");
             for (filter, passes) in [(comparison, passes), (prefix, shown.starts_with(&text))] {
                 let filter = if passes { filter } else { format!("not {filter}") };
-                let statement = Statement::parse(&format!("select 1 where {filter}"), &[]).unwrap();
+                let statement = Statement::parse(&format!("select 1 where {filter}"), &[], &Bindings::default()).unwrap();
                 let is_held = of_statement(&statement).is_none_or(|ranges| ranges.iter().any(|it| it.contains(&key)));
                 prop_assert!(is_held, "{filter} loses {shown}");
             }

@@ -217,8 +217,9 @@ fn serve(directory: &Path, threads: usize) -> Result<(), Failure> {
 
 fn measure_load(path: &Path) -> Result<(), Failure> {
     for _ in 0..5 {
-        let (loaded, took) = timed(|| load(path, &Options::default()));
-        let (store, _) = loaded?;
+        let (loaded, took) = timed(|| Dataset::read(path, &ReadOptions::default(), None));
+        let dataset = loaded?;
+        let store = dataset.store();
         writeln!(stdout(), "{} rows in {took:?}, {} bytes of columns", store.rows(), store.bytes())?;
     }
     // Peak resident memory, where the OS reports it.
