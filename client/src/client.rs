@@ -17,7 +17,7 @@ use crate::{
     },
     routing::refresh::Refreshes,
     security::Security,
-    transport::{channel::ChannelFactory, pool::ConnectionPool},
+    transport::{channel::ChannelFactory, pool::ConnectionPool, summaries::AcceptedSummaries},
     txn::ClientIdPool,
     txn::admission::Admissions,
 };
@@ -122,6 +122,25 @@ impl Client {
         if !zone.is_empty() {
             self.inner.pool.name_zone(zone);
         }
+        self
+    }
+
+    /// Declares that this client and all its clones check [`Entry::collection`](crate::Entry::collection) before they
+    /// use a value. Call it before the first read.
+    ///
+    /// A large collection then reads as its summary, which has none of the elements. Otherwise such a read fails with
+    /// `WRONG_TYPE`, and watches and writes leave the value out. An interactive transaction, which returns bare bytes,
+    /// then returns the JSON of a small collection instead of failing.
+    #[must_use]
+    pub fn with_collections(self) -> Self {
+        self.inner.pool.accept_summaries(AcceptedSummaries::Collections);
+        self
+    }
+
+    /// As [`Client::with_collections`], and also for streams, whose value is always a summary.
+    #[must_use]
+    pub fn with_streams(self) -> Self {
+        self.inner.pool.accept_summaries(AcceptedSummaries::All);
         self
     }
 

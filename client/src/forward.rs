@@ -31,7 +31,11 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 use tonic::{Streaming, metadata::BinaryMetadataValue};
 
-pub use crate::{kv::scan::SKIP_LEASED, watch::relay::ShardRelay};
+pub use crate::{
+    kv::scan::SKIP_LEASED,
+    transport::summaries::{COLLECTIONS, STREAMS},
+    watch::relay::ShardRelay,
+};
 
 /// Binary metadata that names the principal of a forwarded write. A node honours it only from another node.
 pub const PRINCIPAL: &str = "kvorum-principal-bin";

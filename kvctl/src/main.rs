@@ -163,7 +163,7 @@ fn client_of(globals: &Globals, endpoints: Vec<String>, timeout_default: Duratio
     };
     let options = Options { timeout, traceparent, transport, ..Options::default() };
     let routing = if globals.via.is_some() { Routing::Endpoints } else { Routing::Auto };
-    let client = Client::new_secure(endpoints, options, globals.security.clone())?.with_routing(routing);
+    let client = Client::new_secure(endpoints, options, globals.security.clone())?.with_routing(routing).with_streams();
     match globals.zone.as_deref() {
         None | Some("") => Ok(client),
         Some(zone) => Ok(client.with_zone(zone)),

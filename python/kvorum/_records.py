@@ -48,12 +48,12 @@ class Entry(NamedTuple):
     # Not fields of the tuple, which programs unpack.
     @property
     def collection(self) -> Collection | None:
-        """What it is, if it is a collection. The value of a large one is only a summary."""
+        """What it is, if it is a collection. Only a client with `collections=True` gets a large one's summary."""
         return self._collection if isinstance(self, _CollectionEntry) else None
 
     @property
     def has_value(self) -> bool:
-        """False if a transaction left the value out, as the repeat of one does with a large value."""
+        """False if a transaction left the value out, as it does a summary without `collections=True`."""
         return not isinstance(self, _EntryWithoutValue)
 
 

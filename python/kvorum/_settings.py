@@ -25,10 +25,12 @@ class Settings:
     endpoints: list[str]
     timeout: Seconds
     routing: str
+    collections: bool
     ca: bytes | None = field(repr=False)
     identity: tuple[bytes, bytes] | None = field(repr=False)
     token: str | None = field(repr=False)
     login: tuple[str, str] | None = field(repr=False)
+    streams: bool = False
     zone: str | None = None
 
 
@@ -38,6 +40,8 @@ def settings(
     timeout: Seconds = 5.0,
     routing: Literal["auto", "direct", "endpoints"] = "auto",
     zone: str | None = None,
+    collections: bool = False,
+    streams: bool = False,
     ca: File | None = None,
     certificate: File | None = None,
     key: File | None = None,
@@ -51,6 +55,11 @@ def settings(
     With `routing="endpoints"` no other address is used, as behind a load balancer. `ca` switches TLS on; it,
     `certificate` and `key` are paths of PEM files. Replicas in `zone` are tried first, and only they serve
     "local_quorum".
+
+    An `Entry` of a small Redis collection has JSON as its value, and its type in `Entry.collection`. With
+    `collections`, the entry of a large one has a summary as its value, `get` returns the JSON of a small one, and a
+    raw table has the columns `collection` and `count`. Without it, these reads fail. `streams` does the same, and also
+    asks for the summaries of streams.
     """
     if (certificate is None) != (key is None) or (user is None) != (password is None):
         raise ValueError("certificate goes with key, and user with password: give both or neither")
@@ -60,9 +69,11 @@ def settings(
         [address.strip() for address in (endpoints.split(",") if isinstance(endpoints, str) else endpoints)],
         timeout,
         routing,
+        collections,
         None if ca is None else Path(ca).read_bytes(),
         None if certificate is None or key is None else (Path(certificate).read_bytes(), Path(key).read_bytes()),
         None if token is None else token.strip(),
         None if user is None or password is None else (user, password),
+        streams,
         zone,
     )

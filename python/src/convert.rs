@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use kvorum_api::{Actor, NodeId, ReadLevel, Stamp, StartCount, Version, units};
-use kvorum_client::{ClientError, Condition, Delete, Entry, Put, RequestId};
+use kvorum_client::{ClientError, Condition, Cp, Delete, Entry, Keyspace, Put, RequestId};
 use pyo3::{
     IntoPyObjectExt as _,
     call::PyCallArgs,
@@ -154,10 +154,10 @@ pub fn request_id(text: Option<&str>) -> PyResult<Option<RequestId>> {
     text.map(str::parse::<RequestId>).transpose().map_err(|error| invalid(error.to_string()))
 }
 
-/// The value alone, which must not be the summary of a large collection.
-pub fn value(entry: Option<Entry>) -> Result<Option<Data>, ClientError> {
+/// The value alone, which must not be a collection that the caller could take for a string.
+pub fn value(keyspace: &Keyspace<Cp>, entry: Option<Entry>) -> Result<Option<Data>, ClientError> {
     let Some(entry) = entry else { return Ok(None) };
-    Ok(Some(Data(entry.whole_value()?.clone())))
+    Ok(Some(Data(keyspace.bare_value(&entry)?.clone())))
 }
 
 /// An entry of a transaction, whose value may be left out.

@@ -107,7 +107,8 @@ impl Keyspace {
 
     fn get(&self, key: Data) -> PyResult<Op> {
         let read = self.read(key)?;
-        Ok(Op::new(async move { Ok(convert::value(read.await?)?) }))
+        let handle = self.handle()?.clone();
+        Ok(Op::new(async move { Ok(convert::value(&handle, read.await?)?) }))
     }
 
     fn entry(&self, key: Data) -> PyResult<Op> {
@@ -121,12 +122,12 @@ impl Keyspace {
         if let Some(at) = self.at.clone() {
             return Ok(Op::new(async move {
                 let replies = handle.get_many_at(keys, at).await?.into_iter();
-                replies.map(|reply| Ok(convert::value(reply.entry)?)).collect::<Result<Vec<_>, Error>>()
+                replies.map(|reply| Ok(convert::value(&handle, reply.entry)?)).collect::<Result<Vec<_>, Error>>()
             }));
         }
         Ok(Op::new(async move {
             let replies = handle.get_many(keys).await.into_iter();
-            replies.map(|reply| Ok(convert::value(reply?.entry)?)).collect::<Result<Vec<_>, Error>>()
+            replies.map(|reply| Ok(convert::value(&handle, reply?.entry)?)).collect::<Result<Vec<_>, Error>>()
         }))
     }
 

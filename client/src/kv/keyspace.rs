@@ -11,8 +11,9 @@ use super::{
     session::{Session, SessionState},
     write::{Batch, Identity, Write, WriteContext},
 };
-use crate::{client::Inner, options::finite, routing::refresh::refresh_briefly};
-use kvorum_api::{ReadLevel, proto};
+use crate::{Entry, client::Inner, options::finite, routing::refresh::refresh_briefly};
+use bytes::Bytes;
+use kvorum_api::{ReadLevel, Refused, proto};
 use std::{marker::PhantomData, sync::Arc, time::Duration};
 
 /// Marks a CP keyspace: replicated by Raft, linearizable.
@@ -69,6 +70,12 @@ impl<M> Keyspace<M> {
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
+    }
+
+    /// For the Python package only: the value of an entry, for a call that returns bare bytes.
+    #[doc(hidden)]
+    pub fn bare_value<'a>(&self, entry: &'a Entry) -> Result<&'a Bytes, Refused> {
+        entry.bare_value(&self.inner)
     }
 
     /// Sets the total timeout of each call made through this handle.

@@ -1,6 +1,8 @@
 //! Response types, and their conversion from protobuf.
 
-use crate::{error::ClientError, failure::Failure, retry::request_id::RequestId, routing::shard_map::parse_level};
+use crate::{
+    client::Inner, error::ClientError, failure::Failure, retry::request_id::RequestId, routing::shard_map::parse_level,
+};
 use bytes::Bytes;
 use kvorum_api::{
     Actor, Effect, KeyspaceId, LogPosition, Mode, NodeId, ReadLevel, Receipt, Refused, SessionToken, ShardId, Stamp,
@@ -26,28 +28,40 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// What it is, if it is a collection of the Redis protocol. Check this before using the value, which for a large
-    /// collection is only a summary. A scan of keys only does not tell.
+    /// What it is, if it is a collection of the Redis protocol. A scan of keys only does not tell. Only a client
+    /// [with collections](crate::Client::with_collections) gets the summary of a large one.
     #[must_use]
     pub fn collection(&self) -> Option<Collection> {
         let Descriptor { kind, count, paging } = self.descriptor()?;
         Some(Collection { kind, count, is_summary: paging.is_some() })
     }
 
-    /// Its value, for a caller that would not see [`Entry::collection`].
+    /// Its value, for a caller that passes it on without [`Entry::collection`], as a copy to another key does.
     ///
     /// # Errors
-    /// The value is only the summary of a large collection.
+    /// It is a collection, which a put of these bytes would turn into a string.
     pub fn whole_value(&self) -> Result<&Bytes, Refused> {
+        let Some(Collection { kind, count, is_summary }) = self.collection() else { return Ok(&self.value) };
+        let key = self.key.escape_ascii();
+        let problem = if is_summary {
+            format!(
+                "key \"{key}\" holds a {kind} of {count} elements, too large to read as a value: use Redis commands"
+            )
+        } else {
+            format!(
+                "key \"{key}\" holds a {kind}, which as bare bytes would look like a string: read the entry, which has \
+                 its kind (Rust: Keyspace::get; Python: entry()), or accept its JSON (Rust: with_collections(); \
+                 Python: collections=True)"
+            )
+        };
+        Err(Refused::WrongType { problem })
+    }
+
+    /// As [`Entry::whole_value`], but a client that asked for collections gets the JSON of a small one.
+    pub(crate) fn bare_value(&self, client: &Inner) -> Result<&Bytes, Refused> {
         match self.collection() {
-            Some(Collection { kind, count, is_summary: true }) => {
-                let key = self.key.escape_ascii();
-                let problem = format!(
-                    "key \"{key}\" holds a {kind} of {count} elements, too large to read as a value: use Redis commands"
-                );
-                Err(Refused::WrongType { problem })
-            }
-            _ => Ok(&self.value),
+            Some(collection) if !collection.is_summary && client.pool.accepts_collections() => Ok(&self.value),
+            _ => self.whole_value(),
         }
     }
 
@@ -133,7 +147,8 @@ impl Written {
         self.results.first().and_then(|result| result.version)
     }
 
-    /// The entry that the first operation replaced, if it was requested and existed.
+    /// The entry that the first operation replaced, if it was requested and existed, and is not
+    /// [left out](OperationResult::previous_forgotten).
     #[must_use]
     pub fn previous(&self) -> Option<&Entry> {
         self.results.first().and_then(|result| result.previous.as_ref())
@@ -160,7 +175,8 @@ pub struct OperationResult {
     pub number: Option<i64>,
     /// The version of what was written.
     pub version: Option<Version>,
-    /// The key existed, but `previous` is left out: the request was a duplicate and the value was too large to keep.
+    /// The key existed, but `previous` is left out: the request was a duplicate and the value was too large to keep,
+    /// or the value is a summary that the client did not [ask for](crate::Client::with_collections).
     pub previous_forgotten: bool,
 }
 
@@ -289,7 +305,8 @@ pub(crate) fn status_from(status: proto::operation_result::Status) -> OperationS
 fn result_from(result: proto::OperationResult) -> OperationResult {
     OperationResult {
         status: status_from(result.status()),
-        previous: result.previous.map(entry_from),
+        // A forgotten entry arrives with an empty value, which the caller must not take for the previous one.
+        previous: result.previous.filter(|_| !result.previous_forgotten).map(entry_from),
         number: result.number,
         version: result.version.map(|version| version_from(Some(version))),
         previous_forgotten: result.previous_forgotten,

@@ -169,6 +169,8 @@ pub struct KeyHistory {
 
 impl<M> Keyspace<M> {
     /// Lists the versions of a key that the keyspace's history keeps, beginning with the current one.
+    ///
+    /// A page that has a large collection needs a client [with collections](crate::Client::with_collections).
     pub fn history(&self, key: impl IntoBytes) -> KeyHistory {
         let request = proto::KeyHistoryRequest { key: key.into_bytes(), ..Default::default() };
         KeyHistory { context: self.read_context(), request }

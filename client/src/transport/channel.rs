@@ -5,6 +5,7 @@
 use super::{
     progress::{Progress, limit_unsent_bytes},
     rolling_upgrade,
+    summaries::AcceptedSummaries,
     tls::{self, TlsError, host_of},
 };
 use crate::{
@@ -34,6 +35,7 @@ struct Authorization(Option<AsciiMetadataValue>);
 #[derive(Clone, Debug)]
 pub struct CommonMetadata {
     authorization: Authorization,
+    summaries: AcceptedSummaries,
     zone: Option<BinaryMetadataValue>,
 }
 
@@ -42,7 +44,8 @@ impl Interceptor for CommonMetadata {
         if let Some(value) = &self.authorization.0 {
             request.metadata_mut().insert("authorization", value.clone());
         }
-        rolling_upgrade::add_opt_ins(request.metadata_mut());
+        self.summaries.add_to(request.metadata_mut());
+        rolling_upgrade::accept_auto_leaders(request.metadata_mut());
         if let Some(zone) = &self.zone {
             request.metadata_mut().insert_bin(ZONE, zone.clone());
         }
@@ -81,6 +84,7 @@ pub(crate) struct ChannelFactory {
     connector: Option<Connector>,
     authorization: Authorization,
     connect_timeout: Duration,
+    pub(crate) summaries: AcceptedSummaries,
     /// The zone that every request names.
     pub(crate) zone: Option<String>,
 }
@@ -97,7 +101,7 @@ impl ChannelFactory {
             (None, None) => None,
         };
         let authorization = security.credentials.as_ref().map(Authorization::new).transpose()?.unwrap_or_default();
-        Ok(ChannelFactory { connector, authorization, connect_timeout, zone: None })
+        Ok(ChannelFactory { connector, authorization, connect_timeout, summaries: AcceptedSummaries::None, zone: None })
     }
 
     pub(crate) fn with_token(self, token: String) -> Result<Self, Refused> {
@@ -157,7 +161,7 @@ impl ChannelFactory {
         };
         let authorization = self.authorization.clone();
         let zone = self.zone.as_ref().map(|zone| BinaryMetadataValue::from_bytes(zone.as_bytes()));
-        let metadata = CommonMetadata { authorization, zone };
+        let metadata = CommonMetadata { authorization, summaries: self.summaries, zone };
         InterceptedService::new(channel, metadata)
     }
 }

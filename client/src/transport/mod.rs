@@ -13,5 +13,6 @@ mod rolling_upgrade;
 pub(crate) mod send_window;
 pub(crate) mod single_flight;
 pub(crate) mod stream;
+pub(crate) mod summaries;
 pub(crate) mod tasks;
 pub(crate) mod tls;

@@ -16,6 +16,7 @@ use super::{
     channel::{Channel, ChannelFactory},
     connection::{Connection, Handshake},
     stream::{Stream, StreamContext},
+    summaries::AcceptedSummaries,
     tasks::Tasks,
 };
 use crate::{
@@ -173,6 +174,7 @@ impl ConnectionPool {
     ) -> Result<(), Refused> {
         let mut known = self.known.lock();
         let mut channels = replace(known.channels.clone())?;
+        channels.summaries = known.channels.summaries;
         channels.zone.clone_from(&known.channels.zone);
         for address in known.endpoints.iter() {
             channels.check(address)?;
@@ -181,6 +183,20 @@ impl ConnectionPool {
         known.channels = channels;
         known.nodes.clear();
         Ok(())
+    }
+
+    /// Asks for these summaries in every request. Replaces every connection, because a stream keeps the metadata that
+    /// it was opened with.
+    pub(crate) fn accept_summaries(&self, summaries: AcceptedSummaries) {
+        let mut known = self.known.lock();
+        if known.channels.summaries < summaries {
+            known.channels.summaries = summaries;
+            known.nodes.clear();
+        }
+    }
+
+    pub(crate) fn accepts_collections(&self) -> bool {
+        self.known.lock().channels.summaries >= AcceptedSummaries::Collections
     }
 
     pub(crate) fn prefer_zone(&self, zone: &str) {

@@ -5,12 +5,7 @@
 
 use tonic::metadata::{MetadataMap, MetadataValue};
 
-/// Without the first two, such a node refuses to read collections and streams. Without the third, it gives a new
-/// keyspace `spread` leaders instead of the default.
-const OPT_INS: [&str; 3] = ["kv-collections", "kv-streams", "kv-auto-leaders"];
-
-pub(super) fn add_opt_ins(metadata: &mut MetadataMap) {
-    for name in OPT_INS {
-        metadata.insert(name, MetadataValue::from_static("1"));
-    }
+/// Without this, such a node gives a new keyspace `spread` leaders instead of the default.
+pub(super) fn accept_auto_leaders(metadata: &mut MetadataMap) {
+    metadata.insert("kv-auto-leaders", MetadataValue::from_static("1"));
 }

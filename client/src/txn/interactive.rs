@@ -245,8 +245,10 @@ struct State {
 }
 
 impl Txn {
-    /// Reads one key. The transaction commits only if the key is unchanged then. Here and in a scan, a large
-    /// [collection](Entry::collection) is an error.
+    /// Reads one key. The transaction commits only if the key is unchanged then.
+    ///
+    /// Here and in a scan, a [collection](Entry::collection) is an error, because a put of its bytes would turn it into
+    /// a string. A client [with collections](Client::with_collections) gets the JSON of a small one.
     pub async fn get(&self, keyspace: impl Into<KeyspaceRef>, key: impl IntoBytes) -> Result<Option<Bytes>, TxnError> {
         let key = (self.enter(keyspace.into()), key.into_bytes());
         let known = self.0.state.lock().footprint.value(&key);
@@ -289,7 +291,7 @@ impl Txn {
         let result = scanned?.results.pop().and_then(|result| Some((result.range_check?, result.entries)));
         let (check, stored) = result.ok_or_else(|| unexpected_response("a node").without_effect())?;
         for entry in &stored {
-            entry.whole_value()?;
+            entry.bare_value(&self.0.client.inner)?;
         }
         state.footprint.ranges.push((keyspace, check));
         Ok(overlay(stored, writes, limit))
@@ -337,7 +339,7 @@ impl Txn {
         let get = self.0.client.keyspace(&key.0).get(&key.1).level(ReadLevel::Linearizable);
         let entry = get.await?.entry;
         if let Some(entry) = &entry {
-            entry.whole_value()?;
+            entry.bare_value(&self.0.client.inner)?;
         }
         Ok(self.0.state.lock().footprint.reads.entry(key).or_insert(entry).clone())
     }

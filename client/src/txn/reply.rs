@@ -31,7 +31,8 @@ pub struct Committed {
 pub struct TxnResult {
     /// Gets: the entry. Writes: the previous entry, on request.
     pub entry: Option<Entry>,
-    /// `entry` has only its version: the request was a duplicate and the value was too large to keep.
+    /// `entry` has only its version: the request was a duplicate and the value was too large to keep, or the value is
+    /// a summary that the client did not [ask for](crate::Client::with_collections).
     pub value_forgotten: bool,
     /// Increments: the new value.
     pub number: Option<i64>,

@@ -193,6 +193,7 @@ pub enum Image {
     /// Nothing.
     Absent,
     /// The change was replayed from the changelog, and the keyspace's `changes` setting does not keep this side.
+    /// Or the value is a summary that the client did not [ask for](crate::Client::with_collections).
     NotKept,
     /// The watch did not request it.
     NotRequested,
