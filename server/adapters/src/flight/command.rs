@@ -13,7 +13,7 @@ use kvorum_api::{
     zone::LOCAL_QUORUM_LEVEL,
 };
 use kvorum_server_core::{
-    frontend::Locality,
+    frontend::{AcceptedSummaries, Locality},
     services::query::{NO_AGGREGATES, isolation::Scope},
 };
 use serde::{
@@ -64,9 +64,12 @@ pub struct Read {
     /// Whether arrays and objects are lists and structs instead of JSON text. A ticket has their types instead.
     #[serde(skip_serializing)]
     pub nested: bool,
-    /// Whether a raw read has the columns `collection` and `count`, and so can show a large collection.
+    /// Whether a raw read has the columns `collection` and `count`, without which it refuses collections.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub collections: bool,
+    /// As `collections`, and also for streams.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub streams: bool,
     /// In a ticket, a snapshot id.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
@@ -224,6 +227,10 @@ pub fn scope_json(scope: Scope) -> serde_json::Value {
 }
 
 impl Read {
+    pub fn summaries(&self) -> AcceptedSummaries {
+        AcceptedSummaries::from_flags(self.collections, self.streams)
+    }
+
     /// The moment that the caller asked for.
     pub fn moment(&self) -> Result<Option<ReadAt>, Refused> {
         let at = self.at.as_deref().map(str::parse::<ReadAt>).transpose();

@@ -23,7 +23,7 @@ use kvorum_analytics::{
 };
 use kvorum_api::{Refused, proto};
 use kvorum_server_core::{
-    frontend::convert::from_proto,
+    frontend::{AcceptedSummaries, convert::from_proto},
     services::query::{
         QueryFailure,
         coordinator::Notices,
@@ -56,8 +56,8 @@ pub struct Layout {
     pub plan: Arc<Plan>,
     outputs: Vec<Output>,
     schema: SchemaRef,
-    /// Whether a raw read has the columns that describe collections.
-    has_collections: bool,
+    /// What a raw read asked for. Unless that is none, the read has the columns that describe collections.
+    summaries: AcceptedSummaries,
 }
 
 struct Output {
@@ -164,10 +164,12 @@ impl Layout {
         };
         let outputs: Option<Vec<Output>> = columns.iter().map(output).collect();
         let outputs = outputs.filter(|outputs| outputs.is_empty() == read.raw).ok_or_else(invalid)?;
-        let fields = if read.raw { raw_fields(read.collections) } else { outputs.iter().map(Output::field).collect() };
+        let summaries = read.summaries();
+        let has_collections = summaries != AcceptedSummaries::None;
+        let fields = if read.raw { raw_fields(has_collections) } else { outputs.iter().map(Output::field).collect() };
         let plan = Arc::new(plan.with_typed_selection());
         let schema = Arc::new(arrow_schema::Schema::new(fields));
-        Ok(Layout { plan, outputs, schema, has_collections: read.collections })
+        Ok(Layout { plan, outputs, schema, summaries })
     }
 
     /// The schema as `GetFlightInfo` and `GetSchema` return it.
@@ -231,20 +233,29 @@ impl Layout {
         Some(self.metadata_message(&metadata))
     }
 
+    /// Without the column `collection`, even a small collection would look like a string.
+    fn check_raw_row(&self, entry: &proto::Entry) -> Result<(), Refused> {
+        let Some(descriptor) = entry.descriptor() else { return Ok(()) };
+        if self.summaries != AcceptedSummaries::None && self.summaries.shows_value(&descriptor) {
+            return Ok(());
+        }
+        let flag = if descriptor.is_stream() { "streams" } else { "collections" };
+        let problem = format!(
+            "key \"{}\" holds a {}, which a raw row would show as a string: add \"{flag}\": true (Python: connect with \
+             {flag}=True) to read it with its type and count",
+            shown(&entry.key.escape_ascii().to_string()),
+            descriptor.kind
+        );
+        Err(Refused::WrongType { problem })
+    }
+
     /// The batch of a page of a raw read.
     ///
     /// # Errors
-    /// It has a collection without a whole value, and the read lacks the columns that would show that.
+    /// It has a collection or a stream that the read did not ask for.
     pub fn raw_message(&self, entries: &[proto::Entry]) -> Result<FlightData, Refused> {
-        if !self.has_collections
-            && let Some(large) = entries.iter().find(|entry| entry_kind(entry).is_summary())
-        {
-            let problem = format!(
-                "key \"{}\" holds a stream or a large collection, which has no value: add \"collections\": true \
-                 (Python: collections=True) to read it as null, with its type and count",
-                shown(&large.key.escape_ascii().to_string())
-            );
-            return Err(Refused::WrongType { problem });
+        for entry in entries {
+            self.check_raw_row(entry)?;
         }
         let values = entries.iter().map(|it| if entry_kind(it).is_summary() { None } else { Some(&it.value[..]) });
         let versions = entries.iter().map(|it| from_proto::version(&it.version.unwrap_or_default()).to_string());
@@ -255,7 +266,7 @@ impl Layout {
             Arc::new(StringArray::from_iter_values(versions)),
             Arc::new(expiries.collect::<TimestampMillisecondArray>().with_timezone(UTC)),
         ];
-        if self.has_collections {
+        if self.summaries != AcceptedSummaries::None {
             let kinds = entries.iter().map(|entry| Some(entry.descriptor()?.kind.name()));
             let counts = entries.iter().map(|entry| Some(entry.descriptor()?.count.cast_signed()));
             arrays.push(Arc::new(kinds.collect::<StringArray>()));

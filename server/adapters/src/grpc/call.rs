@@ -5,7 +5,7 @@ use kvorum_api::IN_DOUBT_HEADER;
 use kvorum_server_core::{
     access::Caller,
     error::Error,
-    frontend::{Frontend, Locality, RequestHeader},
+    frontend::{AcceptedSummaries, Frontend, Locality, RequestHeader},
     observability::metrics::Op,
     services::{ServerContext, admin::AdminCall, txn::TxnCall},
 };
@@ -27,6 +27,10 @@ impl Call {
 
     pub fn timeout(&self) -> Result<Option<Duration>, Error> {
         rpc::timeout(&self.metadata)
+    }
+
+    pub fn summaries(&self) -> AcceptedSummaries {
+        rpc::summaries(self.metadata.as_ref())
     }
 
     pub fn locality(&self) -> Result<Locality, Error> {

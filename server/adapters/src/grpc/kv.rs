@@ -37,9 +37,15 @@ pub async fn handshake(call: &Call, request: proto::HandshakeRequest) -> Result<
 
 pub async fn get(call: &Call, request: proto::GetRequest) -> Result<proto::GetReply, Error> {
     let (request, at) = call.parsed(Op::Get, get_request(call, request))?;
-    let Some(at) = at else { return call.frontend.get(&call.caller, request).await };
-    call.caller.include_call("Kv/Get.at");
-    Box::pin(point_read::get(&call.frontend, &call.caller, request, &at)).await
+    let reply = match at {
+        None => call.frontend.get(&call.caller, request).await?,
+        Some(at) => {
+            call.caller.include_call("Kv/Get.at");
+            Box::pin(point_read::get(&call.frontend, &call.caller, request, &at)).await?
+        }
+    };
+    call.summaries().check_entries(&reply.entry)?;
+    Ok(reply)
 }
 
 fn get_request(call: &Call, request: proto::GetRequest) -> Result<(GetRequest, Option<ReadAt>), Error> {
@@ -78,7 +84,9 @@ fn batch_of(
 
 async fn write(call: &Call, op: Op, request: proto::BatchRequest) -> Result<proto::WriteReply, Error> {
     let request = call.parsed(op, write_request(call, op, request))?;
-    call.frontend.write(&call.caller, request).await
+    let mut reply = call.frontend.write(&call.caller, request).await?;
+    call.summaries().screen_write(&mut reply);
+    Ok(reply)
 }
 
 fn write_request(call: &Call, op: Op, request: proto::BatchRequest) -> Result<WriteRequest, Error> {
@@ -112,7 +120,12 @@ pub async fn scan(call: &Call, request: proto::ScanRequest) -> Reply<Replies<pro
     }
     let (pages, moment) = scan::open_at(&call.frontend, &call.caller, request, at.as_ref()).await?;
     let mut scope = moment.map(|moment| moment.scope());
-    let replies = pages.map_ok(move |page| proto::ScanReply { scope: scope.take(), ..page });
+    let summaries = call.summaries();
+    let replies = pages.map(move |page| -> Result<proto::ScanReply, Error> {
+        let page = page?;
+        summaries.check_entries(&page.entries)?;
+        Ok(proto::ScanReply { scope: scope.take(), ..page })
+    });
     Ok(Response::new(replies.err_into().boxed()))
 }
 
@@ -126,7 +139,10 @@ fn scan_request(call: &Call, mut request: proto::ScanRequest) -> Result<(ScanReq
 
 pub async fn key_history(call: &Call, request: proto::KeyHistoryRequest) -> Result<proto::KeyHistoryReply, Error> {
     let request = call.parsed(Op::Get, versions_request(call, request))?;
-    point_read::versions(&call.frontend, &call.caller, request).await
+    let reply = point_read::versions(&call.frontend, &call.caller, request).await?;
+    // A version cannot be marked as having no value. Without its summary it would read as an empty string.
+    call.summaries().check_entries(reply.versions.iter().filter_map(|version| version.entry.as_ref()))?;
+    Ok(reply)
 }
 
 fn versions_request(call: &Call, request: proto::KeyHistoryRequest) -> Result<VersionsRequest, Error> {

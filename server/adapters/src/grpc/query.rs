@@ -5,7 +5,7 @@ use futures::{StreamExt as _, stream};
 use kvorum_api::proto;
 use kvorum_server_core::{
     error::Error,
-    frontend::convert::malformed,
+    frontend::{AcceptedSummaries, convert::malformed},
     services::{
         query::{self, QueryOptions},
         snapshot::read_at,
@@ -31,7 +31,16 @@ pub async fn filter(node: &NodeCall, request: proto::FilterRowsRequest) -> Reply
     refuse_nested_at(&filter)?;
     let locality = node.call.locality()?;
     let options = QueryOptions { timeout: node.call.timeout()?, at: read_at(at.as_ref())?, parameters, locality };
-    with_keepalives(node.context.queries.filter(&node.call.caller, filter, options)?)
+    let replies = node.context.queries.filter(&node.call.caller, filter, options)?;
+    let summaries = node.call.summaries();
+    with_keepalives(replies.map(move |reply| check_rows(reply?, summaries)).boxed())
+}
+
+fn check_rows(reply: proto::FilterRowsReply, summaries: AcceptedSummaries) -> Result<proto::FilterRowsReply, Error> {
+    if let Some(filter) = &reply.filter {
+        summaries.check_entries(&filter.entries)?;
+    }
+    Ok(reply)
 }
 
 fn refuse_nested_at(filter: &proto::FilterRequest) -> Result<(), Error> {

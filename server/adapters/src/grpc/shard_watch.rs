@@ -12,7 +12,10 @@ use futures::{
     stream::{self, Stream},
 };
 use kvorum_api::proto;
-use kvorum_server_core::services::{ServerContext, watch::Outgoing};
+use kvorum_server_core::{
+    frontend::AcceptedSummaries,
+    services::{ServerContext, watch::Outgoing},
+};
 use prost::Message as _;
 use std::sync::Arc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -38,9 +41,10 @@ impl StreamingService<proto::FollowRequest> for Follow {
 
     fn call(&mut self, request: Request<Streaming<proto::FollowRequest>>) -> Self::Future {
         let caller = rpc::caller(&self.0.frontend.access, request.extensions());
+        let summaries = rpc::summaries(request.metadata().as_ref());
         let requests = tokio_stream::StreamExt::map_while(request.into_inner(), Result::ok);
         let queue = ReceiverStream::new(self.0.watches.serve(caller, requests)).err_into::<Status>();
-        let updates = queue.map_ok(updates_of).try_flatten();
+        let updates = queue.map_ok(move |outgoing| updates_of(outgoing, summaries)).try_flatten();
         future::ok(Response::new(updates.boxed()))
     }
 }
@@ -56,11 +60,14 @@ enum Update {
 }
 
 /// Lazy, so that a stream which is not read holds no copies.
-fn updates_of(outgoing: Outgoing) -> impl Stream<Item = Result<Update, Status>> {
+fn updates_of(outgoing: Outgoing, summaries: AcceptedSummaries) -> impl Stream<Item = Result<Update, Status>> {
     match outgoing {
-        Outgoing::Single(update, _charge) => Either::Left(stream::iter([Ok(Update::Single(update))])),
+        Outgoing::Single(mut update, _charge) => {
+            summaries.screen_events(&mut update.events);
+            Either::Left(stream::iter([Ok(Update::Single(update))]))
+        }
         Outgoing::Shared { update, ids } => {
-            let fields = update.encoded();
+            let fields = update.encoded(summaries);
             Either::Right(stream::iter(ids).map(move |id| Ok(Update::Shared { id, fields: fields.clone() })))
         }
     }

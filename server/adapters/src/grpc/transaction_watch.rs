@@ -5,7 +5,7 @@ use super::{
     call::Call,
     watch::{REPLY_BYTES, event, last_reply, request_from},
 };
-use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use kvorum_api::{Refused, proto};
 use kvorum_client::watch::{Event, Transaction, WatchError, WatchEvents};
 use kvorum_server_core::{
@@ -31,6 +31,13 @@ pub async fn watch(call: &Call, request: proto::TransactionsRequest) -> Reply<Re
     let first = wrap(proto::WatchReply { cursor: watch.events.cursor().to_string(), ..Default::default() });
     let open = OpenWatch { watch, drain: frontend.wait_for_drain().boxed() };
     let rest = stream::unfold(Some(open), |open| async move { open?.next().await }).flat_map(stream::iter);
+    let summaries = call.summaries();
+    let rest = rest.map_ok(move |mut reply: proto::TransactionsReply| {
+        if let Some(watch) = &mut reply.watch {
+            summaries.screen_events(&mut watch.events);
+        }
+        reply
+    });
     Ok(Response::new(stream::iter([Ok(first)]).chain(rest).boxed()))
 }
 

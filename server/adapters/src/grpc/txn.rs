@@ -8,16 +8,23 @@ use kvorum_server_core::{
     observability::metrics::Op,
     services::{
         snapshot::read_at,
-        txn::{TxnOperation, TxnRequest, lock},
+        txn::{Step, TxnOperation, TxnRequest, lock},
     },
 };
 
 pub async fn transact(call: &Call, request: proto::TransactRequest) -> Result<proto::TransactReply, Error> {
     let txn = call.txn()?;
     let (request, at) = call.parsed(Op::Txn, transaction(request))?;
-    let Some(at) = at else { return txn.transact(request).await };
-    call.caller.include_call("Txn/Transact.at");
-    Box::pin(txn.transact_at(request, &at)).await
+    let has_writes = request.operations.iter().any(|it| matches!(it.step, Step::Write { .. }));
+    let mut reply = match at {
+        None => txn.transact(request).await?,
+        Some(at) => {
+            call.caller.include_call("Txn/Transact.at");
+            Box::pin(txn.transact_at(request, &at)).await?
+        }
+    };
+    call.summaries().screen_transaction(&mut reply, has_writes)?;
+    Ok(reply)
 }
 
 fn transaction(request: proto::TransactRequest) -> Result<(TxnRequest, Option<ReadAt>), Error> {

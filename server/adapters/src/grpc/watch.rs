@@ -2,7 +2,7 @@
 
 use super::{Replies, Reply, call::Call};
 use futures::{
-    FutureExt as _, StreamExt as _,
+    FutureExt as _, StreamExt as _, TryStreamExt as _,
     future::{self, BoxFuture},
     stream,
 };
@@ -37,6 +37,11 @@ pub async fn watch(call: &Call, request: proto::WatchRequest) -> Reply<Replies<p
     let read_ahead = frontend.account(&call.caller).charge(0);
     let open = OpenWatch { watch, read_ahead, drain: frontend.wait_for_drain().boxed() };
     let rest = stream::unfold(Some(open), |open| async move { open?.next().await });
+    let summaries = call.summaries();
+    let rest = rest.map_ok(move |mut reply: proto::WatchReply| {
+        summaries.screen_events(&mut reply.events);
+        reply
+    });
     Ok(Response::new(stream::once(future::ok(first)).chain(rest).boxed()))
 }
 

@@ -17,6 +17,7 @@ pub async fn versions(request: &Request<'_>) -> Result<Response, Problem> {
         Ok(bytes) => Ok(u64::from_be_bytes(bytes)),
         Err(_) => Err("is not of a list of versions: pass the one of the previous page".to_owned()),
     };
+    let summaries = request.summaries()?;
     let page = VersionsRequest {
         header: request.header()?,
         key: keys::key(request)?,
@@ -26,7 +27,7 @@ pub async fn versions(request: &Request<'_>) -> Result<Response, Problem> {
     let reply = point_read::versions(request.frontend(), &request.caller, page).await?;
     let mut versions = ArrayText::default();
     for version in &reply.versions {
-        let entry = version.entry.as_ref().map(|entry| json::of_entry(entry, true));
+        let entry = version.entry.as_ref().map(|entry| json::of_entry(entry, true, summaries));
         let from_ms = if version.from_ms == 0 { None } else { Some(version.from_ms) };
         versions.push(&json!({ "entry": entry, "from_ms": from_ms, "until_ms": version.until_ms }));
     }

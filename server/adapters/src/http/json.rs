@@ -5,7 +5,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
 use hyper::StatusCode;
 use kvorum_api::{Version, collection::Descriptor, proto, units};
-use kvorum_server_core::frontend::convert::from_proto;
+use kvorum_server_core::frontend::{AcceptedSummaries, convert::from_proto};
 use serde_json::{Map, Value, json};
 use std::fmt::Write as _;
 
@@ -230,12 +230,12 @@ pub fn of_values(values: &[Bytes]) -> Value {
     values.iter().map(|value| of_bytes(value)).collect()
 }
 
-pub fn of_entry(entry: &proto::Entry, has_value: bool) -> Value {
+pub fn of_entry(entry: &proto::Entry, has_value: bool, summaries: AcceptedSummaries) -> Value {
     let version = entry.version.as_ref().map(version);
     let mut document = json!({ "version": version, "expires_ms": entry.expires_ms });
     document["key"] = of_bytes(&entry.key);
     if let Some(descriptor) = entry.descriptor() {
-        add_collection(&mut document, ["collection", "value"], &descriptor, &entry.value);
+        add_collection(&mut document, ["collection", "value"], &descriptor, &entry.value, summaries);
         return document;
     }
     match (has_value, &entry.values[..]) {
@@ -246,11 +246,18 @@ pub fn of_entry(entry: &proto::Entry, has_value: bool) -> Value {
     document
 }
 
-/// Describes a collection in the first member, and gives its JSON in the second unless that is only a summary.
-pub fn add_collection(document: &mut Value, [about, content]: [&str; 2], descriptor: &Descriptor, value: &[u8]) {
+/// Describes a collection in the first member, and gives its JSON in the second unless that is a summary which the
+/// caller did not ask for.
+pub fn add_collection(
+    document: &mut Value,
+    [about, content]: [&str; 2],
+    descriptor: &Descriptor,
+    value: &[u8],
+    summaries: AcceptedSummaries,
+) {
     let is_summary = descriptor.paging.is_some();
     document[about] = json!({ "type": descriptor.kind.name(), "count": descriptor.count, "summary": is_summary });
-    if !is_summary {
+    if summaries.shows_value(descriptor) {
         document[content] = of_bytes(value);
     }
 }

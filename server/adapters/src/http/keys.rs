@@ -70,6 +70,7 @@ fn entity_tag(version: Option<proto::Version>, rule: MergeRule) -> Option<(Heade
 }
 
 pub async fn get(request: &Request<'_>) -> Result<Response, Problem> {
+    let summaries = request.summaries()?;
     let get = GetRequest { header: request.header()?, key: key(request)?, level: request.level()? };
     let reply = match request.at()? {
         None => request.frontend().get(&request.caller, get).await?,
@@ -78,6 +79,10 @@ pub async fn get(request: &Request<'_>) -> Result<Response, Problem> {
             Box::pin(point_read::get(request.frontend(), &request.caller, get, &at)).await?
         }
     };
+    // The response to HEAD has no value that could be mistaken, and its headers describe the collection.
+    if request.route.method != "HEAD" {
+        summaries.check_entries(&reply.entry)?;
+    }
     let scope = reply.scope;
     let receipt = reply.receipt.unwrap_or_default();
     let rule = merge_rule(request, &receipt)?;

@@ -18,7 +18,7 @@ use hyper::{
 use kvorum_api::{ReadAt, ReadLevel, WriteAck, limits, zone::LOCAL_QUORUM_LEVEL};
 use kvorum_server_core::{
     access::{Caller, Denial},
-    frontend::{Frontend, Locality, RequestHeader, RequestId},
+    frontend::{AcceptedSummaries, Frontend, Locality, RequestHeader, RequestId},
     services::{admin::AdminCall, txn::TxnCall},
     tls::ClientConnection,
 };
@@ -225,6 +225,10 @@ impl<'a> Request<'a> {
 
     pub fn flag(&self, name: &str) -> Result<bool, Problem> {
         Ok(self.parse(name, json::parse_flag)?.unwrap_or(false))
+    }
+
+    pub fn summaries(&self) -> Result<AcceptedSummaries, Problem> {
+        Ok(AcceptedSummaries::from_flags(self.flag("collections")?, self.flag("streams")?))
     }
 
     pub fn timeout(&self) -> Result<Option<Duration>, Problem> {

@@ -152,7 +152,7 @@ const CONVERSION: &str = "/v1/keyspaces/{keyspace}/conversion";
 const INDEXES: &str = "/v1/keyspaces/{keyspace}/indexes";
 const LEASES: &str = "/v1/keyspaces/{keyspace}/leases";
 const KEEP_ALIVE: &str = "/v1/keyspaces/{keyspace}/leases/{lease}/keep-alive";
-const READ: &str = "level zone at timeout If-Match If-None-Match Kvorum-Session";
+const READ: &str = "level zone at collections streams timeout If-Match If-None-Match Kvorum-Session";
 const WRITTEN: &[(u16, &str)] = &[(204, "Written")];
 
 /// Base64 and member names make a body larger than the bytes that it stands for.
@@ -186,19 +186,19 @@ pub static ROUTES: &[Route] = &[
     INCREMENT.at(KEY_IN_QUERY), CHANGE_SET.at(KEY_IN_QUERY),
     Route::new("GET", "/v1/keyspaces/{keyspace}/keys", "Kv/Scan", Handler::Scan)
         .about("Scan one page of keys", &[(200, "Page")])
-        .takes(Input::None, "prefix start end limit reverse keys_only full_scan continuation level zone at timeout \
-                             Kvorum-Session"),
+        .takes(Input::None, "prefix start end limit reverse keys_only full_scan continuation level zone at collections \
+                             streams timeout Kvorum-Session"),
     Route::new("POST", "/v1/transactions", "Txn/Transact", Handler::Transact)
         .about("Apply all operations or none", &[(200, "Committed")])
         .takes(Input::Json("Transaction", LARGE_JSON_BYTES_MAX),
-               "at timeout Idempotency-Key Kvorum-Session"),
+               "at collections streams timeout Idempotency-Key Kvorum-Session"),
     Route::new("POST", "/v1/keyspaces/{keyspace}/query", "Sql/Select", Handler::Query)
         .about("Run a SELECT over JSON values", &[(200, "Rows")])
         .takes(Input::Json("Query", 1 << 20), "level zone at timeout Kvorum-Session"),
     Route::new("GET", "/v1/keyspaces/{keyspace}/watch", "Watch/Watch", Handler::Watch)
         .about("Stream changes as server-sent events", &[(200, "Events")])
-        .takes(Input::None, "key prefix from initial prev keys_only transactions resolved_every timeout \
-                             Last-Event-ID"),
+        .takes(Input::None, "key prefix from initial prev keys_only transactions resolved_every collections \
+                             streams timeout Last-Event-ID"),
     Route::new("POST", LEASES, "Leases/GrantLease", Handler::GrantLease)
         .about("Grant a lease", &[(200, "Lease")])
         .takes(Input::Json("LeaseRequest", 1 << 10), "timeout"),
@@ -243,7 +243,7 @@ pub static ROUTES: &[Route] = &[
         .takes(Input::None, "timeout"),
     Route::new("GET", VERSIONS, "Snapshots/KeyHistory", Handler::KeyHistory)
         .about("List the versions of a key that are kept, newest first", &[(200, "Versions")])
-        .takes(Input::None, "limit continuation timeout"),
+        .takes(Input::None, "limit continuation collections streams timeout"),
     Route::new("POST", "/v1/consumers/{consumer}/fetch", "Consumers/Fetch", Handler::FetchBatch)
         .about("Lease a consumer's next batch of events", &[(200, "Batch")])
         .takes(Input::Json("Fetch", 1 << 10), "timeout"),

@@ -75,6 +75,7 @@ pub async fn page(request: &Request<'_>) -> Result<Response, Problem> {
 /// `None` if the keyspace was converted while the scan opened.
 async fn try_page(request: &Request<'_>) -> Result<Option<Response>, Problem> {
     let limit = request.parse("limit", parse_limit)?.unwrap_or(ENTRIES_DEFAULT);
+    let summaries = request.summaries()?;
     let prefix = request.bytes("prefix")?;
     // A prefix means the same in hash order. `start` and `end` suggest key order, so they need the parameter.
     let full_scan = request.parse("full_scan", json::parse_flag)?.unwrap_or(prefix.is_some());
@@ -124,7 +125,7 @@ async fn try_page(request: &Request<'_>) -> Result<Option<Response>, Problem> {
             if count == limit || entries.bytes() > PAGE_BYTES {
                 break 'replies true;
             }
-            entries.push(&json::of_entry(&entry, !scan.keys_only));
+            entries.push(&json::of_entry(&entry, !scan.keys_only, summaries));
             count += 1;
             last = entry.key;
             if count.is_multiple_of(TURN_ENTRIES) {

@@ -16,7 +16,7 @@ use kvorum_api::{
     proto,
 };
 use kvorum_server_core::{
-    frontend::KeyRange,
+    frontend::{AcceptedSummaries, KeyRange},
     services::{
         increment::{self, TimesToLive},
         txn::{self, Step, TxnOperation, TxnRequest},
@@ -190,6 +190,7 @@ pub async fn transact(request: &Request<'_>) -> Result<Response, Problem> {
         }
         line.finish()?;
     }
+    let summaries = request.summaries()?;
     let mut reply = match request.at()? {
         None => run(request, operations.clone(), &ttls).await?,
         Some(at) => {
@@ -206,7 +207,7 @@ pub async fn transact(request: &Request<'_>) -> Result<Response, Problem> {
         sessions.insert(keyspace.clone(), text.into());
     }
     if let Some(failure) = reply.failure {
-        let current = failure.current.as_ref().map(|entry| entry_json(entry, failure.value_forgotten));
+        let current = failure.current.as_ref().map(|entry| entry_json(entry, failure.value_forgotten, summaries));
         let problem = Problem::not_applied(failure.status(), StatusCode::CONFLICT).with("index", failure.operation);
         return Err(problem
             .with("current", current)
@@ -216,7 +217,7 @@ pub async fn transact(request: &Request<'_>) -> Result<Response, Problem> {
     let mut results = ArrayText::default();
     for (index, (operation, result)) in operations.iter().zip(reply.results).enumerate() {
         yield_now_and_then(index).await;
-        results.push(&result_json(operation, result));
+        results.push(&result_json(operation, result, summaries));
     }
     let version = reply.version.as_ref().map(json::version);
     let transaction = if version.is_some() { Some(reply.transaction) } else { None };
@@ -236,16 +237,16 @@ async fn yield_now_and_then(index: usize) {
     }
 }
 
-fn entry_json(entry: &proto::Entry, is_forgotten: bool) -> Value {
-    let mut document = json::of_entry(entry, !is_forgotten);
+fn entry_json(entry: &proto::Entry, is_forgotten: bool, summaries: AcceptedSummaries) -> Value {
+    let mut document = json::of_entry(entry, !is_forgotten, summaries);
     if is_forgotten {
         document["value_forgotten"] = true.into();
     }
     document
 }
 
-fn result_json(operation: &TxnOperation, result: proto::TxnResult) -> Value {
-    let entry = result.entry.as_ref().map(|entry| entry_json(entry, result.value_forgotten));
+fn result_json(operation: &TxnOperation, result: proto::TxnResult, summaries: AcceptedSummaries) -> Value {
+    let entry = result.entry.as_ref().map(|entry| entry_json(entry, result.value_forgotten, summaries));
     let (status, mut document) = match (&operation.step, entry) {
         (Step::Get(_), Some(entry)) => ("found", entry),
         (Step::Get(key), None) => ("absent", json!({ "key": json::of_bytes(key) })),
@@ -257,7 +258,7 @@ fn result_json(operation: &TxnOperation, result: proto::TxnResult) -> Value {
                 "op": "check_range", "keyspace": operation.keyspace, "fingerprint": token::encode(&fingerprint),
                 "start": json::of_bytes(&range.start), "end": json::of_bytes(&range.end),
             }});
-            document["entries"] = result.entries.iter().map(|entry| json::of_entry(entry, true)).collect();
+            document["entries"] = result.entries.iter().map(|entry| json::of_entry(entry, true, summaries)).collect();
             ("scanned", document)
         }
         (_, Some(previous)) => ("applied", json!({ "previous": previous })),

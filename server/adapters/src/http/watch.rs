@@ -26,7 +26,7 @@ use hyper::{
 use kvorum_api::{Refused, Retry, snapshot::time_text, units};
 use kvorum_client::watch::{Change, Cursor, Event, Image, WatchEvents};
 use kvorum_server_core::{
-    frontend::{Frontend, Pass},
+    frontend::{AcceptedSummaries, Frontend, Pass},
     memory::Charge,
     services::watch::{self, WatchFailure, WatchRequest},
 };
@@ -76,6 +76,7 @@ struct EventWriter {
     text: String,
     /// The cursor of the last id.
     cursor: Option<Cursor>,
+    summaries: AcceptedSummaries,
 }
 
 fn shortened(id: String) -> String {
@@ -153,7 +154,7 @@ pub async fn open(request: &Request<'_>) -> Result<Response, Problem> {
     let frontend = request.frontend().clone();
     let caller = request.caller.clone();
     let pass = watch::admit(&frontend, &caller, &wanted)?;
-    let writer = EventWriter::default();
+    let writer = EventWriter { summaries: request.summaries()?, ..EventWriter::default() };
     let is_from_now = matches!(wanted.from.as_str(), "" | "now") && !wanted.initial;
     let is_persistent = reconnects(request.head) && !is_from_now;
     let mut follower = Follower { frontend, wanted, watch: None, is_persistent, writer };
@@ -280,10 +281,12 @@ impl EventWriter {
     }
 
     fn watch_event(&mut self, event: Event, watch: &dyn WatchEvents) {
+        let summaries = self.summaries;
+        let document = |change: &Change| change_json(change, summaries);
         match event {
-            Event::Change(change) => self.event("", Some(change.cursor.clone()), &change_json(&change)),
+            Event::Change(change) => self.event("", Some(change.cursor.clone()), &document(&change)),
             Event::Transaction(transaction) => {
-                let changes: Vec<Value> = transaction.changes.iter().map(change_json).collect();
+                let changes: Vec<Value> = transaction.changes.iter().map(document).collect();
                 let mut data = json!({ "version": transaction.version.to_string(), "changes": changes });
                 if !transaction.id.is_empty() {
                     data["transaction"] = transaction.id.into();
@@ -304,7 +307,7 @@ impl EventWriter {
     }
 }
 
-fn change_json(change: &Change) -> Value {
+fn change_json(change: &Change, summaries: AcceptedSummaries) -> Value {
     let mut document = json!({
         "kind": change.kind.to_string(),
         "key": json::of_bytes(&change.key),
@@ -326,7 +329,7 @@ fn change_json(change: &Change) -> Value {
             Image::Present(entry) => match entry.descriptor() {
                 None => document[values] = json::of_values(&entry.values),
                 Some(descriptor) => {
-                    json::add_collection(&mut document, [collection, value], &descriptor, &entry.value);
+                    json::add_collection(&mut document, [collection, value], &descriptor, &entry.value, summaries);
                 }
             },
             Image::Absent => document[value] = Value::Null,

@@ -10,11 +10,12 @@ pub use kvorum_server_core::limits::REQUEST_BYTES_MAX;
 pub use memory_layer::MemoryLayer;
 
 use kvorum_api::{Refused, zone};
+use kvorum_client::forward::{COLLECTIONS, STREAMS};
 use kvorum_consensus::span::TraceContext;
 use kvorum_server_core::{
     access::{Access, Caller},
     error::Error,
-    frontend::Locality,
+    frontend::{AcceptedSummaries, Locality},
 };
 use std::{convert::Infallible, sync::Arc, time::Duration};
 use tonic::{Extensions, body::Body, codegen::http, metadata::MetadataMap};
@@ -38,6 +39,13 @@ pub fn caller(access: &Arc<Access>, extensions: &Extensions) -> Arc<Caller> {
 pub fn traceparent(metadata: &MetadataMap) -> String {
     let context = metadata.get("traceparent").and_then(|value| TraceContext::parse(value.as_bytes()));
     context.map(|context| context.to_string()).unwrap_or_default()
+}
+
+/// The summaries that a gRPC call's metadata asks for.
+#[must_use]
+pub fn summaries(metadata: &http::HeaderMap) -> AcceptedSummaries {
+    let is_set = |name: &str| metadata.get(name).is_some_and(|value| value.as_bytes() == b"1");
+    AcceptedSummaries::from_flags(is_set(COLLECTIONS), is_set(STREAMS))
 }
 
 /// What a gRPC call's metadata says about zones.

@@ -5,7 +5,7 @@
 //! released at that point.
 
 use super::{
-    Cost, Deadline, Frontend, Intent, Locality, Pass, RequestHeader, ResolvedRequest,
+    AcceptedSummaries, Cost, Deadline, Frontend, Intent, Locality, Pass, RequestHeader, ResolvedRequest,
     convert::{from_proto, response, routing},
     dispatch::{Mutations, Write, WriteCall},
     pause::{self, PauseEnd},
@@ -47,6 +47,8 @@ pub struct AdmittedCall {
     /// When its frame was read.
     started: Instant,
     deadline: Deadline,
+    /// The key of a get, for error messages. It is empty for a write.
+    key: Bytes,
     _pass: Pass,
 }
 
@@ -255,7 +257,7 @@ impl Frame<'_> {
     /// Admits and routes a call. Returns work for a call that runs alone or a full batch of gets; otherwise adds the
     /// call to its shard's batch.
     fn prepare(&self, call: Call, batches: &mut ShardBatches) -> Result<Option<Work>, Error> {
-        let admitted = self.admit(&call)?;
+        let mut admitted = self.admit(&call)?;
         if !self.stamps_valid {
             self.frontend.advance_clock(first_sent(&call))?;
         }
@@ -266,6 +268,7 @@ impl Frame<'_> {
             Body::Get { key, level } => {
                 let routed = self.frontend.prepare_get(&self.resolved, &key, level, call.epoch);
                 let routed = routed.map_err(|error| routing::read_error(error, table))?;
+                admitted.key = key;
                 let level = (routed.level, zone::is_local_read(&self.resolved, level));
                 let batch_key = (routed.route.row.shard, call.epoch, level);
                 let new_batch = |calls| ShardBatch::new(routed.replicator.clone(), routed.route.clone(), calls);
@@ -325,6 +328,7 @@ impl Frame<'_> {
             started: self.started,
             deadline: Deadline::new(self.started, timeout, bytes, &self.frontend.limits),
             is_held: false,
+            key: Bytes::new(),
             _pass: self.frontend.admit(&self.authorizer, [intent], Cost::request(bytes))?,
         })
     }
@@ -637,6 +641,7 @@ impl Completion {
         self,
         frontend: &Frontend,
         caller: &Caller,
+        summaries: AcceptedSummaries,
         mut respond: impl FnMut(&AdmittedCall, Result<&Response, Error>),
     ) -> Option<Work> {
         let Frontend { telemetry, metrics, .. } = frontend;
@@ -670,7 +675,12 @@ impl Completion {
         };
         match self.outcomes {
             Outcomes::Each(outcomes) => {
-                for (call, outcome) in unanswered(&self.calls, outcomes) {
+                for (call, mut outcome) in unanswered(&self.calls, outcomes) {
+                    if let Ok(result) = &mut outcome
+                        && let Err(refused) = summaries.screen_outcome(result, &call.key)
+                    {
+                        outcome = Err(refused.into());
+                    }
                     match outcome {
                         Ok(outcome) => respond(call, Ok(&Response { id: call.id, outcome })),
                         Err(mut error) => {
@@ -690,6 +700,14 @@ impl Completion {
                 let outcome = Outcome::Found { delivered: *wire_receipt, entry: None, context: Bytes::new() };
                 let mut response = Response { id: 0, outcome };
                 for (call, stored) in unanswered(&self.calls, entries.into_iter()) {
+                    if let Some(Entry { collection: Some(descriptor), .. }) = &stored
+                        && let Err(refused) = summaries.check(&call.key, descriptor)
+                    {
+                        let error = Error::from(refused);
+                        record_failure(call, &error);
+                        respond(call, Err(error));
+                        continue;
+                    }
                     if let Outcome::Found { delivered: wire_receipt, entry, .. } = &mut response.outcome {
                         wire_receipt.receipt.version = stored.as_ref().map(|stored| stored.version);
                         *entry = response::live_entry(stored);

@@ -120,7 +120,7 @@ impl Forwarder {
     }
 
     /// The embedded client. Its endpoints are the nodes in the newest `table` so far, since all addresses may change in
-    /// one restart. It accepts collections, so the node that the caller reached decides whether the caller does.
+    /// one restart. It asks for all summaries, so that the node that the caller reached decides which the caller gets.
     ///
     /// # Errors
     /// The routing table has no node, or an address that is not `host:port`.
@@ -140,7 +140,7 @@ impl Forwarder {
         } else {
             let client = Client::new_secure(endpoints.clone(), self.options.clone(), self.security.clone())?;
             let client = client.with_preferred_zone(zone::zone_of(&table.map, self.node));
-            self.client.get_or_init(|| client.with_routing(Routing::Direct))
+            self.client.get_or_init(|| client.with_routing(Routing::Direct).with_streams())
         };
         if is_newer() {
             client.set_endpoints(&endpoints);

@@ -27,6 +27,7 @@ mod resolve;
 mod retry;
 pub mod router;
 pub mod scan_plan;
+mod summaries;
 pub mod telemetry;
 #[cfg(any(test, feature = "suite"))]
 pub mod testing;
@@ -40,6 +41,7 @@ pub use kvorum_storage::RequestId;
 pub use request::{GetRequest, KeyRange, MultiGetRequest, RequestHeader, ScanRequest, WriteRequest, operation_bytes};
 pub use resolve::ResolvedRequest;
 pub use retry::Throttling;
+pub use summaries::AcceptedSummaries;
 pub use zone::Locality;
 
 use crate::{

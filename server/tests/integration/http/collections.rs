@@ -44,14 +44,45 @@ async fn collections_have_their_type() {
 }
 
 #[tokio::test]
+async fn summary_is_a_value_only_with_the_parameter() {
+    let cluster = Cluster::start_with(1, |_| PATIENT.to_owned()).await;
+    fill(&cluster.nodes[0]);
+    let curl = Curl::of(&cluster.nodes[0]);
+    for path in [format!("{KEYS}/e-wide"), format!("{KEYS}/e-wide?at=now")] {
+        let problem = curl.get(&path).fails(409, "WRONG_TYPE");
+        let detail = problem["detail"].as_str().unwrap();
+        assert!(detail.contains("e-wide") && detail.contains("collections=true"), "{detail}");
+    }
+    let head = curl.with(&["--head"]).get(&format!("{KEYS}/e-wide")).is(200);
+    assert_eq!(head.header("kvorum-collection"), "type=hash, count=1500, summary=?1");
+    assert_eq!(curl.get(&format!("{KEYS}/e-wide?collections=true")).json()["$collection"], "hash");
+
+    let get = json!({ "operations": [{ "op": "get", "key": "e-wide" }] });
+    for is_asked in [false, true] {
+        let flag = format!("collections={is_asked}");
+        let page = curl.get(&format!("{KEYS}?prefix=e&{flag}")).json();
+        let versions = curl.get(&format!("/v1/keyspaces/default/versions?key=e-wide&{flag}")).json();
+        let read = curl.json("POST", &format!("/v1/transactions?{flag}"), &get).json();
+        let change = curl.watch(&format!("/v1/keyspaces/default/watch?key=e-wide&initial=true&{flag}")).next().unwrap();
+        for entry in [&page["entries"][0], &versions["versions"][0]["entry"], &read["results"][0], &change.data] {
+            assert!(entry["collection"]["summary"] == true && entry["value"].is_string() == is_asked, "{entry}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn stream_is_a_summary_with_its_own_type() {
     let cluster = Cluster::start_with(1, |_| PATIENT.to_owned()).await;
     Redis::connect(&cluster.nodes[0], 0).wait_for("XADD events MAXLEN 1 * a b", "$");
     let curl = Curl::of(&cluster.nodes[0]);
-    let stream = curl.get(&format!("{KEYS}/events"));
+    let problem = curl.get(&format!("{KEYS}/events?collections=true")).fails(409, "WRONG_TYPE");
+    assert!(problem["detail"].as_str().unwrap().contains("streams=true"), "{problem}");
+    let stream = curl.get(&format!("{KEYS}/events?streams=true"));
     assert_eq!(stream.header("kvorum-collection"), "type=stream, count=1, summary=?1");
 
     let watch = "/v1/keyspaces/default/watch?key=events&initial=true";
     let change = curl.watch(watch).next().unwrap().data;
     assert_eq!(change["collection"], json!({ "type": "stream", "count": 1, "summary": true }));
+    assert!(change["value"].is_null(), "{change}");
+    assert!(curl.watch(&format!("{watch}&streams=true")).next().unwrap().data["value"].is_string());
 }

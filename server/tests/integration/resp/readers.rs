@@ -3,8 +3,10 @@
 use super::Redis;
 use crate::{
     cluster::{Cluster, Kvd, calls, wait_until},
+    flight,
     query::Fixture,
 };
+use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use kvorum_api::proto::{self, watch_client::WatchClient};
 use kvorum_client::{
@@ -14,7 +16,7 @@ use kvorum_client::{
     watch::{Event, Image},
 };
 use serde_json::{Value, json};
-use std::{fs, time::Duration};
+use std::{fmt::Debug, fs, time::Duration};
 
 /// A busy machine must not turn into an error reply.
 pub const PATIENT: &str = "[limits]\nrequest_timeout_default = \"30s\"\n";
@@ -30,8 +32,12 @@ pub fn fill(node: &Kvd) {
     redis.wait_for("HSET b-item price 10 zip 00501", ":");
     redis.wait_for(r#"SET c-document {"price":4}"#, "+OK");
     redis.expect("RPUSH d-list x y", ":2");
+    write_large_hash(&mut redis, "e-wide");
+}
+
+fn write_large_hash(redis: &mut Redis, key: &str) {
     let fields: Vec<String> = (1..WIDE_FIELDS).map(|field| format!("field-{field} {field:020}")).collect();
-    redis.wait_for(&format!("HSET e-wide price 1000 {}", fields.join(" ")), ":");
+    redis.wait_for(&format!("HSET {key} price 1000 {}", fields.join(" ")), ":");
 }
 
 fn connect(cluster: &Cluster, transport: Transport) -> Client {
@@ -59,12 +65,9 @@ async fn check_reads(client: &Client) {
     assert_eq!(item.values(), [ITEM]);
     assert_eq!(replies.remove(0).unwrap().entry.unwrap().collection(), None);
     assert_item(keyspace.get("a-item").at(ReadAt::NewSnapshot).await.unwrap().entry.as_ref());
+    assert_item(keyspace.history("a-item").await.unwrap().versions[0].entry.as_ref());
     for scan in [keyspace.scan(), keyspace.scan().at(ReadAt::NewSnapshot)] {
-        let entries = collect(scan).await.unwrap();
-        assert_item(entries.first());
-        let large = entries[4].collection().unwrap();
-        assert_eq!((large.count, large.is_summary), (WIDE_FIELDS, true));
-        assert!(entries[4].whole_value().is_err());
+        assert_item(collect(scan.prefix("a")).await.unwrap().first());
     }
     let filtered = async { keyspace.scan().filter("price < 2").await?.into_stream().try_collect::<Vec<_>>().await };
     assert_item(Box::pin(filtered).await.unwrap().first());
@@ -97,19 +100,82 @@ async fn check_writes(client: &Client, redis: &mut Redis) {
     assert_eq!(written.results[0].previous.as_ref().unwrap().value, r#"["x"]"#);
 }
 
+#[track_caller]
+fn assert_refused<T: Debug>(result: Result<T, ClientError>) {
+    let error = result.unwrap_err();
+    let failure = error.failure().unwrap();
+    assert_eq!(failure.reason, "WRONG_TYPE", "{error}");
+    assert!(failure.message.contains("e-wide") && failure.message.contains("with_collections()"), "{error}");
+}
+
+async fn check_reads_of_a_summary_fail(client: &Client) {
+    let keyspace = client.keyspace("default");
+    let mut replies = keyspace.get_many(["a-item", "e-wide"]).await;
+    assert_refused(replies.remove(1));
+    assert_item(replies.remove(0).unwrap().entry.as_ref());
+    assert_refused(keyspace.get("e-wide").at(ReadAt::NewSnapshot).await);
+    assert_refused(keyspace.history("e-wide").await);
+    assert_refused(collect(keyspace.scan()).await);
+    assert_refused(collect(keyspace.scan().at(ReadAt::NewSnapshot)).await);
+    let filtered = async { keyspace.scan().filter("_key > 'e'").await?.into_stream().try_collect::<Vec<_>>().await };
+    assert_refused(Box::pin(filtered).await);
+    let read = client.transaction().get("default", "e-wide");
+    let past = client.transaction().get("default", "e-wide").at(ReadAt::NewSnapshot);
+    for transaction in [read, past] {
+        let Err(TxnError::Client(error)) = transaction.await else { panic!("a transaction read a summary") };
+        assert_refused::<()>(Err(error));
+    }
+}
+
+async fn check_changes_omit_a_summary(client: &Client, redis: &mut Redis) {
+    assert_eq!(first_image(client, "e-wide").await, Image::NotKept);
+    let checked = client.transaction().check("default", "e-wide", Condition::Absent).await;
+    let Err(TxnError::NotCommitted(failed)) = checked else { panic!("{checked:?}") };
+    assert!(failed.value_forgotten && failed.current.as_ref().unwrap().value.is_empty(), "{failed:?}");
+
+    write_large_hash(redis, "f-wide");
+    let committed = client.transaction().get("default", "f-wide").delete("default", "f-wide").await.unwrap();
+    assert!(committed.results[0].value_forgotten, "{committed:?}");
+    write_large_hash(redis, "f-wide");
+    let written = client.keyspace("default").delete("f-wide").return_previous().await.unwrap();
+    assert!(written.previous().is_none() && written.results[0].previous_forgotten, "{written:?}");
+}
+
+async fn check_reads_of_a_summary_succeed(client: &Client) {
+    let keyspace = client.keyspace("default");
+    let entry = keyspace.get("e-wide").await.unwrap().entry.unwrap();
+    let large = entry.collection().unwrap();
+    assert_eq!((large.count, large.is_summary), (WIDE_FIELDS, true));
+    assert_eq!(collect(keyspace.scan()).await.unwrap()[4].collection(), Some(large));
+    assert_eq!(keyspace.history("e-wide").await.unwrap().versions[0].entry.as_ref().unwrap().collection(), Some(large));
+    assert_eq!(first_image(client, "e-wide").await.entry().unwrap().collection(), Some(large));
+}
+
+/// The first event of a watch over plain gRPC.
+pub async fn first_event(node: &Kvd, key: &'static str) -> proto::WatchEvent {
+    let keyspace = "default".to_owned();
+    let request = proto::WatchRequest { keyspace, key: key.into(), initial: true, ..Default::default() };
+    let mut replies = WatchClient::new(node.channel()).watch(request).await.unwrap().into_inner();
+    loop {
+        if let Some(event) = replies.message().await.unwrap().unwrap().events.pop() {
+            return event;
+        }
+    }
+}
+
 /// Two of the nodes forward the get.
 async fn check_plain_grpc(node: &Kvd) {
     assert_eq!(node.kv().get(calls::get("a-item")).await.unwrap().into_inner().entry.unwrap().value, ITEM);
-
-    let keyspace = "default".to_owned();
-    let request = proto::WatchRequest { keyspace, key: "a-item".into(), initial: true, ..Default::default() };
-    let mut replies = WatchClient::new(node.channel()).watch(request).await.unwrap().into_inner();
-    let event = loop {
-        if let Some(event) = replies.message().await.unwrap().unwrap().events.pop() {
-            break event;
-        }
-    };
+    let event = first_event(node, "a-item").await;
     assert!(event.has_value && event.entry.as_ref().unwrap().value == ITEM, "{event:?}");
+
+    assert_eq!(calls::refusal(node.kv().get(calls::get("e-wide")).await).reason, "WRONG_TYPE");
+    let event = first_event(node, "e-wide").await;
+    assert!(!event.has_value && event.entry.as_ref().unwrap().value.is_empty(), "{event:?}");
+    let mut request = tonic::Request::new(calls::get("e-wide"));
+    request.metadata_mut().insert("kv-collections", "1".parse().unwrap());
+    let entry = node.kv().get(request).await.unwrap().into_inner().entry.unwrap();
+    assert_eq!(entry.descriptor().unwrap().count, WIDE_FIELDS);
 }
 
 async fn first_image(client: &Client, key: &str) -> Image {
@@ -122,7 +188,7 @@ async fn first_image(client: &Client, key: &str) -> Image {
 }
 
 #[tokio::test]
-async fn collections_are_read_with_their_type() {
+async fn collections_have_their_type_and_summaries_come_only_on_request() {
     let cluster = super::start(3).await;
     fill(&cluster.nodes[0]);
     let mut redis = Redis::connect(&cluster.nodes[1], 0);
@@ -130,6 +196,9 @@ async fn collections_are_read_with_their_type() {
         let client = connect(&cluster, transport);
         Box::pin(check_reads(&client)).await;
         Box::pin(check_writes(&client, &mut redis)).await;
+        Box::pin(check_reads_of_a_summary_fail(&client)).await;
+        Box::pin(check_changes_omit_a_summary(&client, &mut redis)).await;
+        Box::pin(check_reads_of_a_summary_succeed(&client.with_collections())).await;
     }
     for node in &cluster.nodes {
         check_plain_grpc(node).await;
@@ -142,6 +211,36 @@ async fn collections_are_read_with_their_type() {
     redis.wait_for("RENAME d-list c-document", "+OK");
     let is_refused = async || cache.get("c-document").await.is_err_and(|it| it.to_string().contains("holds a list"));
     wait_until("the invalidation", async || is_refused().await.then_some(())).await;
+}
+
+async fn get_in_transaction(client: &Client, key: &'static str) -> Result<Option<Bytes>, TxnError> {
+    Box::pin(client.transact(|txn| async move { txn.get("default", key).await })).await
+}
+
+#[tokio::test]
+async fn collection_is_not_handed_out_as_bare_bytes() {
+    let cluster = Cluster::start_with(1, |_| PATIENT.to_owned()).await;
+    let node = &cluster.nodes[0];
+    fill(node);
+    let client = connect(&cluster, Transport::Stream);
+    let entry = client.keyspace("default").get("a-item").await.unwrap().entry.unwrap();
+    assert!(entry.whole_value().is_err());
+    let got = get_in_transaction(&client, "a-item").await.unwrap_err();
+    let scanned =
+        Box::pin(client.transact(|txn| async move { txn.scan("default", "a".."b").await })).await.unwrap_err();
+    for error in [got, scanned] {
+        assert!(error.to_string().contains("holds a hash") && error.to_string().contains("entry()"), "{error}");
+    }
+
+    let client = client.with_collections();
+    assert_eq!(get_in_transaction(&client, "a-item").await.unwrap().unwrap(), ITEM);
+    let error = get_in_transaction(&client, "e-wide").await.unwrap_err();
+    assert!(error.to_string().contains("too large to read as a value"), "{error}");
+
+    let command = json!({ "keyspace": "default", "prefix": "a", "raw": true });
+    let tickets = flight::tickets(node.channel(), &command).await.unwrap();
+    let status = flight::sum(node.channel(), &tickets).await.unwrap_err();
+    assert!(status.message().contains("a-item") && status.message().contains("collections=True"), "{status}");
 }
 
 #[tokio::test]

@@ -15,7 +15,7 @@ use crate::{
     },
     splits::split_at,
 };
-use kvorum_api::proto::{self, watch_client::WatchClient};
+use kvorum_api::proto;
 use kvorum_client::{CollectionKind, consumer::ConsumerSpec};
 use serde_json::{Value, json};
 use std::ops::Range;
@@ -121,19 +121,14 @@ async fn no_reader_takes_the_summary_of_a_stream_for_its_data() {
     let cluster = start(1).await;
     let node = &cluster.nodes[0];
     Redis::connect(node, 0).wait_for("XADD events MAXLEN 1 * a b", "$");
-    let entry = node.kv().get(calls::get("events")).await.unwrap().into_inner().entry.unwrap();
-    assert!(entry.descriptor().unwrap().is_stream());
-    let keyspace = "default".to_owned();
-    let request = proto::WatchRequest { keyspace, key: "events".into(), initial: true, ..Default::default() };
-    let mut replies = WatchClient::new(node.channel()).watch(request).await.unwrap().into_inner();
-    let event = loop {
-        if let Some(event) = replies.message().await.unwrap().unwrap().events.pop() {
-            break event;
-        }
-    };
-    assert!(event.entry.as_ref().unwrap().descriptor().unwrap().is_stream(), "{event:?}");
+    assert_eq!(calls::refusal(node.kv().get(calls::get("events")).await).reason, "WRONG_TYPE");
+    let event = super::readers::first_event(node, "events").await;
+    assert!(!event.has_value, "{event:?}");
 
-    let keyspace = bounded::connect(&cluster).keyspace("default");
+    let client = bounded::connect(&cluster).with_collections();
+    let error = client.keyspace("default").get("events").await.unwrap_err();
+    assert!(error.to_string().contains("with_streams()"), "{error}");
+    let keyspace = client.with_streams().keyspace("default");
     let entry = keyspace.get("events").await.unwrap().entry.unwrap();
     assert!(entry.collection().unwrap().kind == CollectionKind::Stream && entry.whole_value().is_err());
     assert!(keyspace.read_collection("events", None).await.is_err());

@@ -15,7 +15,7 @@ use kvorum_server_core::{
     access::{Caller, Denial},
     error::{Error, Reason},
     frontend::{
-        Frontend,
+        AcceptedSummaries, Frontend,
         batch::{self, Completion, StartResult, Work},
         router::RoutingTable,
     },
@@ -51,6 +51,7 @@ pub struct Exchange {
     sender: mpsc::Sender<Result<StreamFrame, Status>>,
     /// The reply format negotiated with the client.
     reply_format: ReplyFormat,
+    summaries: AcceptedSummaries,
     /// The zone that the client names.
     zone: Option<Arc<str>>,
     /// Finished response frames waiting to be sent, and their total size.
@@ -95,6 +96,7 @@ impl Exchange {
         caller: Arc<Caller>,
         sender: mpsc::Sender<Result<StreamFrame, Status>>,
         reply_format: ReplyFormat,
+        summaries: AcceptedSummaries,
         zone: Option<Arc<str>>,
     ) -> Self {
         Exchange {
@@ -102,6 +104,7 @@ impl Exchange {
             caller,
             sender,
             reply_format,
+            summaries,
             zone,
             full: VecDeque::new(),
             full_bytes: 0,
@@ -253,7 +256,7 @@ impl Exchange {
     fn complete(&mut self, done: Completion) -> Option<Work> {
         let frontend = self.frontend.clone();
         let caller = self.caller.clone();
-        done.respond(&frontend, &caller, |call, response| {
+        done.respond(&frontend, &caller, self.summaries, |call, response| {
             self.calls_in_flight -= usize::from(!call.is_held);
             self.bytes_in_flight -= call.bytes;
             match response {

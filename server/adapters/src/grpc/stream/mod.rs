@@ -21,7 +21,7 @@
 mod exchange;
 mod replies;
 
-use crate::rpc::{REQUEST_BYTES_MAX, caller, locality};
+use crate::rpc::{REQUEST_BYTES_MAX, caller, locality, summaries};
 use exchange::Exchange;
 #[cfg(test)]
 pub(super) use exchange::tests;
@@ -77,7 +77,7 @@ fn start(frontend: &Arc<Frontend>, head: &http::request::Parts, zone: Option<Arc
     let replies = head.headers.get(REPLIES).and_then(|value| value.to_str().ok());
     let caller = caller(&frontend.access, &head.extensions);
     let format = ReplyFormat::negotiate(replies);
-    let exchange = Exchange::new(frontend.clone(), caller, sender, format, zone);
+    let exchange = Exchange::new(frontend.clone(), caller, sender, format, summaries(&head.headers), zone);
     let decoder = ProstCodec::<StreamFrame, StreamFrame>::new().decoder();
     frontend.tasks.spawn(exchange.run(Streaming::new_request(decoder, body, None, Some(REQUEST_BYTES_MAX))));
     ReplyBody::new(frames)

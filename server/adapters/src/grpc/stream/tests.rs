@@ -42,7 +42,8 @@ pub(crate) fn open(fixture: &Fixture) -> Client {
     let (frames, received) = mpsc::channel(64);
     let (sender, replies) = mpsc::channel(1);
     let caller = rpc::caller(&fixture.frontend.access, &tonic::Extensions::new());
-    let exchange = Exchange::new(fixture.frontend.clone(), caller, sender, ReplyFormat::Brief, None);
+    let exchange =
+        Exchange::new(fixture.frontend.clone(), caller, sender, ReplyFormat::Brief, AcceptedSummaries::None, None);
     let server = fixture.frontend.tasks.spawn(exchange.run(ReceiverStream::new(received)));
     Client { frames: Some(frames), replies, server }
 }

@@ -59,7 +59,7 @@ function grantedPrefix(user, name) {
 
 async function readKey(keyspace, key, level, signal) {
   const encoded = base64(bytesOf(key)).replaceAll("+", "-").replaceAll("/", "_");
-  const parameters = { encoding: "base64url", level };
+  const parameters = { encoding: "base64url", level, streams: true };
   const response = await request(`${keyspacePath(keyspace)}/keys/${encoded}`, { parameters, signal });
   const header = (name) => response.headers.get(name);
   const bytes = new Uint8Array(await response.arrayBuffer());

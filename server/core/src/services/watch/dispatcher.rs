@@ -444,6 +444,7 @@ mod tests {
     use super::*;
     use crate::{
         error::Error,
+        frontend::AcceptedSummaries,
         services::watch::{Outgoing, subscription::Format},
     };
     use futures::FutureExt as _;
@@ -498,7 +499,7 @@ mod tests {
     /// The recipients of the next update, and its position.
     fn next_shared(queue: &mut Queue) -> (Vec<u64>, u64) {
         let Ok(Ok(Outgoing::Shared { update, ids })) = queue.try_recv() else { panic!("no shared update is queued") };
-        let update = proto::ShardUpdate::decode(update.encoded()).unwrap();
+        let update = proto::ShardUpdate::decode(update.encoded(AcceptedSummaries::None)).unwrap();
         assert_eq!(update.events.len(), 1);
         (ids, update.position.unwrap().next_seq)
     }

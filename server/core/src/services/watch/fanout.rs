@@ -6,7 +6,7 @@
 //! Nothing here waits: a subscription without room is left out, and reads the changes itself.
 
 use super::subscription::{Format, Sink, update_of};
-use crate::{error::Error, memory::Charge};
+use crate::{error::Error, frontend::AcceptedSummaries, memory::Charge};
 use bytes::Bytes;
 use kvorum_api::proto;
 use kvorum_consensus::feed::{Change, ChangeKind, WatchEvent};
@@ -34,14 +34,20 @@ impl From<proto::ShardUpdate> for Outgoing {
 /// An update without an id.
 pub struct SharedUpdate {
     update: proto::ShardUpdate,
-    encoded: OnceLock<Bytes>,
+    /// One encoding for each variant of [`AcceptedSummaries`].
+    encoded: [OnceLock<Bytes>; 3],
 }
 
 impl SharedUpdate {
     /// Its fields in protobuf. The first stream that needs them encodes them.
     #[must_use]
-    pub fn encoded(&self) -> Bytes {
-        self.encoded.get_or_init(|| self.update.encode_to_vec().into()).clone()
+    pub fn encoded(&self, summaries: AcceptedSummaries) -> Bytes {
+        let encoded = self.encoded[summaries as usize].get_or_init(|| {
+            let mut update = self.update.clone();
+            summaries.screen_events(&mut update.events);
+            update.encode_to_vec().into()
+        });
+        encoded.clone()
     }
 }
 
@@ -107,5 +113,26 @@ fn build(sink: &Sink, changes: &[&Change], next_seq: u64) -> Arc<SharedUpdate> {
     }
     let position = proto::ShardPosition { next_seq, ..Default::default() };
     let update = update_of(events, position);
-    Arc::new(SharedUpdate { update, encoded: OnceLock::new() })
+    Arc::new(SharedUpdate { update, encoded: Default::default() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_api::collection::{Descriptor, Kind, Paging};
+
+    #[test]
+    fn only_subscribers_that_ask_for_summaries_get_them() {
+        let paging = Some(Paging { generation: 1, page_bytes: 2, root: Bytes::new() });
+        let values = vec![Descriptor { kind: Kind::List, count: 3, paging }.encode()];
+        let entry = proto::Entry { value: "{}".into(), values, ..Default::default() };
+        let event = proto::WatchEvent { entry: Some(entry), has_value: true, ..Default::default() };
+        let update = update_of(vec![event], proto::ShardPosition::default());
+        let shared = SharedUpdate { update, encoded: Default::default() };
+        for summaries in [AcceptedSummaries::All, AcceptedSummaries::None, AcceptedSummaries::Collections] {
+            let event = proto::ShardUpdate::decode(shared.encoded(summaries)).unwrap().events.remove(0);
+            assert_eq!(event.has_value, summaries != AcceptedSummaries::None);
+            assert_eq!(event.entry.unwrap().value.is_empty(), !event.has_value);
+        }
+    }
 }
