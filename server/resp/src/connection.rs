@@ -10,13 +10,15 @@
 
 use super::{
     Server,
-    blocking::{self, Presence, Wake},
-    client::Client,
-    client_list,
+    engine::{
+        blocking::{self, Presence, Wake},
+        client::Client,
+        client_list,
+        subscribe::{self, Subscriptions},
+        tracking::{self, Event},
+    },
     parse::{COMMAND_BYTES_MAX, Parser},
-    pubsub::{Subscriptions, subscribe},
     reply::{Error, Reply},
-    tracking::{self, Event},
 };
 use bytes::{Buf as _, BytesMut};
 use futures::FutureExt as _;

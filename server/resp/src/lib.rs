@@ -1,47 +1,45 @@
 //! The Redis protocol, RESP2 and RESP3, as an adapter over the frontend. `docs/guide/redis.md` states its promises.
 //!
+//! A module imports only from the layers below its own, which `tools/tidy` checks:
+//!
 //! ```text
-//!   connection ─▶ parse ─▶ client ─┬─ pipeline     runs of GETs, or of blind writes ────┬─▶ store ─▶ services
-//!                                  ├─ transaction  pure commands over a view; MULTI ────┘
-//!                                  ├─ group_commit one transaction for the commands of many clients
-//!                                  ├─ forward      sends them to their shard's leader
-//!                                  ├─ blocking     pops and reads of streams that wait
-//!                                  ├─ scripts      Lua, as one more command of a transaction
-//!                                  ├─ pubsub       messages between connections and nodes
-//!                                  └─ tracking     invalidations from a watch
+//!   connection   reads a socket, and sends the replies
+//!   engine       looks a command up, and runs it: in a pipeline or a transaction, here or at its shard's leader
+//!   commands     what each command on data does, as a pure function over a view
+//!     pages        fetches the pages of large collections that a view lacks
+//!     pubsub       carries messages between nodes, and to the mailboxes of subscribers
+//!   store        one connection's reads and writes, through the services
+//!     contention   the keys that have lately lost a conflict
+//!   view         the rows that commands see, and the writes that they buffer
+//!   parse        the syntax of requests; beside it `cursors`, `key_counts`, `publication` and `statistics`
+//!   reply        replies and errors; beside it `glob`
 //! ```
+//!
+//! An indented module is in the layer of the one above it. `Server`, in this file, is in no layer: it owns the state
+//! that connections share, and `store` and the layers above reach that state through its fields.
 
 // Proving that a connection's future is `Send` descends through every layer.
 #![recursion_limit = "256"]
 
-mod blocking;
-mod client;
-mod client_list;
 mod commands;
 mod connection;
 mod contention;
 mod cursors;
-mod evaluation;
-mod forward;
+mod engine;
 mod glob;
-mod group_commit;
 mod key_counts;
-mod large_reads;
-mod many_keys;
 mod pages;
 mod parse;
-mod pipeline;
+mod publication;
 mod pubsub;
 mod reply;
-mod scripts;
 mod statistics;
 mod store;
-mod tracking;
-mod transaction;
 mod view;
 
 use bytes::Bytes;
 use cursors::Cursors;
+use engine::{blocking, client_list, forward, group_commit, scripts, tracking};
 use futures::{Stream, StreamExt as _};
 use key_counts::KeyCounts;
 use kvorum_api::{EvictionPolicy, Mode, NodeId, limits::TXN_OPERATIONS_MAX};

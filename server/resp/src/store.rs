@@ -3,7 +3,6 @@
 use super::{
     Server,
     reply::{Code, Error, NOT_AN_INTEGER, OVERFLOW, REPLY_BYTES_MAX, REPLY_TOO_LARGE, Result},
-    tracking::feed::Change,
     view::Key,
 };
 use bytes::Bytes;
@@ -37,6 +36,14 @@ pub const GETS_MAX: usize = 64;
 /// Writes to an AP keyspace that one connection has in flight.
 const AP_WRITES_MAX: usize = 128;
 const OWN_VERSIONS_MAX: usize = 1_024;
+
+/// A change of a key, as it is announced to tracking and blocked clients.
+#[derive(Clone, Debug)]
+pub struct Change {
+    pub key: Bytes,
+    /// The version of the write; `None` for an expiry, and for a write whose outcome is unknown.
+    pub version: Option<Version>,
+}
 
 /// What one operation did.
 #[derive(Clone, Copy, Debug, Default)]

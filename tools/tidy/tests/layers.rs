@@ -1,6 +1,6 @@
-//! Layers inside `consensus`, `server` and `analytics`: a module imports only from the layers below its own.
+//! Layers inside `consensus`, `server`, its Redis port and `analytics`: a module imports only from lower layers.
 
-use crate::{Source, dependencies::code_only};
+use crate::{Source, assert_tidy, dependencies::code_only, sources};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// From the top down. Every other module is in the bottom layer, whose modules may import each other.
@@ -62,6 +62,19 @@ const ANALYTICS: [&[&str]; 15] = [
     &["timestamp"],
     &["number"],
     &["intern", "limits", "text", "value"],
+];
+
+const RESP_FOLDER: &str = "server/resp/src/";
+
+/// Every module of the Redis port, from the top down. The modules of one layer do not import each other.
+const RESP: [&[&str]; 7] = [
+    &["connection"],
+    &["engine"],
+    &["commands", "pages", "pubsub"],
+    &["contention", "store"],
+    &["view"],
+    &["cursors", "key_counts", "parse", "publication", "statistics"],
+    &["glob", "reply"],
 ];
 
 /// A path in the code that leads through `crate` or `super`.
@@ -165,19 +178,30 @@ pub fn check_consensus(source: &Source) -> Vec<String> {
 /// Finds the paths in one file of `analytics` that lead to a higher layer, or sideways. Tests are exempt, because those
 /// of every layer write their queries in SQL.
 pub fn check_analytics(source: &Source) -> Vec<String> {
-    let layer = |module: &str| ANALYTICS.iter().position(|layer| layer.contains(&module));
     let Some(module) = module_of(source, ANALYTICS_FOLDER) else { return Vec::new() };
-    let from = module[0].as_str();
-    if from == "bin" || source.path.ends_with("tests.rs") || module == ["kernel", "suite"] {
+    if module[0] == "bin" || source.path.ends_with("tests.rs") || module == ["kernel", "suite"] {
         return Vec::new();
     }
+    check_strict_layers(source, ANALYTICS_FOLDER, &ANALYTICS)
+}
+
+/// Finds the paths in one file of the Redis port that lead to a higher layer, or sideways.
+fn check_resp(source: &Source) -> Vec<String> {
+    check_strict_layers(source, RESP_FOLDER, &RESP)
+}
+
+/// Finds the paths that do not lead to a lower one of `layers`, in the part of a file that precedes its unit tests.
+fn check_strict_layers(source: &Source, folder: &str, layers: &[&[&str]]) -> Vec<String> {
+    let layer = |module: &str| layers.iter().position(|layer| layer.contains(&module));
+    let Some(module) = module_of(source, folder) else { return Vec::new() };
+    let from = module[0].as_str();
     let Some(own_layer) = layer(from) else {
         return vec![format!("{}: `{from}` is in no layer: add it to tools/tidy/tests/layers.rs", source.path)];
     };
     let tests_start = source.text.find("mod tests {").unwrap_or(source.text.len());
     let product = Source { path: source.path.clone(), text: source.text[..tests_start].to_owned() };
     let mut violations = Vec::new();
-    for import in imports(&product, ANALYTICS_FOLDER) {
+    for import in imports(&product, folder) {
         let to = import.to[0].as_str();
         if from != to && layer(to).is_some_and(|other_layer| other_layer <= own_layer) {
             violations.push(import.violation(from, to));
@@ -296,6 +320,25 @@ fn analytics_import_that_points_up_or_sideways_is_found_outside_tests() {
     ] {
         let source = Source { path: format!("{ANALYTICS_FOLDER}{path}"), text: text.to_owned() };
         assert_eq!(check_analytics(&source).len(), count, "{path}: {text}");
+    }
+}
+
+#[test]
+fn resp_modules_import_only_downwards() {
+    assert_tidy(&sources().iter().flat_map(check_resp).collect::<Vec<_>>());
+}
+
+#[test]
+fn resp_import_that_points_up_or_sideways_is_found() {
+    for (path, text, count) in [
+        ("commands/lists.rs", "use crate::engine::client::Client;", 1),
+        ("view/mod.rs", "use super::{pubsub::Broker, reply::Reply};", 1),
+        ("commands/keys.rs", "use crate::pubsub::publish;", 1),
+        ("unplaced.rs", "", 1),
+        ("engine/table/scan.rs", "use crate::{Server, commands::keyword, engine::client::Client};", 0),
+    ] {
+        let source = Source { path: format!("{RESP_FOLDER}{path}"), text: text.to_owned() };
+        assert_eq!(check_resp(&source).len(), count, "{path}: {text}");
     }
 }
 

@@ -3,8 +3,8 @@
 //! **Invariant.** A complete iteration returns every element that existed throughout it.
 
 use super::{
-    check_pattern, doubles,
-    scan::{Options, parse_cursor},
+    doubles,
+    scan_options::{Options, check_pattern, parse_cursor},
 };
 use crate::{
     glob,

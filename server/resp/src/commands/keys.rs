@@ -1,6 +1,6 @@
 //! The commands that test, delete, rename and copy keys of any type, and select their database. Pure.
 
-use super::{integer, keyword, look_up};
+use super::{integer, keyword};
 use crate::{
     reply::{Error, OK, Reply, Result, SYNTAX},
     view::View,
@@ -50,16 +50,6 @@ pub fn encoding(view: &mut View<'_>, args: &[Bytes]) -> Result {
 /// `None` is a string.
 pub fn type_name(kind: Option<Kind>) -> &'static str {
     kind.map_or("string", Kind::name)
-}
-
-pub fn command_getkeys(_: &mut View<'_>, args: &[Bytes]) -> Result {
-    let command = &args[2..];
-    let spec = look_up(command)?;
-    if spec.movable_keys(command).is_none() {
-        return Err(Error::fixed("Invalid arguments specified for command"));
-    }
-    let keys: Vec<Reply> = spec.keys_in(command).cloned().map(Reply::Bulk).collect();
-    if keys.is_empty() { Err(Error::fixed("The command has no key arguments")) } else { Ok(Reply::Array(keys)) }
 }
 
 pub fn rename(view: &mut View<'_>, args: &[Bytes]) -> Result {

@@ -2,8 +2,10 @@
 //!
 //! **Invariant.** A mailbox takes no message after one that it refused, so its subscriber never sees a gap.
 
-use super::wire::{Kind, MESSAGE_OVERHEAD_BYTES, Message};
-use crate::reply::{ELEMENT_BYTES, Error, Reply};
+use crate::{
+    publication::{Kind, MESSAGE_OVERHEAD_BYTES, Message},
+    reply::{ELEMENT_BYTES, Error, Reply},
+};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::{

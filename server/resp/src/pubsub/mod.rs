@@ -1,25 +1,21 @@
 //! Pub/Sub across nodes. It stores nothing: a node knows its own subscribers, and which other nodes have none.
 //!
 //! ```text
-//!   publish ─┬────────────────────────────────────┬─▶ registry ─▶ mailbox ─▶ subscribe ─▶ the connection
+//!   publish ─┬────────────────────────────────────┬─▶ registry ─▶ mailbox ─▶ engine::subscribe ─▶ the connection
 //!            └─▶ outbound ══ peer call ══▶ inbound ┘
 //! ```
 //!
 //! **Invariant.** A subscriber gets a message at most once, and those of one node in order. A node that learns that it
 //! has missed a message closes its subscribers before it delivers a later one.
 
-mod inbound;
-pub mod listing;
-mod mailbox;
+pub mod inbound;
+pub mod mailbox;
 mod outbound;
 mod publish;
-mod registry;
-pub mod subscribe;
-mod wire;
+pub mod registry;
+pub mod wire;
 
-pub use publish::{Publication, authorize, publish, send};
-pub use subscribe::Subscriptions;
-pub use wire::Kind;
+pub use publish::{authorize, publish, send};
 
 use super::reply::{Error, Result};
 use bytes::Bytes;
@@ -40,10 +36,12 @@ use std::{
 use tokio::time::{Instant, sleep};
 use wire::Request;
 
+/// The channel of client-side caching, to which only the server publishes.
+pub const INVALIDATION_CHANNEL: &str = "__redis__:invalidate";
 /// The longest name of a channel or a pattern.
-const NAME_BYTES_MAX: usize = 1 << 10;
+pub const NAME_BYTES_MAX: usize = 1 << 10;
 /// How long a command waits for another node.
-const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+pub const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node stops sending messages to another node that has reported that it has no subscribers.
 const IDLE_LEASE: Duration = Duration::from_secs(1);
 /// How long a task delivers messages before others get their turn.
@@ -56,7 +54,7 @@ const ISOLATION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 pub struct Broker {
     frontend: Arc<Frontend>,
     pub registry: Registry,
-    inbound: Inbound,
+    pub inbound: Inbound,
     outbound: Outbound,
     /// Whether the node was cut off at the last isolation check.
     was_cut_off: AtomicBool,
@@ -112,17 +110,17 @@ impl Broker {
     }
 
     /// Whether this node has had no majority for so long that it takes no subscribers.
-    fn is_cut_off(&self) -> bool {
+    pub fn is_cut_off(&self) -> bool {
         self.was_cut_off.load(Ordering::Relaxed) && self.frontend.node.cut_off_reason().is_some()
     }
 
-    fn other_nodes(&self) -> Vec<NodeId> {
+    pub fn other_nodes(&self) -> Vec<NodeId> {
         self.frontend.node.map().nodes.keys().copied().filter(|node| *node != self.frontend.id).collect()
     }
 }
 
 /// Sends a request to another node. `None` if that has no open Redis port, and so no subscribers.
-async fn call(
+pub async fn call(
     node: &Node,
     to: NodeId,
     request: &Request,
@@ -136,7 +134,7 @@ async fn call(
     }
 }
 
-fn check_name(name: &[u8]) -> Result<()> {
+pub fn check_name(name: &[u8]) -> Result<()> {
     if name.len() > NAME_BYTES_MAX {
         return Err(Error::fixed("a channel or a pattern has at most 1,024 bytes: use a shorter one"));
     }

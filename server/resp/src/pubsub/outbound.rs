@@ -10,8 +10,9 @@
 
 use super::{
     IDLE_LEASE, PEER_TIMEOUT, call,
-    wire::{Batch, Message, Position, Receipt, Request},
+    wire::{Batch, Position, Receipt, Request},
 };
+use crate::publication::Message;
 use bytes::Bytes;
 use kvorum_api::{NodeId, StartCount, limits::transfer_time};
 use kvorum_consensus::net::peers::CallError;
@@ -268,7 +269,8 @@ async fn run_link(frontend: Arc<Frontend>, start: StartCount, to: NodeId, link: 
 
 #[cfg(test)]
 mod tests {
-    use super::{super::Kind, *};
+    use super::*;
+    use crate::publication::Kind;
 
     fn message(payload_bytes: usize) -> Arc<Message> {
         let payload = Bytes::from(vec![0; payload_bytes]);

@@ -1,14 +1,11 @@
 //! `PUBLISH` and `SPUBLISH`. The command only buffers its message in the view, so that a transaction or a script can
 //! run it again. The message is authorized before the commit, and sent after it.
 
-use super::{
-    PEER_TIMEOUT, TURN_MAX, check_name,
-    wire::{Kind, MESSAGE_OVERHEAD_BYTES, Message},
-};
+use super::{INVALIDATION_CHANNEL, PEER_TIMEOUT, TURN_MAX, check_name};
 use crate::{
+    publication::{Kind, MESSAGE_OVERHEAD_BYTES, Message, Publication},
     reply::{ELEMENT_BYTES, Error, Reply, Result},
     store::Store,
-    tracking,
     view::View,
 };
 use bytes::Bytes;
@@ -27,24 +24,12 @@ use tokio::{
 /// copies the payload.
 const PAYLOAD_BYTES_MAX: usize = 1 << 20;
 
-/// A message that is not sent yet.
-#[derive(Debug)]
-pub struct Publication {
-    /// The index of the reply that becomes the number of receivers. `None` in a script.
-    pub reply: Option<u32>,
-    /// The index of its command or script.
-    pub command: usize,
-    pub(super) db: usize,
-    /// The message. Its keyspace and audience are empty until it is authorized.
-    pub(super) message: Message,
-}
-
 /// Also `SPUBLISH`.
 pub fn publish(view: &mut View<'_>, args: &[Bytes], kind: Kind) -> Result {
     let channel = &args[1];
     let payload = &args[2];
     check_name(channel)?;
-    if channel == tracking::CHANNEL {
+    if channel == INVALIDATION_CHANNEL {
         return Err(Error::fixed("only the server publishes to __redis__:invalidate: use another channel"));
     }
     if payload.len() > PAYLOAD_BYTES_MAX {

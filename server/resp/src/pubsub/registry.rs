@@ -5,10 +5,11 @@
 
 use super::{
     mailbox::{Delivery, End, Mailbox, SharedMessage},
-    wire::{Kind, Listing, Message, Query, Row, Selection},
+    wire::{Listing, Query, Row, Selection},
 };
 use crate::{
     glob,
+    publication::{Kind, Message},
     reply::{ELEMENT_BYTES, Error, Result},
 };
 use bytes::Bytes;

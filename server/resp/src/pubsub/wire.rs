@@ -1,42 +1,12 @@
 //! The Pub/Sub messages between nodes. `docs/internals/peers.md` lists their bytes.
 
-use super::Publication;
+use crate::publication::{Kind, Message, Publication};
 use bytes::Bytes;
 use kvorum_api::{NodeId, StartCount};
 use kvorum_storage::{message, record, tagged};
 use std::{collections::BTreeSet, sync::Arc};
 
 const FORMAT: u8 = 1;
-/// What a message costs in memory besides its names and its payload.
-pub const MESSAGE_OVERHEAD_BYTES: usize = 256;
-
-/// The three separate sets of names that a connection can subscribe to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    Channel,
-    Pattern,
-    Shard,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Message {
-    /// `Channel` or `Shard`.
-    pub kind: Kind,
-    /// The keyspace of the publisher's database.
-    pub keyspace: String,
-    /// The keyspaces in which the publisher may write the channel.
-    pub audience: Vec<String>,
-    pub channel: Bytes,
-    pub payload: Bytes,
-}
-
-impl Message {
-    /// About its size in memory.
-    pub fn bytes(&self) -> usize {
-        let audience: usize = self.audience.iter().map(|keyspace| size_of::<String>() + keyspace.len()).sum();
-        MESSAGE_OVERHEAD_BYTES + audience + self.channel.len() + self.payload.len()
-    }
-}
 
 /// A place among the messages from one node to another. Each run of the sender counts from 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -11,7 +11,7 @@ pub use fetched::{Entries, Fetch, Fetched, Key, Listing, MissingPages, PageMap};
 pub use item::{Content, Head, Item, Typed, Value};
 
 use super::{
-    pubsub::Publication,
+    publication::Publication,
     reply::{Error, Reply, Result, WRONG_TYPE},
     statistics::Lookups,
 };

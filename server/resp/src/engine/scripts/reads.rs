@@ -1,0 +1,233 @@
+//! What one attempt at a script has fetched, and whether that was one state of the database.
+
+use crate::{
+    Server,
+    engine::{
+        evaluation::{Evaluation, run_pure, version_of},
+        table::{Command, Handler},
+        transaction::{fetch_each, needs_cp},
+    },
+    reply::{ELEMENT_BYTES, Error, REPLY_BYTES_MAX, Result},
+    store::Store,
+    view::{Entries, Fetch, Fetched, Key, Listing, View, can_exist},
+};
+use bytes::Bytes;
+use kvorum_api::{Mode, ReadLevel};
+use kvorum_server_core::{
+    access::{Caller, Need},
+    frontend::{KeyRange, MultiGetRequest, RequestHeader, convert::from_proto},
+    services::txn::{Step, check_count},
+};
+use parking_lot::Mutex;
+use std::{collections::BTreeSet, slice, sync::Arc};
+use tokio::runtime::Handle;
+
+/// What a script's thread reads before it leaves a fetch to its supervisor, which checks the limits.
+const LOCAL_BYTES_MAX: usize = 1 << 20;
+
+#[derive(Default)]
+pub struct Reads {
+    pub fetched: Fetched,
+    /// What was asked for. `fetched` also has the entries that came with a listing.
+    wanted: BTreeSet<Fetch>,
+    /// Whether all of it was read at one point in time.
+    is_snapshot: bool,
+    /// Whether rows that this node leads are read without a read round.
+    may_be_local: bool,
+    /// Whether a row was read without a read round, and so may be stale.
+    has_local: bool,
+    bytes: usize,
+}
+
+/// Lets one run read the rows that this node leads on its own thread. Handing each key to the supervisor would cost far
+/// more than reading it.
+pub struct LocalReader {
+    server: Arc<Server>,
+    caller: Arc<Caller>,
+    runtime: Handle,
+    /// What [`Reads`] does not have yet, and its size.
+    unreported: Mutex<(Entries, usize)>,
+}
+
+impl LocalReader {
+    /// Reads one key on the calling thread, and blocks meanwhile. Returns `None` if the supervisor must fetch the rows
+    /// instead, which also reports any error.
+    pub fn read(&self, wanted: &[Fetch]) -> Option<Fetched> {
+        let [Fetch::Key(key), rest @ ..] = wanted else { return None };
+        if rest.iter().any(|other| *other != wanted[0])
+            || self.unreported.lock().1 > LOCAL_BYTES_MAX
+            || !self.server.can_read_locally(&BTreeSet::from([key.clone()]))
+        {
+            return None;
+        }
+        let header = RequestHeader::of(&self.server.databases[key.0]);
+        let request = MultiGetRequest { header, keys: slice::from_ref(&key.1), level: Some(ReadLevel::Local) };
+        let reply = self.runtime.block_on(Box::pin(self.server.frontend.get_many(&self.caller, request)));
+        let entry = reply.ok()?.entries.pop()?;
+        let mut unreported = self.unreported.lock();
+        unreported.1 += ELEMENT_BYTES + key.1.len() + entry.as_ref().map_or(0, |entry| entry.value.len());
+        unreported.0.insert(key.clone(), entry.clone());
+        Some(Fetched { entries: Entries::from([(key.clone(), entry)]), ..Fetched::default() })
+    }
+}
+
+/// The keys that commands are likely to read: the `KEYS` of scripts, and what the others read first.
+pub async fn likely_keys(store: &Store, db: usize, commands: &[Command]) -> Result<BTreeSet<Key>> {
+    let nothing = Entries::new();
+    let mut view = View::new(db, store.server.databases.len(), store.now_ms(), &nothing);
+    let mut databases = BTreeSet::new();
+    let mut keys = BTreeSet::new();
+    for command in commands {
+        if command.spec.is_eval() {
+            databases.insert(view.db);
+            keys.extend(command.spec.keys_in(&command.args).map(|key| (view.db, key.clone())));
+        } else if !matches!(command.spec.handler, Handler::Script(_)) {
+            run_pure(&mut view, command);
+        }
+    }
+    for db in databases {
+        require_cp(store, db).await?;
+    }
+    // Keys that the caller may not read are not prefetched. A script may only write such a key, or use it as a pattern,
+    // and must not be denied for a read that it never makes.
+    let authorizer = store.caller.authorizer()?;
+    keys.retain(|(db, key)| can_exist(key) && authorizer.allows(Need::read(&store.server.databases[*db], key)));
+    keys.extend(view.reads);
+    Ok(keys)
+}
+
+async fn require_cp(store: &Store, db: usize) -> Result<()> {
+    let keyspace = store.keyspace(db).await?;
+    if keyspace.row.mode == Mode::Ap { Err(needs_cp("a script", &keyspace.row.name)) } else { Ok(()) }
+}
+
+impl Reads {
+    pub fn new(may_be_local: bool) -> Reads {
+        Reads { may_be_local, ..Reads::default() }
+    }
+
+    pub fn local_reader(&self, store: &Store) -> Option<Arc<LocalReader>> {
+        if !self.may_be_local {
+            return None;
+        }
+        let server = store.server.clone();
+        let caller = store.new_caller();
+        Some(Arc::new(LocalReader { server, caller, runtime: Handle::current(), unreported: Mutex::default() }))
+    }
+
+    /// Adds what a run has read by itself. This must precede any use of its events.
+    pub fn add_local(&mut self, reader: &LocalReader) {
+        let (entries, bytes) = std::mem::take(&mut *reader.unreported.lock());
+        self.bytes += bytes - ELEMENT_BYTES * entries.len();
+        self.has_local |= !entries.is_empty();
+        self.wanted.extend(entries.keys().cloned().map(Fetch::Key));
+        self.fetched.extend(Fetched { entries, ..Fetched::default() });
+    }
+
+    pub fn check_limits(&self) -> Result<()> {
+        check_count(self.wanted.len())?;
+        if self.bytes > REPLY_BYTES_MAX {
+            return Err(Error::fixed("a script may read at most 64 MiB: read fewer values"));
+        }
+        Ok(())
+    }
+
+    /// Fetches more, and returns what was added.
+    pub async fn fetch(
+        &mut self,
+        store: &mut Store,
+        wanted: Vec<Fetch>,
+        reservation: Option<Bytes>,
+    ) -> Result<Fetched> {
+        self.wanted.extend(wanted.iter().cloned());
+        check_count(self.wanted.len())?;
+        self.is_snapshot = self.wanted.len() <= 1;
+        let mut keys = BTreeSet::new();
+        let mut prefixes = Vec::new();
+        let mut databases = BTreeSet::new();
+        for fetch in wanted {
+            let (Fetch::Key((db, _)) | Fetch::Prefix((db, _))) = &fetch;
+            databases.insert(*db);
+            match fetch {
+                Fetch::Key(key) => drop(keys.insert(key)),
+                prefix @ Fetch::Prefix(_) => prefixes.push(prefix),
+            }
+        }
+        for db in databases {
+            require_cp(store, db).await?;
+        }
+        let is_local = self.may_be_local && store.server.can_read_locally(&keys);
+        let level = if is_local { ReadLevel::Local } else { ReadLevel::Linearizable };
+        let entries = fetch_each(store, keys, Some(level)).await.map_err(Error::without_effect)?;
+        let mut more = Fetched { entries, ..Fetched::default() };
+        if !prefixes.is_empty() {
+            more.extend(read_together(store, prefixes, reservation.as_ref()).await?);
+        }
+        for ((_, key), entry) in &more.entries {
+            self.bytes += key.len() + entry.as_ref().map_or(0, |entry| entry.value.len());
+        }
+        self.check_limits()?;
+        self.has_local |= is_local;
+        self.fetched.extend(more.clone());
+        Ok(more)
+    }
+
+    /// Whether the result of a run is valid without a commit that checks its reads. `None` if the run has failed.
+    pub fn is_consistent(&self, evaluation: Option<&Evaluation>) -> bool {
+        let has_one_read = evaluation.is_some_and(|it| it.reads.len() <= 1) && self.fetched.listings.is_empty();
+        !self.has_local && (self.is_snapshot || has_one_read)
+    }
+
+    /// Reads everything again, at one point in time. Returns whether it was unchanged.
+    pub async fn confirm(&mut self, store: &mut Store, reservation: Option<&Bytes>) -> Result<bool> {
+        let snapshot = read_together(store, self.wanted.iter().cloned().collect(), reservation).await?;
+        let old = &self.fetched;
+        let is_unchanged = self.wanted.iter().all(|fetch| match fetch {
+            Fetch::Key(key) => version_of(&old.entries, key) == version_of(&snapshot.entries, key),
+            Fetch::Prefix(prefix) => {
+                old.listings.get(prefix).is_none_or(|it| it.fingerprint == snapshot.listings[prefix].fingerprint)
+            }
+        });
+        self.fetched = snapshot;
+        self.is_snapshot = true;
+        self.has_local = false;
+        Ok(is_unchanged)
+    }
+
+    /// Forgets what a failed fetch has asked for, which no script has seen.
+    pub fn drop_unanswered(&mut self) {
+        self.wanted.retain(|fetch| match fetch {
+            Fetch::Key(key) => self.fetched.entries.contains_key(key),
+            Fetch::Prefix(prefix) => self.fetched.listings.contains_key(prefix),
+        });
+        self.is_snapshot |= self.wanted.len() <= 1;
+    }
+}
+
+/// Reads at one point in time. Only a read of prefixes alone leaves its reservation in place.
+async fn read_together(store: &mut Store, wanted: Vec<Fetch>, reservation: Option<&Bytes>) -> Result<Fetched> {
+    let mut operations = Vec::with_capacity(wanted.len());
+    for fetch in &wanted {
+        operations.push(match fetch.clone() {
+            Fetch::Key((db, key)) => store.operation(db, Step::Get(key)),
+            Fetch::Prefix((db, key)) => store.operation(db, Step::Scan { range: KeyRange::of_prefix(key), limit: 0 }),
+        });
+    }
+    let reply = store.read_in_transaction(operations, reservation).await.map_err(Error::without_effect)?;
+    let mut fetched = Fetched::default();
+    for (fetch, result) in wanted.into_iter().zip(reply.results) {
+        match fetch {
+            Fetch::Key(key) => drop(fetched.entries.insert(key, result.entry.map(from_proto::entry))),
+            Fetch::Prefix((db, prefix)) => {
+                let mut keys = Vec::with_capacity(result.entries.len());
+                for entry in result.entries {
+                    keys.push(entry.key.clone());
+                    fetched.entries.insert((db, entry.key.clone()), Some(from_proto::entry(entry)));
+                }
+                let fingerprint = result.range_check.unwrap_or_default().fingerprint;
+                fetched.listings.insert((db, prefix), Listing { keys, fingerprint });
+            }
+        }
+    }
+    Ok(fetched)
+}
