@@ -121,7 +121,7 @@ pub(super) struct Report {
     pub(super) is_paced: bool,
     /// The most severe of the current failures.
     pub(super) obstacle: Option<Failure>,
-    /// Why the driver's last try to swap failed.
+    /// Why the node that runs the conversion last failed to swap the old keyspace for the new one.
     pub(super) setback: Option<String>,
 }
 

@@ -48,7 +48,7 @@ pub struct Voter {
 pub struct HibernateInputs {
     /// The current term, if this replica leads and has committed an entry in it.
     pub leader_term: Option<u64>,
-    /// Whether the initial settings are applied.
+    /// Whether the shard has applied its first `Configure` entry, which holds the keyspace's settings.
     pub is_initialized: bool,
     /// Whether anything is queued, in flight or being installed.
     pub is_busy: bool,

@@ -33,7 +33,7 @@ fn failure_cause(outcome: &TxnOutcome) -> Option<Cause> {
     verdict.as_ref().err().map(|failure| failure.cause)
 }
 
-/// A cross-shard batch was released.
+/// Counts one batch of proposals of several shards that were held back and are now sent together.
 pub(crate) fn batch_released() {
     counter!("kv_consensus_cross_shard_batches_total").increment(1);
 }

@@ -169,7 +169,8 @@ impl Reconfiguration {
         }
     }
 
-    /// Runs the next step of this shard's operator, if this replica drives it.
+    /// Runs the next step of the membership change that the map plans for this shard (its operator), if this replica
+    /// is the one that carries the change out.
     pub(crate) async fn drive(&self, metadata: &MetadataService, map: &ClusterMap) {
         let operator = map.operator_of(self.core.shard_id());
         let mut abandoned = BTreeSet::new();

@@ -53,7 +53,7 @@ pub(super) const WAITING_MAX: usize = 16_384;
 pub(crate) struct ReadIndexResult {
     /// The index to apply before reading.
     pub(crate) index: u64,
-    /// That index covers every write acknowledged before this time.
+    /// The log up to `index` holds every write acknowledged before this time.
     pub(crate) since: Instant,
 }
 

@@ -88,7 +88,8 @@ pub(crate) struct Pipeline<'s, S, F> {
     announced: Option<AnnouncedCommit>,
 }
 
-/// The commit index announced with the first entries of a generation.
+/// The commit index that was sent to a follower with the first entries of one cross-shard batch. Each such batch has
+/// a number, its generation.
 #[derive(Clone, Copy)]
 struct AnnouncedCommit {
     generation: u64,

@@ -97,7 +97,8 @@ struct Stager {
 /// Receives at most one snapshot at a time. A new attempt replaces the current one, unless that is being installed.
 pub(crate) struct SnapshotInbox {
     stager: Arc<Stager>,
-    /// The running step. It stops with the group, not with the call that started it.
+    /// The task that stages or installs the latest part of a snapshot. It stops with the Raft group, not with the call
+    /// that started it.
     tasks: Mutex<JoinSet<()>>,
 }
 

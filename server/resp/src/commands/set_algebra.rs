@@ -107,7 +107,8 @@ impl<'a> Source<'a> {
         let names: Vec<Bytes> = members.iter().map(|(name, _)| name.clone()).collect();
         charge_visits(view, &names)?;
         if self.length <= SMALL_LENGTH_MAX {
-            // A small collection is scanned for each of a few names, and decoded whole for more.
+            // A lookup scans a small collection once for each member that is asked for. For many members it decodes the
+            // collection once instead, so the charge has a cap.
             view.charge(self.length as usize * names.len().min(VISIT_BYTES))?;
         }
         if self.is_sorted {

@@ -113,7 +113,8 @@ fn keep(
         None => HistoryGrant { stamp, held: stamp, expires_ms: holds.add_transient(stamp, time_ms, keep_ms) },
     };
     if at.is_none() {
-        // Expiry is judged by the stamp, and a key that has expired in logged time must not come back.
+        // A read of the snapshot takes the snapshot's stamp as the current time. The stamp is therefore at least the
+        // latest time in the log, or a key that has already expired would be visible again.
         grant.stamp = stamp.max(Stamp::from_ms(time_ms));
     }
     Ok(grant)

@@ -48,7 +48,7 @@ struct State {
     bytes: [usize; 2],
     uses: u64,
     by_change: BTreeMap<u64, Name>,
-    /// The position of the last change.
+    /// The position of the last change to this cache, in the sequence of its changes that other nodes follow.
     position: Position,
     /// The entries that this node's clients have changed, until they are pushed.
     unsent: BTreeSet<Name>,
