@@ -20,6 +20,7 @@ use crate::{
         zones::{LocalDefaults, mark_local},
     },
     snapshot::{GetAtCall, KeyHistoryCall},
+    transport::outcome,
 };
 use bytes::Bytes;
 use kvorum_api::{
@@ -84,16 +85,6 @@ pub struct NodeHints {
     pub dead: Vec<String>,
 }
 
-/// A reply, in the form in which it arrived.
-#[derive(Debug)]
-#[allow(clippy::large_enum_variant, reason = "it is taken apart at once")]
-pub enum Reply<T> {
-    /// In a frame: an outcome of the request's kind.
-    Framed(Outcome),
-    /// From a unary call.
-    Unary(T),
-}
-
 impl Header {
     pub(crate) fn to_proto(&self, sending: &Attempt, ack: Option<WriteAck>) -> Option<proto::RequestHeader> {
         Some(proto::RequestHeader {
@@ -144,7 +135,7 @@ impl Client {
         }
     }
 
-    /// Forwards a write.
+    /// Forwards a write. Its outcome is [`Outcome::Written`].
     #[doc(hidden)]
     pub async fn forward_write(
         &self,
@@ -153,7 +144,7 @@ impl Client {
         ack: Option<WriteAck>,
         operations: Vec<proto::Operation>,
         within: Duration,
-    ) -> Result<Reply<proto::WriteReply>, Failure> {
+    ) -> Result<Outcome, Failure> {
         let inner = &*self.inner;
         let started = Instant::now();
         let identity = if id.is_some() { Identity::None } else { Identity::Fresh };
@@ -173,15 +164,13 @@ impl Client {
         let CallResponse { reply, node, .. } = outcome.map_err(|lost| lost.failure)?;
         call.write.complete();
         inner.pool.cache.update_leader(&header.keyspace, call.target(), &node);
-        inner.pool.observe(match &reply {
-            Reply::Framed(Outcome::Written { delivered, .. }) => delivered.receipt.stamp,
-            Reply::Unary(proto::WriteReply { receipt: Some(receipt), .. }) => Stamp(receipt.stamp),
-            Reply::Framed(_) | Reply::Unary(_) => Stamp::default(),
-        });
+        if let Outcome::Written { delivered, .. } = &reply {
+            inner.pool.observe(delivered.receipt.stamp);
+        }
         Ok(reply)
     }
 
-    /// Forwards a get.
+    /// Forwards a get. Its outcome is [`Outcome::Found`].
     #[doc(hidden)]
     pub async fn forward_get(
         &self,
@@ -189,7 +178,7 @@ impl Client {
         key: Bytes,
         level: ReadLevel,
         within: Duration,
-    ) -> Result<Reply<proto::GetReply>, Failure> {
+    ) -> Result<Outcome, Failure> {
         let call = ForwardedGet { header, target: Target::Key(key.clone()), key, level };
         Ok(header.run(&self.inner, &call, within).await?.reply)
     }
@@ -276,7 +265,7 @@ struct ForwardedWrite<'a> {
 }
 
 impl Call for ForwardedWrite<'_> {
-    type Reply = Reply<proto::WriteReply>;
+    type Reply = Outcome;
 
     fn keyspace(&self) -> &Arc<str> {
         &self.header.keyspace
@@ -333,11 +322,7 @@ impl Call for ForwardedWrite<'_> {
     }
 
     fn decode_outcome(&self, outcome: Outcome, node: &str) -> Result<Self::Reply, Failure> {
-        if matches!(outcome, Outcome::Written { .. }) {
-            Ok(Reply::Framed(outcome))
-        } else {
-            Err(unexpected_response(node))
-        }
+        if matches!(outcome, Outcome::Written { .. }) { Ok(outcome) } else { Err(unexpected_response(node)) }
     }
 
     async fn send(&self, inner: &Inner, sending: &Attempt) -> Result<Self::Reply, Failure> {
@@ -350,12 +335,13 @@ impl Call for ForwardedWrite<'_> {
         if let Some(principal) = &self.header.principal {
             request.metadata_mut().insert_bin(PRINCIPAL, BinaryMetadataValue::from_bytes(principal.as_bytes()));
         }
-        let reply = sending.node.kv().batch(request).await;
-        Ok(Reply::Unary(reply.map_err(|status| Failure::from_status(&status, &sending.node.address))?.into_inner()))
+        let node = &*sending.node.address;
+        let reply = sending.node.kv().batch(request).await.map_err(|status| Failure::from_status(&status, node))?;
+        outcome::of_write(reply.into_inner(), self.header.keyspace_id, node)
     }
 }
 
-/// Unlike the client's own get, it is not hedged, and leaves the reply in the form in which it arrived.
+/// Unlike the client's own get, it is not hedged.
 struct ForwardedGet<'a> {
     header: &'a Header,
     target: Target,
@@ -364,7 +350,7 @@ struct ForwardedGet<'a> {
 }
 
 impl Call for ForwardedGet<'_> {
-    type Reply = Reply<proto::GetReply>;
+    type Reply = Outcome;
 
     fn keyspace(&self) -> &Arc<str> {
         &self.header.keyspace
@@ -408,11 +394,7 @@ impl Call for ForwardedGet<'_> {
     }
 
     fn decode_outcome(&self, outcome: Outcome, node: &str) -> Result<Self::Reply, Failure> {
-        if matches!(outcome, Outcome::Found { .. }) {
-            Ok(Reply::Framed(outcome))
-        } else {
-            Err(unexpected_response(node))
-        }
+        if matches!(outcome, Outcome::Found { .. }) { Ok(outcome) } else { Err(unexpected_response(node)) }
     }
 
     async fn send(&self, _inner: &Inner, sending: &Attempt) -> Result<Self::Reply, Failure> {
@@ -422,6 +404,7 @@ impl Call for ForwardedGet<'_> {
             with_timeout(proto::GetRequest { header, key: self.key.clone(), level, at: None }, sending.budget);
         let node = &*sending.node.address;
         let reply = sending.node.kv().get(mark_local(request, self.header.is_local_quorum)).await;
-        Ok(Reply::Unary(reply.map_err(|status| Failure::from_status(&status, node))?.into_inner()))
+        let reply = reply.map_err(|status| Failure::from_status(&status, node))?;
+        outcome::of_get(reply.into_inner(), self.header.keyspace_id, node)
     }
 }

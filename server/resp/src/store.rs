@@ -17,7 +17,12 @@ use kvorum_consensus::txn::{Note, yield_if_large};
 use kvorum_server_core::{
     access::Caller,
     error::Reason,
-    frontend::{convert::from_proto, router::Keyspace, zone::is_zonal},
+    frontend::{
+        WriteReply,
+        convert::{from_proto, to_proto},
+        router::Keyspace,
+        zone::is_zonal,
+    },
     services::{
         session::Session,
         txn::{CollectionWrite, Step, TxnCall, TxnOperation, TxnRequest},
@@ -429,20 +434,21 @@ impl Store {
             }
             return outcome_of_failure(failure.status());
         }
-        self.note_own(reply.version);
+        let version = reply.version.as_ref().map(from_proto::version);
+        self.note_own(version);
         self.cache_pages(&commit.collections);
         let mut results = Vec::with_capacity(reply.results.len());
         for result in reply.results.iter().skip(first_write) {
             results.push(WriteResult {
                 number: result.number.unwrap_or(0),
                 has_removed: result.entry.is_some(),
-                commit: reply.version.as_ref().map(from_proto::version),
+                commit: version,
             });
         }
         let mut changes = Vec::new();
         for (target, result) in targets.iter().zip(&results) {
             if result.has_removed || !target.is_counted_delete {
-                changes.push((target, reply.version));
+                changes.push((target, version));
             }
         }
         self.announce(&changes);
@@ -490,7 +496,7 @@ impl Store {
 
     fn result_of_ap_write(
         &mut self,
-        reply: std::result::Result<proto::WriteReply, kvorum_server_core::error::Error>,
+        reply: std::result::Result<WriteReply, kvorum_server_core::error::Error>,
     ) -> Result<WriteResult> {
         match self.outcome_of(reply?)? {
             Outcome::Committed(mut results) => Ok(results.pop().unwrap_or_default()),
@@ -498,9 +504,10 @@ impl Store {
         }
     }
 
-    fn outcome_of(&mut self, reply: proto::WriteReply) -> Result<Outcome> {
+    fn outcome_of(&mut self, reply: WriteReply) -> Result<Outcome> {
         if !reply.applied {
-            let failed = reply.results.iter().map(|result| result.status()).find(|status| *status != Status::Skipped);
+            let mut statuses = reply.results.iter().map(|result| to_proto::status(result.status));
+            let failed = statuses.find(|status| *status != Status::Skipped);
             return outcome_of_failure(failed.unwrap_or(Status::ConditionFailed));
         }
         let mut results = Vec::with_capacity(reply.results.len());
@@ -532,12 +539,9 @@ impl Store {
         targets
     }
 
-    fn announce(&self, changes: &[(&Target, Option<proto::Version>)]) {
+    fn announce(&self, changes: &[(&Target, Option<Version>)]) {
         for group in changes.chunk_by(|left, right| left.0.db == right.0.db) {
-            let changes = group.iter().map(|(target, version)| Change {
-                key: target.key.clone(),
-                version: version.as_ref().map(from_proto::version),
-            });
+            let changes = group.iter().map(|(target, version)| Change { key: target.key.clone(), version: *version });
             self.server.feeds.announcer.announce(group[0].0.db, changes);
         }
     }
@@ -548,9 +552,9 @@ impl Store {
         }
     }
 
-    fn note_own(&mut self, version: Option<proto::Version>) {
+    fn note_own(&mut self, version: Option<Version>) {
         let (Some(versions), Some(version)) = (&mut self.own_versions, version) else { return };
-        versions.insert(from_proto::version(&version));
+        versions.insert(version);
         if versions.len() > OWN_VERSIONS_MAX {
             versions.pop_first();
         }

@@ -166,7 +166,7 @@ impl Loader {
                 match result {
                     Ok(reply) => {
                         self.has_effect = true;
-                        self.stamp = self.stamp.max(Stamp(reply.receipt.map_or(0, |receipt| receipt.stamp)));
+                        self.stamp = self.stamp.max(reply.delivered.receipt.stamp);
                     }
                     // After a conversion the batch may span shards, or meet an AP keyspace.
                     Err(error)

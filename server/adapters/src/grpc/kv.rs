@@ -14,7 +14,10 @@ use kvorum_api::{
 use kvorum_client::forward::SKIP_LEASED;
 use kvorum_server_core::{
     error::Error,
-    frontend::{GetRequest, ScanRequest, WriteRequest, convert::from_proto},
+    frontend::{
+        GetRequest, ScanRequest, WriteRequest,
+        convert::{from_proto, to_proto},
+    },
     observability::metrics::Op,
     services::{
         handshake, scan,
@@ -84,7 +87,7 @@ fn batch_of(
 
 async fn write(call: &Call, op: Op, request: proto::BatchRequest) -> Result<proto::WriteReply, Error> {
     let request = call.parsed(op, write_request(call, op, request))?;
-    let mut reply = call.frontend.write(&call.caller, request).await?;
+    let mut reply = to_proto::write_reply(call.frontend.write(&call.caller, request).await?);
     call.summaries().screen_write(&mut reply);
     Ok(reply)
 }

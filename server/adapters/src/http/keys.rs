@@ -206,7 +206,7 @@ async fn apply(request: &Request<'_>, operation: Operation) -> Result<Outcome, P
     let ack = request.ack()?;
     let id = request.request_id(|| to_proto::operation(operation.clone()).encode_to_vec())?;
     let write = WriteRequest { id, ack, ..WriteRequest::new(header, vec![operation]) };
-    let reply = request.frontend().write(&request.caller, write).await?;
+    let reply = to_proto::write_reply(request.frontend().write(&request.caller, write).await?);
     let receipt = reply.receipt.unwrap_or_default();
     let result = reply.results.into_iter().next().unwrap_or_default();
     let current = result.previous.as_ref().and_then(|entry| entry.version);

@@ -16,11 +16,13 @@ use super::{
 use crate::{access::Resource, config::Config, error::Error, observability::metrics::Op};
 use bytes::Bytes;
 use kvorum_api::{
-    Effect, NodeId, ReadError, ReadLevel, Retry, ShardId, SnapshotId, WriteAck, WriteError, frame::Operation, proto,
+    Effect, NodeId, ReadError, ReadLevel, Retry, ShardId, SnapshotId, WriteAck, WriteError,
+    frame::{Operation, Outcome},
+    proto,
 };
 use kvorum_client::{
     Client, ClientError, Connector, Options, Routing, Security,
-    forward::{ForwardedRows, ForwardedScan, Header, Reply},
+    forward::{ForwardedRows, ForwardedScan, Header},
 };
 use kvorum_consensus::span::{Kind, Span};
 use kvorum_storage::RequestId;
@@ -164,7 +166,7 @@ impl Forwarder {
         resolved: &ResolvedRequest,
         write: ForwardedWrite,
         deadline: Deadline,
-    ) -> Result<Reply<proto::WriteReply>, Error> {
+    ) -> Result<Outcome, Error> {
         let (client, _permit) = self.admit(resolved, write.op, write.bytes)?;
         let (header, _span) = header(resolved, None);
         let is_local_quorum = zone::is_local_write(resolved, write.ack);
@@ -185,7 +187,7 @@ impl Forwarder {
         key: Bytes,
         level: ReadLevel,
         deadline: Deadline,
-    ) -> Result<Reply<proto::GetReply>, Error> {
+    ) -> Result<Outcome, Error> {
         let (client, _permit) = self.admit(resolved, Op::Get, key.len())?;
         let (header, _span) = header(resolved, Some(resolved.keyspace.shard_of_key(&key)));
         let reply = client.forward_get(&header, key, level, deadline.time_left()).await;

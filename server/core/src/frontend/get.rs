@@ -5,7 +5,7 @@
 
 use super::{
     Cost, Deadline, Frontend, GetRequest, Intent, MultiGetRequest, OpenRequest, ResolvedRequest,
-    convert::{from_proto, response, routing, to_proto, validate},
+    convert::{response, routing, to_proto, validate},
     dispatch::RoutedGet,
     forward::can_forward_read,
     telemetry::{counts_lookups, within},
@@ -23,7 +23,6 @@ use kvorum_api::{
     frame::{Entry, Outcome},
     proto,
 };
-use kvorum_client::forward::Reply;
 use kvorum_consensus::replicator::MultiGetResult;
 use std::slice;
 use tokio::time::Instant;
@@ -135,7 +134,7 @@ impl Frontend {
                 Err(error) => Err(error),
             };
             let reply = match local {
-                Ok(outcome) => Ok(Reply::Framed(outcome)),
+                Ok(outcome) => Ok(outcome),
                 Err(error) if header.epoch == 0 && can_forward_read(&error) => {
                     pass.release_permit();
                     // `prepare_get` validated the level before it routed the key.
@@ -153,24 +152,19 @@ impl Frontend {
                 break Err(error);
             }
         };
-        let reply = reply.and_then(|reply| {
-            self.settle_values(caller, &resolved, reserved, 1, reply_bytes(&reply))?;
+        let reply = reply.and_then(|outcome| {
+            let Outcome::Found { delivered, entry, context } = outcome else {
+                unreachable!("a read has a read outcome")
+            };
+            self.settle_values(caller, &resolved, reserved, 1, entry.as_ref().map_or(0, entry_bytes))?;
             if counts_lookups(caller, &resolved.keyspace) {
-                let hits = usize::from(is_hit(&reply));
+                let hits = usize::from(entry.is_some());
                 resolved.keyspace.stats.add_lookups(hits, 1 - hits);
             }
-            Ok(reply)
+            let entry = entry.map(|entry| to_proto::entry(key, entry));
+            Ok(proto::GetReply { receipt: Some(to_proto::receipt(&delivered)), entry, context, scope: None })
         });
-        let mut reply = match observation.end(reply)? {
-            Reply::Unary(reply) => reply,
-            Reply::Framed(Outcome::Found { delivered, entry, context }) => proto::GetReply {
-                receipt: Some(to_proto::receipt(&delivered)),
-                entry: entry.map(|entry| to_proto::entry(key, entry)),
-                context,
-                scope: None,
-            },
-            Reply::Framed(_) => unreachable!("a read has a read outcome"),
-        };
+        let mut reply = observation.end(reply)?;
         resolved.locality.label(reply.receipt.as_mut());
         Ok(reply)
     }
@@ -215,21 +209,6 @@ impl Frontend {
 
 fn entry_bytes(entry: &Entry) -> usize {
     entry.value.len() + entry.values.iter().map(Bytes::len).sum::<usize>()
-}
-
-fn is_hit(reply: &Reply<proto::GetReply>) -> bool {
-    match reply {
-        Reply::Unary(reply) => reply.entry.is_some(),
-        Reply::Framed(outcome) => matches!(outcome, Outcome::Found { entry: Some(_), .. }),
-    }
-}
-
-fn reply_bytes(reply: &Reply<proto::GetReply>) -> usize {
-    match reply {
-        Reply::Unary(reply) => prost::Message::encoded_len(reply),
-        Reply::Framed(Outcome::Found { entry: Some(entry), .. }) => entry_bytes(entry),
-        Reply::Framed(_) => 0,
-    }
 }
 
 impl MultiGet<'_> {
@@ -286,32 +265,15 @@ impl MultiGet<'_> {
         }
         let replies = join_all(reads).await;
         for (index, reply) in std::mem::take(&mut self.remote).into_iter().zip(replies) {
-            self.reply.entries[index] = match reply? {
-                Reply::Framed(Outcome::Found { delivered, entry, .. }) => {
-                    self.extend_session(&delivered.receipt);
-                    entry
-                }
-                Reply::Framed(_) => unreachable!("a read has a read outcome"),
-                Reply::Unary(proto::GetReply { receipt, entry, .. }) => {
-                    if self.has_sessions()
-                        && let Some(receipt) = receipt
-                        && let Ok(token) = SessionToken::decode(&receipt.session_token)
-                    {
-                        self.reply.seen.push(token);
-                    }
-                    entry.map(from_proto::entry)
-                }
-            };
+            let Outcome::Found { delivered, entry, .. } = reply? else { unreachable!("a read has a read outcome") };
+            self.extend_session(&delivered.receipt);
+            self.reply.entries[index] = entry;
         }
         Ok(())
     }
 
-    fn has_sessions(&self) -> bool {
-        self.resolved.keyspace.row.read_level == ReadLevel::Session
-    }
-
     fn extend_session(&mut self, receipt: &Receipt) {
-        if self.has_sessions() {
+        if self.resolved.keyspace.row.read_level == ReadLevel::Session {
             self.reply.seen.push(SessionToken::of(self.resolved.keyspace_id(), receipt));
         }
     }

@@ -42,6 +42,7 @@ pub use request::{GetRequest, KeyRange, MultiGetRequest, RequestHeader, ScanRequ
 pub use resolve::ResolvedRequest;
 pub use retry::Throttling;
 pub use summaries::AcceptedSummaries;
+pub use write::WriteReply;
 pub use zone::Locality;
 
 use crate::{

@@ -3,12 +3,12 @@
 //! **Invariant.** A write is repeated only if no attempt can have been applied, or under its request id. Once an
 //! attempt is in doubt, so is the write.
 
-use super::{Deadline, Frontend, WriteRequest};
+use super::{Deadline, Frontend, WriteReply, WriteRequest};
 use crate::{
     access::Caller,
     error::{Code, Error},
 };
-use kvorum_api::{Effect, Retry, backoff::Backoff, proto};
+use kvorum_api::{Effect, Retry, backoff::Backoff};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -47,7 +47,7 @@ impl Frontend {
         caller: &Caller,
         mut request: WriteRequest,
         throttling: Throttling,
-    ) -> Result<proto::WriteReply, Error> {
+    ) -> Result<WriteReply, Error> {
         let deadline = Instant::now() + Deadline::total(request.header.timeout, request.bytes(), &self.limits);
         let mut backoff = BACKOFF;
         let mut is_in_doubt = false;

@@ -1,10 +1,8 @@
 //! Single writes of any protocol: admitted, and then served here or forwarded.
-//!
-//! A reply is the API's message, because that is the form in which a forwarded one may arrive.
 
 use super::{
     Cost, Frontend, Intent, OpenRequest, WriteRequest,
-    convert::{routing, to_proto},
+    convert::routing,
     dispatch::{Mutations, WriteCall},
     forward::{ForwardedWrite, can_forward_write},
     pause, recall,
@@ -13,19 +11,31 @@ use crate::{access::Caller, error::Error};
 use futures::future::BoxFuture;
 use kvorum_api::{
     Mode,
-    frame::{Operation, Outcome},
-    proto,
+    frame::{Operation, OperationResult, Outcome, WireReceipt},
 };
-use kvorum_client::forward::Reply;
 use tokio::time::Instant;
 use tracing::Instrument as _;
+
+/// What a shard made of a write, here or on another node. Each adapter converts it to its protocol.
+#[derive(Debug)]
+pub struct WriteReply {
+    pub delivered: WireReceipt,
+    /// False if a condition did not hold or a value was not a number. The write then had no effect.
+    pub applied: bool,
+    /// Whether the request is a duplicate, and this is its first outcome.
+    pub repeated: bool,
+    /// The operations of the request, handed back because the results have no keys.
+    pub operations: Vec<Operation>,
+    /// One for each operation, in order.
+    pub results: Vec<OperationResult>,
+}
 
 impl Frontend {
     /// Applies a write here, or on another node unless it names an epoch.
     ///
     /// # Errors
     /// It was refused or not acknowledged; the error states the effect.
-    pub async fn write(&self, caller: &Caller, request: WriteRequest) -> Result<proto::WriteReply, Error> {
+    pub async fn write(&self, caller: &Caller, request: WriteRequest) -> Result<WriteReply, Error> {
         let started = Instant::now();
         let op = request.op;
         let reply = self.serve_write(caller, request).await;
@@ -33,7 +43,7 @@ impl Frontend {
         reply
     }
 
-    async fn serve_write(&self, caller: &Caller, request: WriteRequest) -> Result<proto::WriteReply, Error> {
+    async fn serve_write(&self, caller: &Caller, request: WriteRequest) -> Result<WriteReply, Error> {
         let bytes = request.bytes();
         let WriteRequest { mut header, operations, mut id, ack, op } = request;
         let authorizer = caller.authorizer()?;
@@ -55,7 +65,7 @@ impl Frontend {
             {
                 let settling: BoxFuture<'_, _> =
                     Box::pin(recall::settle(self, &resolved.keyspace.row, id, operations.clone(), deadline));
-                break settling.await.map(Reply::Framed);
+                break settling.await;
             }
             let mutations = Mutations::Batch(operations.clone());
             let call = WriteCall { id, mutations, author: author.clone(), epoch: header.epoch, ack };
@@ -70,7 +80,7 @@ impl Frontend {
                 Err(error) => Err(error),
             };
             let reply = match local {
-                Ok(outcome) => Ok(Reply::Framed(outcome)),
+                Ok(outcome) => Ok(outcome),
                 Err(error) if header.epoch == 0 && can_forward_write(&error) => {
                     pass.release_permit();
                     observation.shard = operations.first().map(|first| resolved.keyspace.shard_of_key(first.key()));
@@ -89,16 +99,9 @@ impl Frontend {
                 break Err(error);
             }
         };
-        let keys = operations.iter().map(Operation::key).cloned();
-        match observation.end(reply)? {
-            Reply::Unary(reply) => Ok(reply),
-            Reply::Framed(Outcome::Written { delivered, applied, repeated, results }) => Ok(proto::WriteReply {
-                receipt: Some(to_proto::receipt(&delivered)),
-                applied,
-                results: keys.zip(results).map(|(key, result)| to_proto::result(key, result)).collect(),
-                repeated_request: repeated,
-            }),
-            Reply::Framed(_) => unreachable!("a write has a write outcome"),
-        }
+        let Outcome::Written { delivered, applied, repeated, results } = observation.end(reply)? else {
+            unreachable!("a write has a write outcome")
+        };
+        Ok(WriteReply { delivered, applied, repeated, operations, results })
     }
 }

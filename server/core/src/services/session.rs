@@ -7,13 +7,14 @@ use crate::{
     access::Caller,
     error::{Error, Reason},
     frontend::{
-        Frontend, Locality, MultiGetRequest, RequestHeader, RequestId, Throttling, WriteRequest, router::Keyspace,
+        Frontend, Locality, MultiGetRequest, RequestHeader, RequestId, Throttling, WriteReply, WriteRequest,
+        router::Keyspace,
     },
 };
 use bytes::Bytes;
 use kvorum_api::{
     ReadLevel, SessionToken, ShardId, Stamp, WriteAck, WriteOrder,
-    frame::{Entry, Operation},
+    frame::{Entry, Operation, WireReceipt},
     proto,
 };
 use parking_lot::Mutex;
@@ -118,7 +119,7 @@ impl Session {
         keyspace: &Keyspace,
         shard: ShardId,
         operations: Vec<Operation>,
-    ) -> Result<proto::WriteReply, Error> {
+    ) -> Result<WriteReply, Error> {
         let id = self.ids.take(&self.frontend)?;
         let mut request = WriteRequest::new(RequestHeader::of(&keyspace.row.name), operations);
         // Without an id, the forwarder adds its own and can batch the write with those of other sessions. But it
@@ -129,10 +130,10 @@ impl Session {
         let reply = self.frontend.write_with_retries(caller, request, Throttling::Fail).await;
         self.ids.give_back(id);
         let reply = reply?;
-        if reply.receipt.as_ref().is_some_and(|receipt| receipt.node != self.frontend.id.0) {
+        if reply.delivered.receipt.node != self.frontend.id {
             self.remote_shards.insert(shard);
         }
-        self.observe(keyspace, reply.receipt.as_ref());
+        self.observe_write(keyspace, &reply.delivered);
         Ok(reply)
     }
 
@@ -142,7 +143,7 @@ impl Session {
         caller: &Caller,
         keyspace: &Keyspace,
         operations: &[Operation],
-    ) -> Vec<Result<proto::WriteReply, Error>> {
+    ) -> Vec<Result<WriteReply, Error>> {
         let mut writes = Vec::with_capacity(operations.len());
         for operation in operations {
             let mut request = WriteRequest::new(RequestHeader::of(&keyspace.row.name), vec![operation.clone()]);
@@ -154,7 +155,7 @@ impl Session {
         }
         let replies = futures::future::join_all(writes).await;
         for reply in replies.iter().flatten() {
-            self.observe(keyspace, reply.receipt.as_ref());
+            self.observe_write(keyspace, &reply.delivered);
         }
         replies
     }
@@ -176,6 +177,13 @@ impl Session {
         if let Some(receipt) = receipt {
             self.stamp = self.stamp.max(Stamp(receipt.stamp));
             self.note_token(keyspace, &receipt.session_token);
+        }
+    }
+
+    fn observe_write(&mut self, keyspace: &Keyspace, delivered: &WireReceipt) {
+        self.stamp = self.stamp.max(delivered.receipt.stamp);
+        if keyspace.row.read_level == ReadLevel::Session {
+            self.extend(&keyspace.row.name, delivered.session_token());
         }
     }
 

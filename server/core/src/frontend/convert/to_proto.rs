@@ -1,12 +1,12 @@
 //! Converts to protobuf: replies, and requests that go on to another node.
 
 use super::response;
-use crate::frontend::{RequestHeader, ScanRequest};
+use crate::frontend::{RequestHeader, ScanRequest, WriteReply};
 use bytes::Bytes;
 use kvorum_api::{
     LogPosition, Mode, ReadLevel, Sharding, Version,
     frame::{Condition, Entry, Operation, OperationResult, OperationStatus, Previous, WireReceipt},
-    proto::{self, condition, operation, read_level},
+    proto::{self, condition, operation, operation_result::Status, read_level},
 };
 use kvorum_storage::{RequestId, cp_shard::Row};
 
@@ -59,17 +59,31 @@ pub fn row(row: Row, sharding: Sharding) -> proto::Entry {
     entry(sharding.key(&row.key), response::entry(row.entry))
 }
 
-/// Converts the result of the operation on `key`.
 #[must_use]
-pub fn result(key: Bytes, result: OperationResult) -> proto::OperationResult {
-    use proto::operation_result::Status;
-    let status = match result.status {
+pub fn write_reply(reply: WriteReply) -> proto::WriteReply {
+    let keys = reply.operations.iter().map(Operation::key).cloned();
+    proto::WriteReply {
+        receipt: Some(receipt(&reply.delivered)),
+        applied: reply.applied,
+        results: keys.zip(reply.results).map(|(key, outcome)| result(key, outcome)).collect(),
+        repeated_request: reply.repeated,
+    }
+}
+
+#[must_use]
+pub fn status(status: OperationStatus) -> Status {
+    match status {
         OperationStatus::Applied => Status::Applied,
         OperationStatus::ConditionFailed => Status::ConditionFailed,
         OperationStatus::NotANumber => Status::NotANumber,
         OperationStatus::Overflow => Status::Overflow,
         OperationStatus::Skipped => Status::Skipped,
-    };
+    }
+}
+
+/// Converts the result of the operation on `key`.
+#[must_use]
+pub fn result(key: Bytes, result: OperationResult) -> proto::OperationResult {
     let (previous, previous_forgotten) = match result.previous {
         Previous::None => (None, false),
         Previous::Found(found) => (Some(entry(key, found)), false),
@@ -78,7 +92,7 @@ pub fn result(key: Bytes, result: OperationResult) -> proto::OperationResult {
         }
     };
     proto::OperationResult {
-        status: status.into(),
+        status: status(result.status).into(),
         previous,
         number: result.number,
         version: result.version.map(version),
