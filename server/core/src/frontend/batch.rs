@@ -8,7 +8,7 @@ use super::{
     AcceptedSummaries, Cost, Deadline, Frontend, Intent, Locality, Pass, RequestHeader, ResolvedRequest,
     convert::{from_proto, response, routing},
     dispatch::{Mutations, Write, WriteCall},
-    pause::{self, PauseEnd},
+    pause::{self, HeldCall, PauseEnd},
     recall, request,
     router::{Keyspace, RoutingTable, ShardRoute},
     telemetry::{RequestGroup, counts_lookups, within},
@@ -261,10 +261,11 @@ impl Frame<'_> {
         if !self.stamps_valid {
             self.frontend.advance_clock(first_sent(&call))?;
         }
-        let must_wait = pause::must_wait(&self.resolved.keyspace, call.epoch);
         let table = &*self.resolved.table;
         let (parts, mutations) = match call.body {
-            Body::Get { key, .. } if must_wait => return Ok(Some(self.hold(admitted, &key, None, true))),
+            Body::Get { key, .. } if pause::must_wait(&self.resolved.keyspace, call.epoch) => {
+                return Ok(Some(self.hold(admitted, &key, None, call.epoch)));
+            }
             Body::Get { key, level } => {
                 let routed = self.frontend.prepare_get(&self.resolved, &key, level, call.epoch);
                 let routed = routed.map_err(|error| routing::read_error(error, table))?;
@@ -288,12 +289,10 @@ impl Frame<'_> {
             Body::Batch { request, operations } => (request, Mutations::Batch(operations)),
         };
         let id = parts.map(|parts| self.request_id(parts, mutations.as_slice()));
-        // A request id that the keyspace no longer accepts is refused before routing. A client drops its id only if its
-        // first attempt gets that refusal, so it would keep the id after a redirect.
-        if must_wait || (id.is_some() && recall::refuses_ids(&self.resolved.keyspace.row)) {
+        if pause::must_hold_write(&self.resolved.keyspace, call.epoch, id.is_some()) {
             let operations = mutations.as_slice();
             let key = operations.first().map(Operation::key).cloned().unwrap_or_default();
-            return Ok(Some(self.hold(admitted, &key, id.map(|id| (id, operations.to_vec())), must_wait)));
+            return Ok(Some(self.hold(admitted, &key, id.map(|id| (id, operations.to_vec())), call.epoch)));
         }
         let author = self.authorizer.author();
         let write_call = WriteCall { id, mutations, author, epoch: call.epoch, ack: call.ack };
@@ -380,33 +379,17 @@ impl Frame<'_> {
         Work { origin, calls, future: Box::pin(future) }
     }
 
-    /// Answers a call that cannot run because of a conversion. With `must_wait`, the answer is delayed until the pause
-    /// ends. A `write` whose request id the keyspace no longer accepts gets its stored outcome, if there is one. Every
-    /// other call is refused.
+    /// Answers a call that a conversion keeps from being routed. Unless [`Frontend::hold_call`] has its final answer,
+    /// the call is refused when the hold ends, and its client repeats it.
     #[cold]
-    fn hold(
-        &self,
-        call: AdmittedCall,
-        key: &Bytes,
-        write: Option<(RequestId, Vec<Operation>)>,
-        must_wait: bool,
-    ) -> Work {
+    fn hold(&self, call: AdmittedCall, key: &Bytes, write: Option<(RequestId, Vec<Operation>)>, epoch: u64) -> Work {
         let keyspace = self.resolved.keyspace.clone();
         let shard = keyspace.shard_of_key(key);
         let frontend = self.frontend.clone();
         let deadline = call.deadline;
         let future = async move {
-            let end = if must_wait {
-                frontend.wait_out_pause(&keyspace, deadline.expires_at).await
-            } else {
-                PauseEnd::Replaced(keyspace)
-            };
-            let outcome = match (&end, write) {
-                (PauseEnd::Replaced(successor), Some((id, operations))) if recall::refuses_ids(&successor.row) => {
-                    recall::settle(&frontend, &successor.row, id, operations, deadline).await
-                }
-                _ => Err(Error::from(end.error(shard, false))),
-            };
+            let HeldCall { end, answer } = frontend.hold_call(&keyspace, epoch, write, deadline).await;
+            let outcome = answer.unwrap_or_else(|| Err(end.error(shard, false).into()));
             (Outcomes::Each(Box::new(std::iter::once(outcome))), None)
         };
         Work {

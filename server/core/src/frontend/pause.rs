@@ -11,10 +11,13 @@
 //!
 //! **Invariant.** Only a request without effect is repeated. The shards' fences keep requests out, not this file.
 
-use super::{Deadline, Frontend, RequestHeader, ResolvedRequest, recall, router::Keyspace};
+use super::{Deadline, Frontend, RequestHeader, RequestId, ResolvedRequest, recall, router::Keyspace};
 use crate::error::{Error, Reason};
 use futures::future::BoxFuture;
-use kvorum_api::{Effect, KeyspaceId, ShardId, WriteError};
+use kvorum_api::{
+    Effect, KeyspaceId, ShardId, WriteError,
+    frame::{Operation, Outcome},
+};
 use kvorum_consensus::metadata::ClusterMap;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -47,6 +50,22 @@ impl PauseEnd {
             },
         }
     }
+}
+
+/// What became of a call in [`Frontend::hold_call`].
+pub(super) struct HeldCall {
+    pub end: PauseEnd,
+    /// The final answer to a write whose request id is refused. Without one, the call has had no effect.
+    pub answer: Option<Result<Outcome, Error>>,
+}
+
+/// Whether a write goes to [`Frontend::hold_call`] instead of being routed.
+///
+/// A request id that the keyspace no longer accepts is refused before routing. A client drops its id only if its first
+/// attempt gets that refusal, so it would keep the id after a redirect.
+#[inline]
+pub(super) fn must_hold_write(keyspace: &Keyspace, epoch: u64, has_id: bool) -> bool {
+    must_wait(keyspace, epoch) || (has_id && recall::refuses_ids(&keyspace.row))
 }
 
 /// Whether a request must wait for a conversion: the keyspace is paused, or `epoch` is above the epochs of all its
@@ -110,6 +129,30 @@ impl Frontend {
         self.successor_of(keyspace).map_or(PauseEnd::Reopened, PauseEnd::Replaced)
     }
 
+    /// Holds a call that a conversion keeps from being routed, until the pause ends if there is one. If the keyspace
+    /// that then has the name refuses request ids, a `write` with one gets its stored outcome or that refusal.
+    pub(super) async fn hold_call(
+        &self,
+        keyspace: &Arc<Keyspace>,
+        epoch: u64,
+        write: Option<(RequestId, Vec<Operation>)>,
+        deadline: Deadline,
+    ) -> HeldCall {
+        let end = if must_wait(keyspace, epoch) {
+            self.wait_out_pause(keyspace, deadline.expires_at).await
+        } else {
+            // The swap happened before the call arrived, so `keyspace` is itself the successor.
+            PauseEnd::Replaced(keyspace.clone())
+        };
+        let answer = match (&end, write) {
+            (PauseEnd::Replaced(successor), Some((id, operations))) if recall::refuses_ids(&successor.row) => {
+                Some(recall::settle(self, &successor.row, id, operations, deadline).await)
+            }
+            _ => None,
+        };
+        HeldCall { end, answer }
+    }
+
     /// Holds a request that failed with `error` until the pause ends, if a conversion of `keyspace` may be the cause.
     /// Returns `None` if the caller should report the error, and `Some` if it can repeat the request.
     pub fn hold<'a>(
@@ -145,6 +188,16 @@ impl Frontend {
         if self.hold(&resolved.keyspace, &error, deadline.expires_at).await.is_none() {
             return Err(error);
         }
+        self.resolve_again(header, resolved, deadline)
+    }
+
+    /// Prepares the next attempt of a request that was held.
+    pub(super) fn resolve_again(
+        &self,
+        header: &RequestHeader,
+        resolved: &mut ResolvedRequest,
+        deadline: &mut Deadline,
+    ) -> Result<(), Error> {
         *resolved = ResolvedRequest { trace: resolved.trace.clone(), ..self.resolve(header)? };
         deadline.restart();
         Ok(())

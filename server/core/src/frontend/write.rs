@@ -5,7 +5,7 @@ use super::{
     convert::routing,
     dispatch::{Mutations, WriteCall},
     forward::{ForwardedWrite, can_forward_write},
-    pause, recall,
+    pause::{self, HeldCall, PauseEnd},
 };
 use crate::{access::Caller, error::Error};
 use futures::future::BoxFuture;
@@ -59,13 +59,24 @@ impl Frontend {
             self.open(&authorizer, op, &header, intent, Cost::request(bytes)).await?;
         let author = authorizer.author();
         let reply = loop {
-            if let Some(id) = id
-                && recall::refuses_ids(&resolved.keyspace.row)
-                && !pause::must_wait(&resolved.keyspace, header.epoch)
+            if pause::must_hold_write(&resolved.keyspace, header.epoch, id.is_some())
+                && let Some(first) = operations.first()
             {
-                let settling: BoxFuture<'_, _> =
-                    Box::pin(recall::settle(self, &resolved.keyspace.row, id, operations.clone(), deadline));
-                break settling.await;
+                let write = id.map(|id| (id, operations.clone()));
+                // Boxed, so that this rare path does not enlarge every write's future.
+                let holding: BoxFuture<'_, _> =
+                    Box::pin(self.hold_call(&resolved.keyspace, header.epoch, write, deadline));
+                let HeldCall { end, answer } = holding.await;
+                if matches!(end, PauseEnd::Abandoned) {
+                    break Err(end.error(resolved.keyspace.shard_of_key(first.key()), false).into());
+                }
+                if let Err(error) = self.resolve_again(&header, &mut resolved, &mut deadline) {
+                    break Err(error);
+                }
+                match answer {
+                    Some(answer) => break answer,
+                    None => continue,
+                }
             }
             let mutations = Mutations::Batch(operations.clone());
             let call = WriteCall { id, mutations, author: author.clone(), epoch: header.epoch, ack };
