@@ -82,7 +82,6 @@ class Selection(TypedDict, total=False):
     end: Data
     schema: str
     raw: bool
-    collections: bool
     nested: bool
     at: Moment | None
 
@@ -217,8 +216,9 @@ class Client(Resource[_native.Client]):
         more = {"merge": merge or "", "changes": changes or "", "columnar": columnar, "schema": schema}
         splits = {"split": split, "split_size": split_size, "keep_together": keep_together}
         zones = {"regions": list(regions.items()) if regions else [], "leader_zone": leader_zone, "leaders": leaders}
-        levels = {"read_level": read_level or "", "write_ack": write_ack or "", "write_order": write_order}
-        arguments: dict[str, object] = {**spec, **more, **splits, **zones, **levels, "zone_replicas": by_zone}
+        levels = {"read_level": read_level or "", "write_ack": write_ack or ""}
+        options = {"zone_replicas": by_zone, "options": {"write_order": write_order}}
+        arguments: dict[str, object] = {**spec, **more, **splits, **zones, **levels, **options}
         return self._native.create_keyspace(name, arguments)
 
     def _drop_keyspace(self, name: str) -> Op[None]:
@@ -331,7 +331,7 @@ class Keyspace(Resource[_native.Keyspace]):
         return self._native if at is None else self._native.at(cast(str, _moment(at)))
 
     def _get(self, key: Data, *, at: Moment | None = None) -> Op[bytes | None]:
-        """The value of a key; None if it is absent.
+        """The value of a key; None if it is absent. It refuses a Redis collection, whose type only `entry` shows.
 
         Here and in other reads, `at` reads a snapshot or the past, which lacks a session's later writes too.
         """
@@ -583,9 +583,8 @@ class Keyspace(Resource[_native.Keyspace]):
         """Plans a read over Arrow Flight: the JSON fields as typed columns, by default `_key` and all fields.
 
         The nodes apply `where`, and `schema` declares types as in a query. With `raw` the columns are key, value,
-        version and expires, whatever the values hold; `collections` adds the type and count of Redis collections.
-        In a CP keyspace all shards are read at one snapshot, or `at`. With `nested`, arrays and objects are Arrow
-        lists and structs instead of JSON text.
+        version and expires, whatever the values hold. In a CP keyspace all shards are read at one snapshot, or `at`.
+        With `nested`, arrays and objects are Arrow lists and structs instead of JSON text.
         """
         import_pyarrow()
         from .flight import plan
@@ -594,6 +593,10 @@ class Keyspace(Resource[_native.Keyspace]):
         command: dict[str, object] = {"filter" if name == "where" else name: value for name, value in rows.items()}
         command.update(keyspace=self.name, level=self._level, session=self.session_token, at=_moment(rows.get("at")))
         command["parameters"] = _parameters.to_json(rows.get("parameters")) or None
+        if rows.get("raw") and self._client._settings.collections:
+            command["collections"] = True
+        if rows.get("raw") and self._client._settings.streams:
+            command["streams"] = True
         return plan(self._flight_settings(), command | {"columns": None if columns is None else _listed(columns)})
 
     def _to_arrow(self, columns: Sequence[str] | None = None, **rows: Unpack[Selection]) -> pyarrow.Table:

@@ -10,16 +10,17 @@ use crate::{
     snapshot::{self, Snapshot},
     txn::{self, Transaction},
 };
+use kvorum_api::keyspace_options::OPTIONS;
 use kvorum_client::{
     Options, Routing, Security, WriteAck,
     admin::{
         IndexInfo, KeyspaceOptions, KeyspaceSettings, KeyspaceSpec, LeaderMode, PlacementOptions, Region, SplitMode,
-        WriteOrder,
     },
     snapshot::{CreateSnapshot, HistoryOptions},
     txn::TransactOptions,
 };
 use pyo3::prelude::*;
+use std::collections::BTreeMap;
 
 /// `kvorum._settings.Settings`.
 #[derive(FromPyObject)]
@@ -28,6 +29,8 @@ struct Settings {
     timeout: Seconds,
     routing: String,
     zone: Option<String>,
+    collections: bool,
+    streams: bool,
     ca: Option<Data>,
     identity: Option<(Data, Data)>,
     token: Option<String>,
@@ -49,7 +52,8 @@ struct Spec {
     changes: String,
     columnar: bool,
     schema: String,
-    write_order: Option<String>,
+    /// Values for the rows of [`OPTIONS`], by name.
+    options: BTreeMap<String, Option<String>>,
     split: Option<String>,
     split_size: Option<u64>,
     keep_together: Option<Data>,
@@ -125,9 +129,16 @@ impl Client {
         }
         let endpoints = settings.endpoints;
         let zone = settings.zone.unwrap_or_default();
+        let accepts_collections = settings.collections;
+        let accepts_streams = settings.streams;
         let options = Options { timeout: settings.timeout.0, ..Options::default() };
         Ok(Op::new(async move {
-            let client = kvorum_client::Client::connect_secure(endpoints, options, security).await?;
+            let mut client = kvorum_client::Client::connect_secure(endpoints, options, security).await?;
+            if accepts_streams {
+                client = client.with_streams();
+            } else if accepts_collections {
+                client = client.with_collections();
+            }
             Ok(Client(Owned::new(client.with_routing(routing).with_zone(&zone))))
         }))
     }
@@ -169,7 +180,7 @@ impl Client {
             changes,
             columnar,
             schema,
-            write_order,
+            options: given,
             zone_replicas,
             read_level,
             write_ack,
@@ -193,9 +204,11 @@ impl Client {
         if let Some(counts) = zone_replicas {
             options = options.zone_replicas(counts);
         }
-        if let Some(name) = write_order {
-            let order = WriteOrder::parse(&name).ok_or_else(|| invalid("write_order is quorum or clock"))?;
-            options = options.write_order(order);
+        for option in OPTIONS {
+            if let Some(Some(text)) = given.get(option.name) {
+                let unknown = |_| invalid(format!("{} is {}", option.name, option.choices()));
+                option.set(&mut options, text).map_err(unknown)?;
+            }
         }
         Ok(Op::new(async move {
             let settings = KeyspaceSettings::from(spec).options(options).placement(placement);
