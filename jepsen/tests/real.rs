@@ -106,8 +106,8 @@ fn leader_kill_and_partition_lose_no_acknowledged_write_while_credentials_rotate
     assert_eq!(again.status.code(), Some(0), "{}", text(&again.stdout));
 }
 
-/// The flapping node and the orderly stop take half a minute each, so only the campaigns run them.
 #[test]
+#[ignore = "a fault run that needs the whole machine: ./dev nightly faults"]
 fn repair_that_meets_a_second_fault_loses_nothing() {
     let Some(_kvd) = kvd() else { return };
     let home = tempfile::tempdir().unwrap();
@@ -116,6 +116,7 @@ fn repair_that_meets_a_second_fault_loses_nothing() {
 }
 
 #[test]
+#[ignore = "a fault run that needs the whole machine: ./dev nightly faults"]
 fn default_levels_show_acknowledged_writes_in_every_protocol() {
     let Some(_kvd) = kvd() else { return };
     let home = tempfile::tempdir().unwrap();
@@ -124,6 +125,7 @@ fn default_levels_show_acknowledged_writes_in_every_protocol() {
 }
 
 #[test]
+#[ignore = "a fault run that needs the whole machine: ./dev nightly faults"]
 fn watches_caches_and_aggregates_hold_under_kills_pauses_and_partitions() {
     let Some(_kvd) = kvd() else { return };
     let home = tempfile::tempdir().unwrap();
@@ -154,6 +156,7 @@ fn result_of(run: &Path) -> Value {
 }
 
 #[test]
+#[ignore = "a fault run that needs the whole machine: ./dev nightly faults"]
 fn events_of_the_whole_product_take_effect_and_every_client_gets_on() {
     let Some(_kvd) = kvd() else { return };
     let home = tempfile::tempdir().unwrap();
@@ -172,6 +175,7 @@ fn events_of_the_whole_product_take_effect_and_every_client_gets_on() {
 }
 
 #[test]
+#[ignore = "a fault run that needs the whole machine: ./dev nightly faults"]
 fn conversions_complete_beside_a_killed_node_and_a_cut_off_replica() {
     let Some(_kvd) = kvd() else { return };
     let home = tempfile::tempdir().unwrap();
@@ -186,6 +190,7 @@ fn conversions_complete_beside_a_killed_node_and_a_cut_off_replica() {
 }
 
 #[test]
+#[ignore = "a fault run that needs the whole machine: ./dev nightly faults"]
 fn node_that_boots_with_a_wrong_clock_costs_no_key_and_no_removal() {
     let Some(_kvd) = kvd() else { return };
     let home = tempfile::tempdir().unwrap();
@@ -200,6 +205,7 @@ fn node_that_boots_with_a_wrong_clock_costs_no_key_and_no_removal() {
 }
 
 #[test]
+#[ignore = "a fault run that needs the whole machine: ./dev nightly faults"]
 fn one_way_partition_in_namespaces_drops_packets_and_passes() {
     let Some(_kvd) = kvd() else { return };
     if let Err(refused) = Host::here().ip() {
@@ -302,6 +308,7 @@ fn invalid_run_exits_without_verdict_and_explains() {
 }
 
 #[test]
+#[ignore = "a fault run that needs the whole machine: ./dev nightly faults"]
 fn campaign_records_runs_and_ledger_sums_them() {
     let home = tempfile::tempdir().unwrap();
     let mut arguments =
@@ -345,6 +352,7 @@ fn invalid_campaign_explains_why() {
 }
 
 #[test]
+#[ignore = "a fault run that needs the whole machine: ./dev nightly faults"]
 fn forwarded_requests_hold_under_leader_kills() {
     let Some(_kvd) = kvd() else { return };
     let home = tempfile::tempdir().unwrap();
@@ -353,6 +361,7 @@ fn forwarded_requests_hold_under_leader_kills() {
 }
 
 #[test]
+#[ignore = "a fault run that needs the whole machine: ./dev nightly faults"]
 fn http_and_redis_clients_stay_linearizable_under_leader_kills() {
     let Some(_kvd) = kvd() else { return };
     let home = tempfile::tempdir().unwrap();

@@ -1,8 +1,8 @@
 # `./dev nightly`: everything that the gate leaves out. Sourced by ./dev.
 
 # Each has a function nightly_PART below, or else is a command of ./dev.
-readonly NIGHTLY_PARTS=(docs crates collections clients queries cache splits scale s3 sinks monitoring console gpu engines
-  compat chaos overload planted soak packages)
+readonly NIGHTLY_PARTS=(docs crates collections faults clients queries cache splits scale s3 sinks monitoring console gpu
+  engines compat chaos overload planted soak packages)
 
 nightly_docs() {
   prepare
@@ -17,6 +17,13 @@ nightly_crates() {
 nightly_collections() {
   prepare
   cargo test --locked "${BUILD[@]}" --lib -- --ignored --nocapture cost_at_a_million match_a_model_for_many_seeds
+}
+
+# One at a time, because a fault run judges progress by the clock. `./dev splits` runs the test that is left out.
+nightly_faults() {
+  prepare
+  cargo test --locked "${BUILD[@]}" --no-run
+  cargo test --locked "${BUILD[@]}" --test real -- --ignored --nocapture --test-threads 1 --skip three_regions
 }
 
 nightly_chaos() { ./dev chaos 300 20; }

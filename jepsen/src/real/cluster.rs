@@ -23,7 +23,6 @@ use crate::workload::{Adapters, BOUNDED_CACHE, REDIS_SESSIONS};
 use anyhow::{Context, Result, bail};
 use kvorum_client::admin::{LeaderMode, PlacementOptions};
 use std::{
-    fs,
     net::SocketAddr,
     path::{Path, PathBuf},
     process::Command,
