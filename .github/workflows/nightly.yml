@@ -16,7 +16,7 @@ jobs:
         parts:
           - docs crates collections clients queries cache s3 sinks monitoring console gpu engines
           - splits scale soak
-          - compat chaos
+          - faults compat chaos
           - planted
           - packages
     steps:
