@@ -135,7 +135,7 @@ async fn caller_without_a_deadline_gets_the_outcome_of_a_late_commit() {
     };
     for may_run_over in [false, true] {
         let key = may_run_over.to_string();
-        delay_all(Duration::from_millis(200));
+        delay_all(Duration::from_millis(400));
         let earlier = Request { actions: vec![(keyspace.id, write("earlier"))], ..Request::default() };
         // A second commit would fail this check.
         let is_new = Action::Check(key.clone().into(), Condition::Absent);
@@ -146,7 +146,7 @@ async fn caller_without_a_deadline_gets_the_outcome_of_a_late_commit() {
             Box::pin(transactions.transact(request, Duration::from_millis(350))).await
         };
         let recovery = async {
-            sleep(Duration::from_millis(500)).await;
+            sleep(Duration::from_millis(560)).await;
             delay_all(Duration::ZERO);
         };
         let (earlier, result, ()) = tokio::join!(Box::pin(transactions.transact(earlier, TIMEOUT)), late, recovery);
