@@ -73,6 +73,10 @@ use thiserror::Error;
 use tokio::time::Instant;
 use wire::{Answer, Call, ShardError, Wait};
 
+/// The scripts that may always run. Each reads before it commits, and may have to repeat both, so more would queue
+/// for seconds on a busy node.
+const SCRIPTS_MIN: usize = 8;
+
 /// Shards that are asked for their transactions at once.
 const LIST_CONCURRENCY: usize = 64;
 
@@ -254,7 +258,8 @@ impl Transactions {
     pub(crate) fn new(context: &Arc<NodeContext>, replicas: &Arc<ReplicaRegistry>, map: &Arc<MetadataService>) -> Self {
         let router = Router::new(context.clone(), replicas.clone(), map.clone());
         let coordinator = Arc::new(Coordinator::new(router));
-        Transactions { coordinator, scripts: Arc::default(), reaper: reaper::Reaper::default() }
+        let scripts = Arc::new(Admission::with_minimum(SCRIPTS_MIN));
+        Transactions { coordinator, scripts, reaper: reaper::Reaper::default() }
     }
 
     fn router(&self) -> &Router {

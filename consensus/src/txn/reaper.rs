@@ -20,8 +20,9 @@ use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// The leases of a shard that one round starts to end.
-const ENDINGS_PER_ROUND_MAX: usize = 1_024;
+/// The leases that a node ends at once. Ending one takes several transactions that pass admission control, so
+/// thousands at once would all time out, and be repeated.
+const ENDINGS_MAX: usize = 256;
 
 /// A timer that shows this much less than the wall clock began late.
 const LATE_MS: u64 = 1_000;
@@ -45,6 +46,10 @@ struct Timer {
 }
 
 impl Timer {
+    fn next_try(&self) -> Instant {
+        self.due_at.max(self.busy_until)
+    }
+
     fn age_ms(&self, now: Instant) -> Option<u64> {
         Some(self.ttl?.saturating_sub(self.due_at.saturating_duration_since(now)).as_millis() as u64)
     }
@@ -60,6 +65,8 @@ struct Timers {
 #[derive(Default)]
 pub(super) struct Reaper {
     shards: Mutex<BTreeMap<ShardId, Timers>>,
+    /// Each running ending holds a clone, so the count of references tells how many run.
+    endings: Arc<()>,
 }
 
 impl Reaper {
@@ -82,8 +89,10 @@ impl Reaper {
             let spec = store.spec();
             let Some(timers) = shards.get_mut(&spec.shard).filter(|timers| !timers.leases.is_empty()) else { continue };
             let leases = || Leases::new(coordinator.clone(), spec.keyspace, Instant::now() + BACKGROUND_TIMEOUT);
-            for (id, live_version) in timers.take_overdue() {
-                coordinator.spawn(end(leases(), id, live_version));
+            // Each shard may start one even without room, so that a busy shard holds no other back entirely.
+            let room = ENDINGS_MAX.saturating_sub(Arc::strong_count(&self.endings) - 1).max(1);
+            for (id, live_version) in timers.take_overdue(room) {
+                coordinator.spawn(end(leases(), id, live_version, self.endings.clone()));
             }
             if coordinator.router.map().has(Feature::LockClaims)
                 && let Some(checkpoint) = timers.take_checkpoint(coordinator.router.context.hlc.now().ms())
@@ -97,7 +106,7 @@ impl Reaper {
 }
 
 /// Ends a lease unless it was renewed meanwhile, and deletes its keys. A later round repeats what fails.
-async fn end(leases: Leases, id: LeaseId, live_version: Option<Version>) {
+async fn end(leases: Leases, id: LeaseId, live_version: Option<Version>, _ending: Arc<()>) {
     if let Some(version) = live_version
         && leases.end(id, Condition::Version(version)).await.is_err()
     {
@@ -141,12 +150,14 @@ impl Timers {
         Ok(())
     }
 
-    /// The leases to end now, each with the version of its row if it is still live.
-    fn take_overdue(&mut self) -> Vec<(LeaseId, Option<Version>)> {
+    /// At most `count_max` leases to end now, each with the version of its row if it is still live. Those that have
+    /// waited longest go first, so that endings which keep failing do not hold back the others.
+    fn take_overdue(&mut self, count_max: usize) -> Vec<(LeaseId, Option<Version>)> {
         let now = Instant::now();
-        let overdue = self.leases.iter_mut().filter(|(_, timer)| timer.due_at.max(timer.busy_until) <= now);
+        let mut overdue: Vec<_> = self.leases.iter_mut().filter(|(_, timer)| timer.next_try() <= now).collect();
+        overdue.sort_by_key(|(_, timer)| timer.next_try());
         let mut taken = Vec::new();
-        for (id, timer) in overdue.take(ENDINGS_PER_ROUND_MAX) {
+        for (id, timer) in overdue.into_iter().take(count_max) {
             timer.busy_until = now + BACKGROUND_TIMEOUT;
             taken.push((*id, timer.ttl.map(|_| timer.version)));
         }
@@ -186,6 +197,18 @@ mod tests {
 
     fn at(ms: u64) -> Version {
         Version { stamp: Stamp::from_ms(ms), ..Version::default() }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failing_endings_do_not_hold_back_the_others() {
+        let now = Instant::now();
+        let mut timers = Timers::new();
+        for id in 1..=3 {
+            timers.leases.insert(LeaseId(id), Timer { version: at(0), ttl: None, due_at: now, busy_until: now });
+        }
+        assert_eq!(timers.take_overdue(2), [(LeaseId(1), None), (LeaseId(2), None)]);
+        tokio::time::advance(BACKGROUND_TIMEOUT).await;
+        assert_eq!(timers.take_overdue(2), [(LeaseId(3), None), (LeaseId(1), None)]);
     }
 
     #[test]
