@@ -70,12 +70,12 @@ impl Frontend {
                 if matches!(end, PauseEnd::Abandoned) {
                     break Err(end.error(resolved.keyspace.shard_of_key(first.key()), false).into());
                 }
-                if let Err(error) = self.resolve_again(&header, &mut resolved, &mut deadline) {
-                    break Err(error);
-                }
-                match answer {
-                    Some(answer) => break answer,
-                    None => continue,
+                let resolution = self.resolve_again(&header, &mut resolved, &mut deadline);
+                match (answer, resolution) {
+                    // An earlier attempt may have taken effect, so no later error may replace this answer.
+                    (Some(answer), _) => break answer,
+                    (None, Err(error)) => break Err(error),
+                    (None, Ok(())) => continue,
                 }
             }
             let mutations = Mutations::Batch(operations.clone());
