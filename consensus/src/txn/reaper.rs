@@ -20,9 +20,10 @@ use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// The leases that a node ends at once. Ending one takes several transactions that pass admission control, so
-/// thousands at once would all time out, and be repeated.
-const ENDINGS_MAX: usize = 256;
+/// The leases of a shard that one round starts to end. Ending one takes several transactions that never wait for
+/// admission, so thousands at once would stall the node. Endings that still run do not count, because those that wait
+/// for a shard that is down must not hold back the others.
+const ENDINGS_PER_ROUND_MAX: usize = 256;
 
 /// A timer that shows this much less than the wall clock began late.
 const LATE_MS: u64 = 1_000;
@@ -65,8 +66,6 @@ struct Timers {
 #[derive(Default)]
 pub(super) struct Reaper {
     shards: Mutex<BTreeMap<ShardId, Timers>>,
-    /// Each running ending holds a clone, so the count of references tells how many run.
-    endings: Arc<()>,
 }
 
 impl Reaper {
@@ -89,10 +88,8 @@ impl Reaper {
             let spec = store.spec();
             let Some(timers) = shards.get_mut(&spec.shard).filter(|timers| !timers.leases.is_empty()) else { continue };
             let leases = || Leases::new(coordinator.clone(), spec.keyspace, Instant::now() + BACKGROUND_TIMEOUT);
-            // Each shard may start one even without room, so that a busy shard holds no other back entirely.
-            let room = ENDINGS_MAX.saturating_sub(Arc::strong_count(&self.endings) - 1).max(1);
-            for (id, live_version) in timers.take_overdue(room) {
-                coordinator.spawn(end(leases(), id, live_version, self.endings.clone()));
+            for (id, live_version) in timers.take_overdue(ENDINGS_PER_ROUND_MAX) {
+                coordinator.spawn(end(leases(), id, live_version));
             }
             if coordinator.router.map().has(Feature::LockClaims)
                 && let Some(checkpoint) = timers.take_checkpoint(coordinator.router.context.hlc.now().ms())
@@ -106,7 +103,7 @@ impl Reaper {
 }
 
 /// Ends a lease unless it was renewed meanwhile, and deletes its keys. A later round repeats what fails.
-async fn end(leases: Leases, id: LeaseId, live_version: Option<Version>, _ending: Arc<()>) {
+async fn end(leases: Leases, id: LeaseId, live_version: Option<Version>) {
     if let Some(version) = live_version
         && leases.end(id, Condition::Version(version)).await.is_err()
     {
