@@ -232,7 +232,7 @@ fn seeds_with_conversions_pass() {
 /// Consumers get every change across splits and faults, with each policy for a full backlog.
 #[test]
 fn seeds_with_consumers_pass() {
-    let options = options(4, Some(Feature::Consumers));
+    let options = options(8, Some(Feature::Consumers));
     for seed in 5..=7 {
         let report = replay::run(seed, options);
         assert!(report.violations.is_empty() || has_bug(), "{report}\nreplay: {}", replay::command(seed, options));
