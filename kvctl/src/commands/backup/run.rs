@@ -311,7 +311,15 @@ impl Run {
             // In an unpublished manifest an undropped keyspace goes on where it ended, perhaps under another name.
             kept.dropped_ms = None;
             kept.name = name;
-            let settings = settings.unwrap_or_default();
+            let mut settings = settings.unwrap_or_default();
+            // The other options have members of their own in the manifest, because a restore sets them only after the
+            // rows are loaded, or only if its cluster can honour them.
+            settings.options = settings.options.map(|options| proto::KeyspaceOptions {
+                columnar: options.columnar,
+                schema: options.schema,
+                row_cache: options.row_cache,
+                ..Default::default()
+            });
             let is_ap = settings.spec.as_ref().is_some_and(|spec| spec.mode == "ap");
             kept.settings = Base64(settings.encode_to_vec().into());
             self.follow_shards(index, &shards, is_ap).await?;
