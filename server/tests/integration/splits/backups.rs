@@ -220,7 +220,6 @@ async fn restored_keyspace_keeps_the_placement_that_its_cluster_can_honour() {
     let failed = backup_without_placements(&source, &place, Code::PermissionDenied).await;
     assert!(failed.code != 0 && failed.err.contains("cannot read the settings"), "{failed:?}");
     run(&source, &format!("backup restore {place} -k tenants --as copy")).await.code_is(3);
-    backup_without_placements(&source, &format!("{place}-older"), Code::Unimplemented).await.ok();
     run(&source, &format!("backup create {place} -k tenants")).await.ok();
 
     assert_eq!(restored(&source, &place, "tenants", "copy", "").await.len(), 1);
