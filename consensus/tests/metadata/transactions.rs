@@ -135,6 +135,8 @@ async fn caller_without_a_deadline_gets_the_outcome_of_a_late_commit() {
     };
     for may_run_over in [false, true] {
         let key = may_run_over.to_string();
+        // The commit that the previous round left in doubt must not delay this one.
+        sleep(Duration::from_secs(2)).await;
         delay_all(Duration::from_millis(400));
         let earlier = Request { actions: vec![(keyspace.id, write("earlier"))], ..Request::default() };
         // A second commit would fail this check.

@@ -162,7 +162,8 @@ async fn keep_renewing(
 impl Transaction<'_> {
     /// `None` if a watched key has changed.
     pub async fn run(mut self) -> Result<Option<Execution>> {
-        let timeout = self.store.timeout();
+        let waited = self.batches.iter().filter_map(|batch| batch.admission_wait.get().copied()).max();
+        let timeout = self.store.timeout().saturating_sub(waited.unwrap_or_default());
         let mut output = loop {
             let table = self.store.server.frontend.router.table();
             let Some(output) = optimistic::run(&mut self, timeout).await else {

@@ -11,7 +11,11 @@ use crate::{
     view::Key,
 };
 use bytes::Bytes;
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 use tokio::time::Instant;
 
 /// Ends a transaction without effect once one of its batches [is withdrawn](Batch::is_withdrawn). No client gets it.
@@ -28,6 +32,8 @@ pub struct Batch {
     pub pops: Vec<PendingPop>,
     /// Set if another node has forwarded it.
     pub origin: Option<Origin>,
+    /// How long its scripts have waited for admission behind a backlog. That counts against their timeout.
+    pub admission_wait: OnceLock<Duration>,
 }
 
 /// How a batch ended. Only `Replies` and `Encoded` can follow a write.

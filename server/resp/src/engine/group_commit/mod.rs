@@ -22,6 +22,7 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::{Mode, Permission, backoff::Backoff};
+use kvorum_consensus::txn::TxnError;
 use kvorum_server_core::access::Need;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -126,8 +127,18 @@ async fn run(client: &mut Client, batch: &Arc<Batch>) -> Result<Outcome> {
         let server = &client.store.server;
         let routes = batch.keys().take(CONTENDED_KEYS_MAX).filter_map(|key| server.route_of(batch.db, key));
         let shards: Vec<_> = routes.map(|route| route.row.shard).collect();
-        let admission = server.frontend.node.transactions().admit_script(&shards, client.store.timeout());
-        slot = Some(Box::pin(admission).await.map_err(kvorum_server_core::error::Error::from)?);
+        // A script that starts later than half of its timeout could be answered after its client has given up.
+        let admit = || Box::pin(server.frontend.node.transactions().admit_script(&shards, client.store.timeout() / 2));
+        let mut admitted = admit().await;
+        match &admitted {
+            Ok(slot) => {
+                batch.admission_wait.get_or_init(|| slot.waited());
+            }
+            // Nothing finishes, so the cause is an outage, which the script may outlast.
+            Err(TxnError::Unavailable { .. }) => admitted = admit().await,
+            Err(_) => {}
+        }
+        slot = Some(admitted.map_err(kvorum_server_core::error::Error::from)?);
     }
     let result = loop {
         let result = Box::pin(attempt(&mut client.store, batch, retries.deadline)).await;
