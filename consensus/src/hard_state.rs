@@ -20,12 +20,12 @@
 //! a peer's boot counts as persisted, only after the sync.
 
 use crate::{
-    clock::hlc::Hlc,
     metadata::{RecoveredShard, RecoveryId},
     net::{
         fencing::{BootHistory, BootId, PastBoot, UNKNOWN_NONCE},
         peers::Peers,
     },
+    shared::clock::hlc::Hlc,
 };
 use bytes::{BufMut, Bytes, BytesMut};
 use kvorum_api::{NodeId, Stamp, StartCount};

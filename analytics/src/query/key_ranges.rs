@@ -375,7 +375,8 @@ mod tests {
             let comparison = format!("_key {operator} '{text}'");
             for (filter, passes) in [(comparison, passes), (prefix, shown.starts_with(&text))] {
                 let filter = if passes { filter } else { format!("not {filter}") };
-                let statement = Statement::parse(&format!("select 1 where {filter}"), &[], &Bindings::default()).unwrap();
+                let sql = format!("select 1 where {filter}");
+                let statement = Statement::parse(&sql, &[], &Bindings::default()).unwrap();
                 let is_held = of_statement(&statement).is_none_or(|ranges| ranges.iter().any(|it| it.contains(&key)));
                 prop_assert!(is_held, "{filter} loses {shown}");
             }

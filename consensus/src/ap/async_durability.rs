@@ -24,9 +24,9 @@ use super::{
     write::queue::WriteQueue,
 };
 use crate::{
-    config::ShardConfig,
     metadata::MetadataService,
     net::{message::MessageKind, transport::Lane},
+    shared::config::ShardConfig,
 };
 use kvorum_api::ReplicaId;
 use kvorum_storage::{StorageError, ap_shard::DurableMarks};

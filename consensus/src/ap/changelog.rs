@@ -1,7 +1,7 @@
 //! Keeps the changelog of an AP replica as configured for its keyspace, and within the node's retention limits.
 
 use super::replica_core::ReplicaCore;
-use crate::{config::ShardConfig, metadata::ReplicaState};
+use crate::{metadata::ReplicaState, shared::config::ShardConfig};
 use kvorum_api::NodeId;
 use kvorum_storage::{StorageError, command::ChangeImages};
 use std::{sync::Arc, time::Duration};

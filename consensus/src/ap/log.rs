@@ -13,7 +13,7 @@
 //! **Invariant.** Records are applied in log order, and only once durable locally. With interval durability: only while
 //! no record older than the interval is unsynced.
 
-use crate::{
+use crate::shared::{
     context::NodeContext,
     durability::{poison_if_fatal, wait_durable},
     span::{Kind, Span},

@@ -15,15 +15,17 @@ use super::{
     write::coordinator::WriteCoordinator,
 };
 use crate::{
-    config::{ReplicaRow, ShardConfig},
-    context::NodeContext,
-    durability::poison_if_fatal,
-    error::StartError,
-    feed::{Subscription, check_majority},
-    load::RequestKind,
+    changes::feed::{Subscription, check_majority},
     metadata::{ClusterMap, MetadataService},
     net::message::Incoming,
     replicator::{MultiGetResult, ReadResult, ReplicaStatus, Replicator, RequestContext, Role, Rows, WriteResult},
+    shared::{
+        config::{ReplicaRow, ShardConfig},
+        context::NodeContext,
+        durability::poison_if_fatal,
+        error::StartError,
+        load::RequestKind,
+    },
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;

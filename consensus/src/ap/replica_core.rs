@@ -12,16 +12,12 @@ use super::{
     write::lost_updates::LostUpdates,
 };
 use crate::{
-    config::ShardConfig,
-    context::NodeContext,
-    dot_allocator::DotAllocator,
-    health::HealthState,
     metadata::ReplicaState,
     net::{
         message::{CallError, MessageKind, Outgoing},
         transport::Lane,
     },
-    span,
+    shared::{config::ShardConfig, context::NodeContext, dot_allocator::DotAllocator, health::HealthState, span},
 };
 use arc_swap::ArcSwap;
 use bytes::Bytes;

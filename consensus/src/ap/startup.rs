@@ -6,7 +6,7 @@
 //! **Invariant.** Before new writes are accepted, every write coordinated here that a peer has not acknowledged has a
 //! hint.
 
-use crate::context::NodeContext;
+use crate::shared::context::NodeContext;
 use bytes::Bytes;
 use kvorum_api::{GroupId, NodeId, ReplicaId, Version};
 use kvorum_storage::{

@@ -16,7 +16,7 @@ use super::{
     storage::{VoteWrite, state_machine::StateMachine},
     types::Types,
 };
-use crate::config::Timing;
+use crate::shared::config::Timing;
 use kvorum_api::ReplicaId;
 use kvorum_storage::planted;
 use openraft::{Raft, async_runtime::watch::WatchReceiver as _};

@@ -39,7 +39,10 @@ use super::{
         queue::ProposalQueue,
     },
 };
-use crate::{config::ShardConfig, context::NodeContext, env::Env, error::StartError, net::message::Incoming};
+use crate::{
+    net::message::Incoming,
+    shared::{config::ShardConfig, context::NodeContext, env::Env, error::StartError},
+};
 use bytes::Bytes;
 use kvorum_api::{GroupId, ReplicaId};
 use kvorum_storage::{CpShard, StorageError, cp_shard::ShardSpec, planted};

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     replicator::{RequestContext, scan::to_read_error},
-    span,
+    shared::span,
 };
 use bytes::Bytes;
 use kvorum_api::{Effect, ReadError, ReadLevel, Refused, Stamp, WriteError};

@@ -3,7 +3,7 @@
 //! Called by the node's periodic tasks. Decisions are pure functions of openraft's metrics.
 
 use super::{group::Group, state::GroupState, types::Metrics};
-use crate::context::NodeContext;
+use crate::shared::context::NodeContext;
 use kvorum_api::NodeId;
 use kvorum_storage::{StorageError, planted};
 use openraft::async_runtime::{Instant as _, watch::WatchReceiver};

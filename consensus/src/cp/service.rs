@@ -11,11 +11,11 @@ use super::{
     types::Metrics,
     write::queue::AppliedCommand,
 };
-use crate::context::NodeContext;
 use crate::replicator::{
     MultiGetResult, ReadResult, ReplicaStatus, Replicator, RequestContext, Role, Rows, WriteResult, get_each,
     scan::{ShardRows, row_pages, to_read_error},
 };
+use crate::shared::context::NodeContext;
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use kvorum_api::{

@@ -18,7 +18,10 @@ use super::{
     storage::ReplicaStore,
     types::{Metrics, Types, Vote},
 };
-use crate::{config::ShardConfig, context::NodeContext, replicator::RequestContext};
+use crate::{
+    replicator::RequestContext,
+    shared::{config::ShardConfig, context::NodeContext},
+};
 use kvorum_api::{GroupId, LogPosition, NodeId, ReplicaId, ShardId, error::LeaderHint};
 use openraft::{ServerState, async_runtime::watch::WatchReceiver};
 use parking_lot::Mutex;

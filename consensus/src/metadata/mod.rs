@@ -17,7 +17,7 @@ pub mod service;
 pub(crate) mod shares;
 mod wire;
 
-pub use crate::config::METADATA_SHARD;
+pub use crate::shared::config::METADATA_SHARD;
 pub use bound::{BoundOptions, check_bound};
 pub use kvorum_api::{LeaderMode, SplitMode};
 pub use model::consumer::{ConsumerChange, ConsumerRequest, ConsumerRow, RunCause, SinkRef};

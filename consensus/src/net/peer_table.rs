@@ -10,7 +10,7 @@ use super::{
     message::CallError,
     peers::MessageKind,
 };
-use crate::health::Health;
+use crate::shared::health::Health;
 use kvorum_api::NodeId;
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -22,7 +22,7 @@ use super::{
     peer_table::{PeerTable, RejectReason, not_in_cluster_message},
     transport::{Lane, Transport, TransportError},
 };
-use crate::{
+use crate::shared::{
     clock::hlc::Hlc,
     env::{Clock, Env},
     health::Health,

@@ -8,7 +8,7 @@
 //! **Invariant.** Suspicion is a hint, never a proof. Raft stays safe if it is wrong.
 
 use super::{liveness::SILENCE_MAX, peers::PeerState};
-use crate::config::Timing;
+use crate::shared::config::Timing;
 use kvorum_api::NodeId;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;

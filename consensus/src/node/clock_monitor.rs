@@ -5,7 +5,7 @@
 //!
 //! **Invariant.** The time and the HLC are corrected before the node's health lets anything act on them.
 
-use crate::{
+use crate::shared::{
     clock::{
         boot::BootClock,
         jump_guard::GuardedClock,

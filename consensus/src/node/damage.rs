@@ -3,9 +3,11 @@
 
 use super::Node;
 use crate::{
-    rate_limit::RateLimiter,
     replicas::rebuild::{Rebuilder, ranges_in_use},
-    worker::{StepResult, join_failures},
+    shared::{
+        rate_limit::RateLimiter,
+        worker::{StepResult, join_failures},
+    },
 };
 use kvorum_api::backoff::Backoff;
 use kvorum_storage::engine::Integrity;

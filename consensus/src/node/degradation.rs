@@ -11,8 +11,8 @@
 //! **Invariant.** The verdict is a preference. A degraded node still votes, campaigns, and leads if no other can.
 
 use crate::{
-    context::NodeContext,
     net::handshake::{HealthReport, majority},
+    shared::context::NodeContext,
 };
 use kvorum_api::{NodeId, text::named};
 use parking_lot::Mutex;

@@ -5,7 +5,7 @@ use super::{
     clock_monitor::{CLOCK_AGE_MAX, ClockMonitor},
     handshakes::HANDSHAKE_INTERVAL,
 };
-use crate::{context::NodeContext, net::peers::PeerState, replicas::ReplicaRegistry};
+use crate::{net::peers::PeerState, replicas::ReplicaRegistry, shared::context::NodeContext};
 use kvorum_api::NodeId;
 use parking_lot::Mutex;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};

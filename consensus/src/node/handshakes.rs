@@ -13,7 +13,7 @@ use crate::{
         peers::VerifiedRequest,
         suspicion::PROBE_AFTER,
     },
-    worker::{StepResult, join_failures},
+    shared::worker::{StepResult, join_failures},
 };
 use bytes::Bytes;
 use kvorum_api::NodeId;

@@ -2,9 +2,9 @@
 
 use crate::{
     Clock, Env, IdleProbe, Lane, Node, NodeConfig, Transport, TransportError,
-    config::{ApConfig, ShardConfig, SizeLimits, Timing},
     cp::{codec::raft::encode_vote, types::Vote},
     metadata::{BootstrapConfig, ReplicaRow},
+    shared::config::{ApConfig, ShardConfig, SizeLimits, Timing},
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;

@@ -33,17 +33,9 @@ mod shares;
 mod tasks;
 
 use crate::{
-    clock::{
-        boot::BootClock,
-        hlc::{BOUND_AHEAD_MS, Hlc},
-        jump_guard::GuardedClock,
-    },
-    config::ReplicaRow,
-    consumer::Consumers,
-    context::NodeContext,
-    conversion::Conversions,
+    changes::consumer::Consumers,
+    copy::conversion::Conversions,
     cp::service::log_ahead_reason,
-    env::{Clock, Env},
     hard_state::HardStateWriter,
     metadata::{
         BootstrapConfig, ClusterMap, MetadataCommand, MetadataError, MetadataReply, MetadataService, RecoveryId,
@@ -57,10 +49,20 @@ use crate::{
     recovery::{Coordinator, RecoveryPlan},
     replicas::{CpReplica, ReadyReport, Reconciler, ReplicaRegistry, rebuild::RowSource},
     replicator::{ReplicaStatus, Replicator},
+    shared::{
+        clock::{
+            boot::BootClock,
+            hlc::{BOUND_AHEAD_MS, Hlc},
+            jump_guard::GuardedClock,
+        },
+        config::ReplicaRow,
+        context::NodeContext,
+        env::{Clock, Env},
+        span::{Kind, Span},
+        worker::Workers,
+    },
     snapshot::Snapshots,
-    span::{Kind, Span},
     txn::Transactions,
-    worker::Workers,
 };
 use bytes::Bytes;
 use clock_monitor::ClockMonitor;
@@ -79,7 +81,7 @@ use std::{
 };
 use tokio::{sync::watch, time::sleep};
 
-pub use crate::{
+pub use crate::shared::{
     config::{ApConfig, ScrubConfig, ShardConfig, SizeLimits, Timing},
     error::StartError,
     status::{NodeStatus, PeerStatus, WorkerFailure, WorkerStatus},
@@ -483,22 +485,22 @@ impl Node {
         self.context.env.clock.clone()
     }
 
-    /// See [`crate::health::Health::time_doubt`].
+    /// See [`crate::shared::health::Health::time_doubt`].
     pub fn time_doubt(&self) -> Option<String> {
         self.context.health.time_doubt()
     }
 
-    /// See [`crate::health::Health::is_time_estimated`].
+    /// See [`crate::shared::health::Health::is_time_estimated`].
     pub fn is_time_estimated(&self) -> bool {
         self.context.health.is_time_estimated()
     }
 
-    /// See [`crate::health::Health::wait_for_clock_check`].
+    /// See [`crate::shared::health::Health::wait_for_clock_check`].
     pub async fn wait_for_clock_check(&self, time_limit: Duration) {
         self.context.health.wait_for_clock_check(time_limit).await;
     }
 
-    /// See [`crate::health::Health::is_clock_confirmed`].
+    /// See [`crate::shared::health::Health::is_clock_confirmed`].
     pub fn is_clock_confirmed(&self) -> bool {
         self.context.health.is_clock_confirmed()
     }

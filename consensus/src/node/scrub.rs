@@ -1,6 +1,6 @@
 //! The scrub: verifies every table file at a limited rate, so that damage is found while the other replicas are whole.
 
-use crate::{
+use crate::shared::{
     config::ScrubConfig,
     rate_limit::RateLimiter,
     worker::{StepResult, join_failures},

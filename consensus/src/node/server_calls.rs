@@ -3,11 +3,11 @@
 //! A request is its topic u8, then its body.
 
 use crate::{
-    context::NodeContext,
     net::{
         peers::{CallError, MessageKind, Outgoing},
         transport::Lane,
     },
+    shared::context::NodeContext,
 };
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt as _, ready};

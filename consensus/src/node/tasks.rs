@@ -46,7 +46,7 @@ use super::{
 use crate::{
     metadata::{MetadataCommand, MetadataService},
     replicas::{ReadyReport, operator::run_operators, split::run_splits},
-    worker::{StepResult, join_failures},
+    shared::worker::{StepResult, join_failures},
 };
 use futures::future::join_all;
 use std::{

@@ -15,7 +15,6 @@ use super::{
     wire::{RecoveryRequest, decode_traces},
 };
 use crate::{
-    context::NodeContext,
     metadata::{
         ClusterMap, METADATA_SHARD, MetadataCommand, MetadataService, RecoveredShard, Recovery, RecoveryId,
         RecoveryRow, TornTransactions, plan::recovery::metadata_successor, unknown_node,
@@ -25,6 +24,7 @@ use crate::{
         transport::Lane,
     },
     replicas::Reconciler,
+    shared::context::NodeContext,
 };
 use bytes::Bytes;
 use futures::future::join_all;

@@ -13,14 +13,13 @@ use super::{
     wire::{RecoveryRequest, encode_traces},
 };
 use crate::{
-    context::NodeContext,
     cp::storage::force_new_group::log_end,
-    error::StartError,
     hard_state::{FencedNodes, HardStateWriter},
     metadata::{METADATA_SHARD, MetadataService, RecoveredShard, RecoveryId},
     net::{message::CallError, peers::VerifiedRequest},
     replicas::{Reconciler, ReplicaRegistry, rebuild::awaits_rebuild},
     replicator::Replicator as _,
+    shared::{context::NodeContext, error::StartError},
 };
 use bytes::Bytes;
 use kvorum_api::{GroupId, LogPosition, NodeId, ShardId};

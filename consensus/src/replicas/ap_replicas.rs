@@ -6,7 +6,7 @@
 //! departed replica is still held, but no request reaches it.
 
 use super::{Assignment, ReplicaRegistry, assignment_of, gc::erase_error};
-use crate::{ap::ApReplica, cp::storage::destroy, error::StartError, metadata::ClusterMap};
+use crate::{ap::ApReplica, cp::storage::destroy, metadata::ClusterMap, shared::error::StartError};
 use kvorum_api::{GroupId, Mode, ShardId};
 use std::sync::Arc;
 

@@ -27,8 +27,6 @@ use super::{
     split::{Handover, Lineage},
 };
 use crate::{
-    config::ShardConfig,
-    context::NodeContext,
     cp::{
         CrossShardBatcher, Group, GroupContext, SealSignal, SharedRounds,
         election::{campaign_until_elected, wait_for_leader},
@@ -42,9 +40,9 @@ use crate::{
             force_new_group::write_first_entry,
         },
     },
-    error::StartError,
     metadata::ShardStage,
     net::liveness::NodeLiveness,
+    shared::{config::ShardConfig, context::NodeContext, error::StartError},
 };
 use arc_swap::ArcSwap;
 use kvorum_api::{GroupId, NodeId, ReplicaId, ShardId};

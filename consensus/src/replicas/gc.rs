@@ -18,8 +18,8 @@
 use super::{CpReplica, NodeContext, ReplicaRegistry};
 use crate::{
     cp::storage::destroy,
-    error::StartError,
     metadata::{ClusterMap, METADATA_KEYSPACE, METADATA_SHARD},
+    shared::error::StartError,
 };
 use futures::future::join_all;
 use kvorum_api::{GroupId, KeyspaceId, NodeId, ReplicaId, ShardId};

@@ -3,7 +3,7 @@
 //! **Invariant.** One step runs at a time, so a build takes at most one thread and holds up one shard's writes.
 
 use super::{CpReplica, ReplicaRegistry};
-use crate::worker::{StepResult, join_failures};
+use crate::shared::worker::{StepResult, join_failures};
 use kvorum_storage::{StorageError, index::Indexing};
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};

@@ -28,11 +28,13 @@ mod tasks;
 
 use crate::{
     ap::ApReplica,
-    config::{ApConfig, ShardConfig},
-    context::NodeContext,
-    error::StartError,
     metadata::{ClusterMap, KeyspaceRow, ShardRow, ShardStage, model::settings_of},
     net::suspicion::SuspicionDetector,
+    shared::{
+        config::{ApConfig, ShardConfig},
+        context::NodeContext,
+        error::StartError,
+    },
 };
 use cp_replica::RaftInstances;
 use futures::future::join_all;

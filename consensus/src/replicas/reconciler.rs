@@ -5,13 +5,10 @@
 
 use super::{Assignment, CpReplica, ReplicaRegistry, split::Lineage};
 use crate::{
-    config::ShardConfig,
-    context::NodeContext,
-    error::StartError,
     hard_state::HardStateWriter,
     metadata::{ClusterMap, METADATA_GROUP, METADATA_SHARD, MetadataService, ShardStage},
     replicator::Replicator,
-    worker::StepResult,
+    shared::{config::ShardConfig, context::NodeContext, error::StartError, worker::StepResult},
 };
 use std::{
     sync::{

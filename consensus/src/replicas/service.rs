@@ -12,9 +12,8 @@ use super::{
     },
 };
 use crate::{
+    changes::feed::{Subscription, TRAILING_MAX, check_majority},
     cp::{Group, fence::check_readable, split},
-    feed::{Subscription, TRAILING_MAX, check_majority},
-    load::RequestKind,
     net::{
         peers::{MessageKind, Outgoing},
         transport::Lane,
@@ -23,6 +22,7 @@ use crate::{
         CommitAge, IndexReader, MultiGetResult, PageReader, ReadResult, ReplicaStatus, Replicator, RequestContext,
         Role, Rows, WriteResult, get_each,
     },
+    shared::load::RequestKind,
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;

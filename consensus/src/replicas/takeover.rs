@@ -11,7 +11,9 @@
 
 use super::ReplicaRegistry;
 use crate::{
-    config::ShardConfig, cp::storage::force_new_group::force_new_group, error::StartError, metadata::ClusterMap,
+    cp::storage::force_new_group::force_new_group,
+    metadata::ClusterMap,
+    shared::{config::ShardConfig, error::StartError},
 };
 use kvorum_api::{GroupId, ReplicaId};
 

@@ -21,7 +21,7 @@ use crate::{
     },
     metadata::{ReplicaState, ShardStage},
     net::liveness::LivenessChanges,
-    worker::StepResult,
+    shared::worker::StepResult,
 };
 use futures::future::{BoxFuture, join_all};
 use kvorum_api::{AdminError, NodeId, ShardId};

@@ -9,7 +9,7 @@ pub(crate) mod scan;
 pub use index::IndexReader;
 pub use pages::PageReader;
 
-use crate::feed::Subscription;
+use crate::changes::feed::Subscription;
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use kvorum_api::{

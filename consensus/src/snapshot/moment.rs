@@ -2,8 +2,8 @@
 
 use super::{SnapshotError, error::in_future};
 use crate::{
-    context::NodeContext,
     metadata::{ClusterMap, KeyspaceRow},
+    shared::context::NodeContext,
     txn::{router::Router, snapshot_replica::time_left},
 };
 use kvorum_api::{KeyspaceId, Mode, ReadAt, ReadError, Refused, SnapshotId, Stamp, snapshot::SNAPSHOT_KEYSPACES_MAX};

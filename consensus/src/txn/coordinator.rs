@@ -22,7 +22,7 @@ use super::{
     router::{Delivery, Router},
     wire::{Answer, Call, ShardError, Wait},
 };
-use crate::{net::peers::TRACE, span};
+use crate::{net::peers::TRACE, shared::span};
 use futures::future::join_all;
 use kvorum_admission::{Admission, Priority, Slot};
 use kvorum_api::{Effect, KeyspaceId, LogPosition, ShardId, Stamp, Version, limits::TXN_BYTES_MAX};

@@ -38,11 +38,10 @@ pub use leases::{LeaseInfo, Leases, LockHolder, LockState};
 pub use recall::needs_recall;
 
 use crate::{
-    context::NodeContext,
     metadata::{ClusterMap, MetadataService, ShardRow},
     replicas::ReplicaRegistry,
     replicator::{RequestContext, WriteResult},
-    worker::StepResult,
+    shared::{context::NodeContext, worker::StepResult},
 };
 use admission::admit;
 use bytes::Bytes;

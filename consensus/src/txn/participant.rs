@@ -9,7 +9,7 @@ use crate::{
     metadata::MetadataService,
     replicas::{CpReplica, ReplicaRegistry, RequiredRole},
     replicator::RequestContext,
-    span,
+    shared::span,
 };
 use kvorum_api::{GroupId, LogPosition, ShardId, Stamp};
 use kvorum_storage::{

@@ -9,13 +9,13 @@ use super::{
     wire::{self, Answer, Call, ShardError},
 };
 use crate::{
-    context::NodeContext,
     metadata::{ClusterMap, MetadataService},
     net::{peers::MessageKind, transport::Lane},
     replicas::{
         ReplicaRegistry,
         leader_router::{Guess, LeaderRouter, NO_NODE, SendError, TryLimits},
     },
+    shared::context::NodeContext,
 };
 use kvorum_api::{
     NodeId, ShardId,

@@ -8,7 +8,6 @@ use super::{
     wire::ShardError,
 };
 use crate::{
-    context::NodeContext,
     cp::{
         fence::check_readable,
         lock_wait::{TimeLimit, wait_for_intents},
@@ -17,7 +16,7 @@ use crate::{
     metadata::ClusterMap,
     replicas::{CpReplica, RequiredRole},
     replicator::{Replicator as _, RequestContext, scan::to_read_error},
-    span,
+    shared::{context::NodeContext, span},
 };
 use kvorum_api::{PlacementRange, ReadError, ReadLevel, Stamp};
 use kvorum_storage::{

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use kvorum_api::{KeyFilter, Sharding, Version, WatchPosition, WriteAck};
 use kvorum_consensus::{
     Replicator as _,
-    feed::{ShardWatch, WatchSpec, WatchStart},
+    changes::feed::{ShardWatch, WatchSpec, WatchStart},
     node::Timing,
 };
 use kvorum_storage::{WriteCommand, changelog::ChangeSource as _};

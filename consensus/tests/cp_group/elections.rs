@@ -3,7 +3,7 @@
 use super::fixture::{GroupCluster, context, followers_of, put};
 use kvorum_api::{ReadError, ReadLevel, WriteError};
 use kvorum_consensus::{
-    Lane, Replicator as _, health::TimeBasis, net::peers::MessageKind, node::Timing, replicator::Role,
+    Lane, Replicator as _, net::peers::MessageKind, node::Timing, replicator::Role, shared::health::TimeBasis,
 };
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};

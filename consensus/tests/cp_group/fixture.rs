@@ -9,13 +9,10 @@ use kvorum_api::{
 };
 use kvorum_consensus::{
     Env, Replicator, WriteResult,
-    clock::hlc::Hlc,
-    context::NodeContext,
     cp::{
         Group, GroupContext,
         codec::term_check::{decode_term_checks, encode_confirmations},
     },
-    health::Health,
     net::{
         envelope::{Envelope, EnvelopeForm},
         fencing::{BootHistory, BootId, Identity, PastBoot},
@@ -24,6 +21,7 @@ use kvorum_consensus::{
     },
     node::{SizeLimits, Timing},
     replicator::{ReadResult, Role},
+    shared::{clock::hlc::Hlc, context::NodeContext, health::Health},
 };
 use kvorum_storage::{
     CpShard, WriteCommand,

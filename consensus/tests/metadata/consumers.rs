@@ -14,7 +14,7 @@ use kvorum_api::{
 };
 use kvorum_consensus::{
     Node, Replicator as _,
-    consumer::SinkProblem,
+    changes::consumer::SinkProblem,
     metadata::{ConsumerChange, ConsumerRequest, KeyspaceSpec, MetadataCommand},
     txn::{Action, Request, TxnError},
 };

@@ -10,7 +10,7 @@ use kvorum_api::{GroupId, KeyFilter, KeyspaceId, MergeRule, NodeId, ReadLevel, S
 use kvorum_consensus::{
     Replicator as _, RequestContext,
     ap::ApReplica,
-    feed::{ShardWatch, WatchSpec, WatchStart},
+    changes::feed::{ShardWatch, WatchSpec, WatchStart},
     metadata::{KeyspaceSpec, MetadataCommand, OperatorSpec, OperatorState, Origin},
     net::peers::MessageKind,
 };

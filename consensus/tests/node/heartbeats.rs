@@ -6,13 +6,12 @@ use futures::future::{BoxFuture, join_all};
 use kvorum_api::{GroupId, NodeId, ReplicaId, StartCount};
 use kvorum_consensus::{
     Env, Lane, Transport, TransportError,
-    clock::hlc::Hlc,
-    health::Health,
     net::{
         fencing::Identity,
         heartbeat::codec::{self, Heartbeat, HeartbeatOutcome, SLOW_AFTER},
         peers::{CallError, MessageKind, Outgoing, Peers},
     },
+    shared::{clock::hlc::Hlc, health::Health},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},

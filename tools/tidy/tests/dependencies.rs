@@ -38,10 +38,10 @@ pub const CRATE_RULES: &[CrateRule] = &[
         may_import: &["api"],
         forbidden: &["tonic", "prost", "chitchat", "axum", "openraft", "rocksdb", "librocksdb-sys"],
     },
-    CrateRule { name: "collections", may_import: &["api"], forbidden: &["tokio", "axum"] },
-    CrateRule { name: "doctor", may_import: &["api"], forbidden: &["tokio", "axum"] },
-    CrateRule { name: "lua", may_import: &[], forbidden: &["tokio", "tonic", "prost", "axum"] },
-    CrateRule { name: "sinks", may_import: &["api"], forbidden: &["tonic", "prost", "axum", "openraft"] },
+    CrateRule { name: "storage/collections", may_import: &["api"], forbidden: &["tokio", "axum"] },
+    CrateRule { name: "client/doctor", may_import: &["api"], forbidden: &["tokio", "axum"] },
+    CrateRule { name: "server/lua", may_import: &[], forbidden: &["tokio", "tonic", "prost", "axum"] },
+    CrateRule { name: "server/sinks", may_import: &["api"], forbidden: &["tonic", "prost", "axum", "openraft"] },
     CrateRule {
         name: "server/core",
         may_import: &["api", "storage", "consensus", "analytics", "collections", "sinks", "client", "doctor"],
@@ -97,7 +97,7 @@ pub const CRATE_RULES: &[CrateRule] = &[
         may_import: &["api", "storage", "consensus", "analytics", "server-core", "client", "jepsen", "plot"],
         forbidden: &[],
     },
-    CrateRule { name: "plot", may_import: &[], forbidden: &[] },
+    CrateRule { name: "jepsen/plot", may_import: &[], forbidden: &[] },
     CrateRule { name: "python", may_import: &["api", "client"], forbidden: &["openraft", "rocksdb", "librocksdb-sys"] },
     CrateRule { name: "tools/tidy", may_import: &[], forbidden: &[] },
 ];
@@ -196,7 +196,12 @@ const WORD_RULES: &[WordRule] = &[
         allowed_in: &["consensus/src/cp/", "consensus/tests/"],
         why: "only the cp module may use the Raft library",
     },
-    WordRule { word: "mlua", scope: &[], allowed_in: &["lua/"], why: "only the sandbox may use the interpreter" },
+    WordRule {
+        word: "mlua",
+        scope: &[],
+        allowed_in: &["server/lua/"],
+        why: "only the sandbox may use the interpreter",
+    },
     WordRule {
         word: "rocksdb",
         scope: &[],

@@ -12,6 +12,9 @@ const CONSENSUS: [&[&str]; 5] = [
     &["ap", "cp", "hard_state", "metadata"],
 ];
 
+/// The folders of `consensus` whose modules are in different layers.
+const CONSENSUS_GROUPS: [&str; 2] = ["changes", "copy"];
+
 /// The imports allowed within a layer of `consensus`, as (importer, imported).
 const WITHIN_LAYER: [(&str, &str); 6] = [
     ("consumer", "replicas"),
@@ -159,13 +162,22 @@ fn paths<'a>(text: &mut &'a str) -> Vec<Vec<&'a str>> {
     tails.into_iter().map(|tail| [vec![name], tail].concat()).collect()
 }
 
+/// The name under which the lists above know the module of a path in `consensus`.
+fn consensus_module(path: &[String]) -> &str {
+    match path {
+        [group, module, ..] if CONSENSUS_GROUPS.contains(&group.as_str()) => module,
+        [item, ..] if NODE_EXPORTS.contains(&item.as_str()) => "node",
+        _ => &path[0],
+    }
+}
+
 /// Finds the paths in one file of `consensus` that lead to a higher layer, or sideways.
 pub fn check_consensus(source: &Source) -> Vec<String> {
     let layer = |module: &str| CONSENSUS.iter().position(|layer| layer.contains(&module)).unwrap_or(CONSENSUS.len());
     let mut violations = Vec::new();
     for import in imports(source, "consensus/src/") {
-        let from = import.from[0].as_str();
-        let to = if NODE_EXPORTS.contains(&import.to[0].as_str()) { "node" } else { &import.to[0] };
+        let from = consensus_module(&import.from);
+        let to = consensus_module(&import.to);
         let is_down = layer(to) > layer(from) || layer(to) == CONSENSUS.len();
         if from != to && !is_down && !WITHIN_LAYER.contains(&(from, to)) {
             violations.push(import.violation(from, to));
@@ -285,10 +297,11 @@ fn import_that_points_back_is_found() {
     let found = violations_in("cp/group.rs", "//! x\nuse crate::{\n    net::{a, b},\n    node::StartError,\n};\n");
     assert_eq!(found, ["consensus/src/cp/group.rs:2: `cp` imports `node`: move what they share down"]);
     for (path, text) in [
-        ("context.rs", "use crate::cp::Group;"),
+        ("shared/context.rs", "use crate::cp::Group;"),
+        ("changes/feed/mod.rs", "use super::consumer::Router;"),
         ("ap/codec/mod.rs", "let out = crate::cp::codec::begin(8);"),
         ("cp/mod.rs", "use super::metadata::ClusterMap;"),
-        ("net/peers.rs", "use super::super::{env::Env, replicas::CpReplica};"),
+        ("net/peers.rs", "use super::super::{shared::env::Env, replicas::CpReplica};"),
         ("replicas/mod.rs", "use crate::recovery::RecoveryPlan;"),
         ("recovery/plan.rs", "use crate::Node;"),
     ] {
@@ -301,9 +314,9 @@ fn import_that_points_down_is_allowed() {
     for (path, text) in [
         ("lib.rs", "pub use crate::node::Node;"),
         ("node/mod.rs", "use crate::{ap::ApReplica, recovery::RecoveryPlan};"),
-        ("ap/replica.rs", "use crate::{metadata::{plan, recovery::Recovery}, context::NodeContext};"),
+        ("ap/replica.rs", "use crate::{metadata::{plan, recovery::Recovery}, shared::context::NodeContext};"),
         ("metadata/plan/mod.rs", "use super::{node::unknown_node, recovery};"),
-        ("net/peers.rs", "// See crate::node::Node.\nuse crate::clock::hlc::Hlc;"),
+        ("net/peers.rs", "// See crate::node::Node.\nuse crate::shared::clock::hlc::Hlc;"),
     ] {
         assert!(violations_in(path, text).is_empty(), "{path}: {text}");
     }

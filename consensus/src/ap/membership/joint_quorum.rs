@@ -14,7 +14,7 @@
 //! **Invariant.** Any two quorums of the same or consecutive epochs intersect, or one coordinator learns that it must
 //! retry.
 
-use crate::{config::ShardConfig, metadata::ReplicaState};
+use crate::{metadata::ReplicaState, shared::config::ShardConfig};
 use kvorum_api::{ReplicaId, WriteAck};
 use std::{borrow::Cow, collections::BTreeSet};
 

@@ -5,7 +5,7 @@
 //! **Invariant.** The watermark only grows, and every record at or below it was acknowledged. Acknowledgements may
 //! arrive out of order.
 
-use crate::{context::NodeContext, durability::poison_if_fatal};
+use crate::shared::{context::NodeContext, durability::poison_if_fatal};
 use bytes::Bytes;
 use kvorum_api::{ReplicaId, Version};
 use kvorum_storage::ap_shard::ApShard;

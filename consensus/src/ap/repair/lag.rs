@@ -4,7 +4,7 @@
 //! A peer that has writes to pass on sends its version vector in every repair round, so this needs no message of its
 //! own.
 
-use crate::feed::TRAILING_MAX;
+use crate::changes::feed::TRAILING_MAX;
 use kvorum_api::{ReplicaId, VersionVector};
 use parking_lot::Mutex;
 use std::{

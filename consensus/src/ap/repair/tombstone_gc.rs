@@ -30,9 +30,9 @@ use crate::{
         error::ApError,
         replica_core::{INFLIGHT_ROUNDS_MAX, Peer, ReplicaCore},
     },
-    durability::poison_if_fatal,
     metadata::ReplicaState,
     net::{message::MessageKind, transport::Lane},
+    shared::durability::poison_if_fatal,
 };
 use bytes::Bytes;
 use kvorum_api::{MergeRule, NodeId, Stamp, StartCount, VersionVector};

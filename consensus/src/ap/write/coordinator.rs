@@ -32,7 +32,6 @@ use crate::{
         membership::joint_quorum::JointQuorum,
         replica_core::{Peer, ReplicaCore, others},
     },
-    batching::BatchDelay,
     metadata::ReplicaState,
     net::{
         message::{CallError, MessageKind},
@@ -40,7 +39,7 @@ use crate::{
         transport::Lane,
     },
     replicator::RequestContext,
-    span::Span,
+    shared::{batching::BatchDelay, span::Span},
 };
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};

@@ -34,7 +34,6 @@
 //! **Invariant.** While a leader's lease is valid, no leader has been elected in a later term.
 
 use crate::{
-    config::Timing,
     cp::{
         codec::raft::{decode_entry, decode_proposal},
         error::RpcError,
@@ -44,6 +43,7 @@ use crate::{
         storage::ReplicaStore,
         types::{Metrics, Payload},
     },
+    shared::config::Timing,
 };
 use kvorum_api::GroupId;
 use kvorum_storage::{

@@ -13,8 +13,6 @@
 
 use super::read_index::{ReadIndexResult, WAITING_MAX};
 use crate::{
-    batching::BatchDelay,
-    context::NodeContext,
     cp::{
         codec::term_check::{TermCheck, decode_confirmations, encode_term_checks},
         metrics,
@@ -25,6 +23,7 @@ use crate::{
         peers::{MessageKind, Outgoing, Peers},
         transport::Lane,
     },
+    shared::{batching::BatchDelay, context::NodeContext},
 };
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use kvorum_api::{NodeId, ReplicaId};

@@ -8,7 +8,6 @@
 //! delete, and only within the reserve.
 
 use crate::{
-    config::METADATA_SHARD,
     cp::{
         codec::raft::decode_proposal,
         error::RpcError,
@@ -16,6 +15,7 @@ use crate::{
         types::{Entry, Types},
         write::proposer::needs_disk_space,
     },
+    shared::config::METADATA_SHARD,
 };
 use kvorum_api::Stamp;
 use kvorum_storage::{

@@ -21,7 +21,7 @@ use crate::{
         types::Vote,
     },
     net::peers::{Incoming, MessageKind},
-    span,
+    shared::span,
 };
 use bytes::Bytes;
 use openraft::{

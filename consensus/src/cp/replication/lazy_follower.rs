@@ -185,7 +185,7 @@ impl Drop for LazyStream {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{IdleProbe, config::Timing};
+    use crate::{IdleProbe, shared::config::Timing};
     use proptest::prelude::*;
 
     const LEADER: u64 = 1;

@@ -332,12 +332,12 @@ mod tests {
     use super::*;
     use crate::{
         IdleProbe,
-        config::Timing,
         cp::{
             replication::lazy_follower::LazyFollowers,
             types::{Entry, Vote},
             write::cross_shard_batch::CrossShardBatcher,
         },
+        shared::config::Timing,
     };
     use futures::FutureExt as _;
     use parking_lot::Mutex;

@@ -4,7 +4,6 @@
 //! replica campaigns when its election timer is due.
 
 use crate::{
-    config::Timing,
     cp::{
         check_quorum::{QuorumCheck, ResignReason, resign},
         election::{ElectionTimer, campaign},
@@ -12,6 +11,7 @@ use crate::{
         storage::state_machine::StateMachine,
         types::{Metrics, Types},
     },
+    shared::config::Timing,
 };
 use kvorum_api::GroupId;
 use openraft::{Raft, async_runtime::watch::WatchReceiver as _};

@@ -114,7 +114,7 @@ pub async fn finish_interrupted(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{cp::storage::apply_fence::ApplyFence, health::Health};
+    use crate::{cp::storage::apply_fence::ApplyFence, shared::health::Health};
     use futures::FutureExt as _;
     use kvorum_api::{KeyspaceId, LogPosition, ShardId};
     use kvorum_storage::{

@@ -9,7 +9,7 @@
 //! only after the erase is flushed, or data that reappeared would be leaked. Every step is idempotent.
 
 use super::ReplicaStore;
-use crate::env::Env;
+use crate::shared::env::Env;
 use futures::future::try_join_all;
 use kvorum_api::{GroupId, KeyspaceId, ReplicaId, ShardId};
 use kvorum_storage::{

@@ -12,17 +12,19 @@
 
 use super::{NodeStorage, ReplicaStore, log_store::LogStore, to_io};
 use crate::{
-    config::{METADATA_SHARD, ShardConfig},
-    context::NodeContext,
     cp::{
         codec::raft::{decode_entry, decode_log_id, decode_proposal, decode_stored_membership, encode_proposal},
         group::open_shard,
         split::{CHILD_START, begin_child_log},
         types::{Entry, LogId, Member, Membership, Vote, position},
     },
-    env::Env,
-    error::StartError,
-    health::Health,
+    shared::{
+        config::{METADATA_SHARD, ShardConfig},
+        context::NodeContext,
+        env::Env,
+        error::StartError,
+        health::Health,
+    },
 };
 use kvorum_api::{GroupId, LogPosition, NodeId, ReplicaId};
 use kvorum_storage::{

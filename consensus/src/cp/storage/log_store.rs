@@ -12,7 +12,7 @@ use crate::{
         codec::raft::{decode_entry, encode_entry, encode_log_id, encode_vote},
         types::{Entry, LogId, Types, Vote},
     },
-    span::Span,
+    shared::span::Span,
 };
 use bytes::Bytes;
 use futures::{Stream, stream};
@@ -265,7 +265,7 @@ mod tests {
     use super::*;
     use crate::{
         cp::{storage::state_machine::StateMachine, types::Payload},
-        health::Health,
+        shared::health::Health,
     };
     use futures::stream;
     use kvorum_api::{GroupId, KeyspaceId, ShardId};

@@ -25,7 +25,7 @@ use super::{
     replication::trace_context::TraceContexts,
     types::{LogId, Vote, log_id},
 };
-use crate::{
+use crate::shared::{
     durability::{poison_if_fatal, wait_durable},
     health::Health,
 };

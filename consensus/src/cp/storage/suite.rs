@@ -1,7 +1,7 @@
 //! Runs openraft's storage test suite against a journal and an engine.
 
 use super::{ReplicaStore, log_store::LogStore, state_machine::StateMachine, to_io};
-use crate::{cp::types::Types, health::Health};
+use crate::{cp::types::Types, shared::health::Health};
 use kvorum_api::{KeyspaceId, ShardId};
 use kvorum_storage::{Blocking, CpShard, Engine, Journal, cp_shard::ShardSpec};
 use openraft::{

@@ -17,7 +17,10 @@
 //! **Invariant.** Batching affects only when entries are proposed, never what commits. No entry waits longer than
 //! [`Timing::cross_shard_batch_delay_max`], whatever happens to earlier entries.
 
-use crate::{config::Timing, cp::metrics, env::IdleProbe};
+use crate::{
+    cp::metrics,
+    shared::{config::Timing, env::IdleProbe},
+};
 use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
 use tokio::{

@@ -19,8 +19,6 @@ use super::{
     queue::{AppliedCommand, ProposalQueue, ProposalResult, QueuedCommand},
 };
 use crate::{
-    batching::BatchDelay,
-    config::METADATA_SHARD,
     cp::{
         codec::raft::encode_proposal,
         metrics,
@@ -29,7 +27,7 @@ use crate::{
         storage::state_machine::StateMachine,
         types::{ApplyResult, EncodedProposal, LogId, Types, position},
     },
-    span::Span,
+    shared::{batching::BatchDelay, config::METADATA_SHARD, span::Span},
 };
 use bytes::Bytes;
 use futures::{

@@ -7,7 +7,7 @@
 //! refused, so are all after it.
 
 use super::reply_handle::{ReplyHandle, Responder, reply_channel};
-use crate::batching::BatchDelay;
+use crate::shared::batching::BatchDelay;
 use bytes::Bytes;
 use kvorum_api::{LogPosition, Refused, WriteError};
 use kvorum_storage::{Outcome, codec::encoded_command_bytes, command::Command};

@@ -4,7 +4,7 @@
 //! **Invariant.** Writes pass in their order of arrival, and none is refused here: apply enforces the share.
 
 use super::{evictor::slack_bytes, path::WritePath, proposer::needs_disk_space};
-use crate::{cp::state::GroupState, demand::Limit};
+use crate::{cp::state::GroupState, shared::demand::Limit};
 use kvorum_storage::{command::Command, cp_shard::Room};
 use std::{
     sync::atomic::{AtomicU64, Ordering},

@@ -15,7 +15,7 @@ pub mod split;
 pub mod zones;
 
 use super::{METADATA_SHARD, shares::SharedLimit};
-use crate::demand::Limit;
+use crate::shared::demand::Limit;
 use bytes::Bytes;
 use consumer::ConsumerRow;
 use kvorum_api::{
@@ -31,7 +31,7 @@ use recovery::{RecoveryId, RecoveryRow};
 use split::SplitRow;
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use crate::config::{ReplicaRow, ReplicaState};
+pub use crate::shared::config::{ReplicaRow, ReplicaState};
 
 /// The cluster's metadata at one revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

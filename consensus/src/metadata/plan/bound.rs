@@ -2,8 +2,8 @@
 
 use super::{PlanBuilder, consumer::check_no_table, keyspace_spec::invalid};
 use crate::{
-    demand::Limit,
     metadata::{Row, check_bound, shares::SharedLimit},
+    shared::demand::Limit,
 };
 use kvorum_api::{AdminError, EvictionPolicy, bound::EVICTION_NEEDS_BOUND};
 

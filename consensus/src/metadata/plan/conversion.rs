@@ -5,11 +5,11 @@
 
 use super::{NewKeyspace, PlanBuilder, conversion_target, keyspace_spec::invalid};
 use crate::{
-    demand::Limit,
     metadata::{
         ClusterMap, Conversion, ConversionEnd, ConversionStep, ConvertCommand, DropState, KeyspaceRow, KeyspaceSpec,
         Predecessor, Row, ShardRow, UndoableDrop, scheduler::placement::ShardPlacement, shares::SharedLimit,
     },
+    shared::demand::Limit,
 };
 use kvorum_api::{AdminError, KeyspaceId, Mode, NodeId, ShardId, Stamp};
 use kvorum_storage::{fence::FenceLevel, planted};

@@ -2,8 +2,8 @@
 
 use super::PlanBuilder;
 use crate::{
-    demand::Limit,
     metadata::{HistoryOptions, Row, check_history, shares::SharedLimit},
+    shared::demand::Limit,
 };
 use kvorum_api::AdminError;
 

@@ -45,7 +45,7 @@ use super::{
     },
     scheduler::placement::{Candidate, ShardPlacement},
 };
-use crate::demand::Limit;
+use crate::shared::demand::Limit;
 use keyspace_spec::{CLUSTER_SHARDS_MAX, ShardLayout};
 use kvorum_api::{
     AdminError, Feature, KeyspaceId, Limits, Mode, NodeId, OperatorId, PlacementRange, ReadLevel, ReplicaId, ShardId,

@@ -2,11 +2,11 @@
 
 use super::{PlanBuilder, keyspace_spec::invalid};
 use crate::{
-    demand::Limit,
     metadata::{
         Row,
         shares::{SharedLimit, Shares, total},
     },
+    shared::demand::Limit,
 };
 use kvorum_api::{AdminError, KeyspaceId};
 

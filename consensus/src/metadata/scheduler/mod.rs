@@ -40,7 +40,7 @@ use std::{
 };
 use thiserror::Error;
 
-pub use crate::config::BalanceConfig;
+pub use crate::shared::config::BalanceConfig;
 
 /// An operator whose target node is down for longer is cancelled, so that another node can be chosen.
 const TARGET_DOWN_TIMEOUT: Duration = Duration::from_secs(60);

@@ -7,7 +7,6 @@
 
 use super::{MetadataService, downtime::Downtime};
 use crate::{
-    health::HealthState,
     metadata::{
         MetadataCommand, ShardRow,
         scheduler::{
@@ -17,7 +16,7 @@ use crate::{
         wire::{CommandResult, MetadataRequest, MetadataResponse},
     },
     net::liveness::NodeLiveness,
-    worker::StepResult,
+    shared::{health::HealthState, worker::StepResult},
 };
 use futures::future::join_all;
 use kvorum_api::{AdminError, Effect, NodeId, ShardId};

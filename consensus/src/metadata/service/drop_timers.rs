@@ -7,9 +7,8 @@
 
 use super::MetadataService;
 use crate::{
-    health::HealthState,
     metadata::{ClusterMap, DropCommand, DropId, KeyspaceRow, MetadataCommand, NodeState},
-    worker::StepResult,
+    shared::{health::HealthState, worker::StepResult},
 };
 use kvorum_api::{KeyspaceId, NodeId, ShardId};
 use std::{

@@ -25,15 +25,17 @@ use super::{
     wire::{CommandResult, MetadataRequest, MetadataResponse},
 };
 use crate::{
-    config::{ApConfig, ShardConfig},
-    context::NodeContext,
-    env::Env,
     net::{
         liveness::Liveness,
         message::{CallError, Incoming, MessageKind},
         peers::Peers,
     },
     replicator::{Replicator, RequestContext, Role},
+    shared::{
+        config::{ApConfig, ShardConfig},
+        context::NodeContext,
+        env::Env,
+    },
 };
 use arc_swap::ArcSwapOption;
 use balancer::ShardSizes;

@@ -9,7 +9,7 @@ use super::{
     ClusterMap, KeyspaceRow, MetadataCommand, ShardRow, ShardStage,
     model::layout::{HASH_POSITIONS, hash_positions},
 };
-use crate::demand::Limit;
+use crate::shared::demand::Limit;
 use kvorum_api::{ShardId, Sharding};
 use std::collections::BTreeMap;
 

@@ -7,18 +7,20 @@
 mod sizes;
 
 use crate::{
-    context::NodeContext,
-    load::{
-        SplitConfig,
-        report::{LoadRequest, LoadResponse, ShardLoad},
-    },
     metadata::{
         ClusterMap, MetadataError, MetadataService,
         scheduler::auto_split::{AutoSplitPolicy, Decisions, PolicyInput, SplitCause, is_shard_watched, is_watched},
     },
     net::peers::MessageKind,
     replicas::ReplicaRegistry,
-    worker::{StepResult, join_failures},
+    shared::{
+        context::NodeContext,
+        load::{
+            SplitConfig,
+            report::{LoadRequest, LoadResponse, ShardLoad},
+        },
+        worker::{StepResult, join_failures},
+    },
 };
 use bytes::Bytes;
 use futures::future::join_all;

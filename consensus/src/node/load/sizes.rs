@@ -8,10 +8,9 @@
 
 use super::local_split_point;
 use crate::{
-    context::NodeContext,
-    load::report::OversizedShard,
     metadata::{MetadataService, ShardRow, ShardStage, scheduler::auto_split::auto_keyspace_of},
     replicas::ReplicaRegistry,
+    shared::{context::NodeContext, load::report::OversizedShard},
 };
 use kvorum_api::{NodeId, ShardId};
 use kvorum_storage::{

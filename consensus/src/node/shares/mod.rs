@@ -9,7 +9,6 @@ pub(super) mod report;
 
 use super::Node;
 use crate::{
-    demand::{Demand, Limit},
     metadata::{
         ClusterMap, KeyspaceRow, MetadataCommand,
         shares::{
@@ -17,6 +16,7 @@ use crate::{
             divide::{divide, spread},
         },
     },
+    shared::demand::{Demand, Limit},
 };
 use kvorum_api::{KeyspaceId, ShardId};
 use kvorum_storage::cp_shard::fill::ShardFill;

@@ -1,9 +1,9 @@
 //! Collects what the shards of some keyspaces use of their shares, from the replicas' state in memory.
 
 use crate::{
-    demand::Limit,
     metadata::ClusterMap,
     node::{Node, Topic},
+    shared::demand::Limit,
 };
 use bytes::Bytes;
 use futures::future::join_all;

@@ -13,7 +13,10 @@ use super::{
     RebuildError, other_members,
     wire::{FetchRequest, RowsReply},
 };
-use crate::{config::ShardConfig, context::NodeContext, durability::wait_durable, replicas::ReplicaRegistry};
+use crate::{
+    replicas::ReplicaRegistry,
+    shared::{config::ShardConfig, context::NodeContext, durability::wait_durable},
+};
 use bytes::Bytes;
 use futures::future::join_all;
 use kvorum_api::{GroupId, MergeRule, PlacementRange, ReplicaId, Version, VersionVector};

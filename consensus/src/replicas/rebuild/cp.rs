@@ -9,12 +9,12 @@ use super::{
     wire::{ChunkReply, FetchRequest},
 };
 use crate::{
-    config::ReplicaRow,
     cp::{
         install_offline, log_start,
         storage::{NodeStorage, ReplicaStore, apply_fence::FenceToken},
     },
     replicas::CpReplica,
+    shared::config::ReplicaRow,
 };
 use kvorum_api::LogPosition;
 use kvorum_storage::{StorageError, cp_shard::StagedSnapshot};

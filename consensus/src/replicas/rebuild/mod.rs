@@ -11,10 +11,12 @@ pub(crate) use source::RowSource;
 
 use super::{CpReplica, ReplicaRegistry};
 use crate::{
-    config::{METADATA_SHARD, ReplicaRow, ShardConfig},
-    context::NodeContext,
     metadata::ClusterMap,
     net::peers::CallError,
+    shared::{
+        config::{METADATA_SHARD, ReplicaRow, ShardConfig},
+        context::NodeContext,
+    },
 };
 use kvorum_api::{GroupId, Mode, NodeId, ShardId, backoff::Backoff};
 use kvorum_storage::{

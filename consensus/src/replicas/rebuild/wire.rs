@@ -1,12 +1,11 @@
 //! The messages with which a damaged replica fetches rows from another.
 
 use crate::{
-    config::ReplicaRow,
-    context::NodeContext,
     net::{
         peers::{CallError, MessageKind, Outgoing},
         transport::Lane,
     },
+    shared::{config::ReplicaRow, context::NodeContext},
 };
 use bytes::Bytes;
 use kvorum_api::{LogPosition, ReplicaId, ShardId};

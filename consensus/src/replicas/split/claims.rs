@@ -15,10 +15,9 @@ use crate::{
         split::{CHILD_START, members_in},
         storage::destroy,
     },
-    env::Env,
-    error::StartError,
     metadata::ClusterMap,
     replicas::ReplicaRegistry,
+    shared::{env::Env, error::StartError},
 };
 use kvorum_api::{GroupId, ShardId};
 use kvorum_storage::{

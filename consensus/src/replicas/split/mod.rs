@@ -14,10 +14,9 @@ mod retirement;
 
 use super::{Assignment, CpReplica, ReplicaRegistry, hibernate::policy::WakeMode};
 use crate::{
-    context::NodeContext,
     cp::split::CHILD_START,
-    error::StartError,
     metadata::{ClusterMap, MetadataService, ShardRow, ShardStage, Task},
+    shared::{context::NodeContext, error::StartError},
 };
 use kvorum_api::{GroupId, NodeId, OperatorId, ShardId};
 use kvorum_storage::{StorageError, planted, split::Sealed};

@@ -12,7 +12,7 @@ use crate::{
     },
     metadata::{ClusterMap, LostSplit, MetadataCommand, MetadataService, OperatorResult, ShardStage, SplitCommand},
     replicas::{CpReplica, ReplicaRegistry},
-    worker::{StepResult, join_failures},
+    shared::worker::{StepResult, join_failures},
 };
 use futures::future::join_all;
 use kvorum_api::{WriteError, limits};

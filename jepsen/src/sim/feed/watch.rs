@@ -16,7 +16,7 @@ use futures::{
     stream::{self, BoxStream, SelectAll},
 };
 use kvorum_api::{KeyFilter, Mode, ReadError, ReadLevel, ShardId, Sharding};
-use kvorum_consensus::feed::{
+use kvorum_consensus::changes::feed::{
     ChangeKind, FeedError, ShardWatch, WatchEvent, WatchSpec, WatchStart, WatchUpdate, is_sealed,
 };
 use kvorum_server_core::services::watch::open_watch;

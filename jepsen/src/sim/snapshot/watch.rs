@@ -16,7 +16,7 @@ use kvorum_api::{
     KeyFilter, ReadLevel, ShardId, Sharding, Stamp,
     ordered_watch::{Merge, MergePosition, OrderedPosition, OrderedUpdate},
 };
-use kvorum_consensus::{
+use kvorum_consensus::changes::{
     feed::{Change, ChangeKind, WatchSpec, is_sealed},
     ordered_watch::{OrderedError, OrderedSource, OrderedWatch},
 };

@@ -11,7 +11,7 @@ pub use memory_layer::MemoryLayer;
 
 use kvorum_api::{Refused, zone};
 use kvorum_client::forward::{COLLECTIONS, STREAMS};
-use kvorum_consensus::span::TraceContext;
+use kvorum_consensus::shared::span::TraceContext;
 use kvorum_server_core::{
     access::{Access, Caller},
     error::Error,

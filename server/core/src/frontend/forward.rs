@@ -24,7 +24,7 @@ use kvorum_client::{
     Client, ClientError, Connector, Options, Routing, Security,
     forward::{ForwardedRows, ForwardedScan, Header},
 };
-use kvorum_consensus::span::{Kind, Span};
+use kvorum_consensus::shared::span::{Kind, Span};
 use kvorum_storage::RequestId;
 use parking_lot::Mutex;
 use std::{

@@ -17,7 +17,7 @@ use futures::future::BoxFuture;
 use kvorum_api::ShardId;
 use kvorum_consensus::{
     net::peers::TRACE,
-    span::{Kind, Span, TraceContext},
+    shared::span::{Kind, Span, TraceContext},
 };
 use parking_lot::Mutex;
 use std::{

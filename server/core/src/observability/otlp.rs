@@ -5,7 +5,7 @@
 
 use crate::config::Tracing;
 use kvorum_api::{ClusterId, NodeId};
-use kvorum_consensus::span::{self, Kind, Recorder, SpanRecord, TraceContext, Value};
+use kvorum_consensus::shared::span::{self, Kind, Recorder, SpanRecord, TraceContext, Value};
 use metrics::{Counter, counter};
 use opentelemetry::{
     InstrumentationScope, KeyValue,

@@ -15,7 +15,7 @@ use crate::{limits::ENVELOPE_BYTES_MAX, observability::metrics, tls::PeerIdentit
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream::FuturesUnordered};
 use kvorum_api::proto::{LaneCall, LaneFrame};
-use kvorum_consensus::{batching::BatchDelay, net::envelope::Envelope};
+use kvorum_consensus::{net::envelope::Envelope, shared::batching::BatchDelay};
 use std::{
     collections::VecDeque,
     future::Future,

@@ -23,8 +23,8 @@ use bytes::Bytes;
 use futures::Stream;
 use kvorum_api::proto::{LaneCall, LaneFrame};
 use kvorum_consensus::{
-    batching::BatchDelay,
     net::{envelope::Envelope, message::MessageKind},
+    shared::batching::BatchDelay,
 };
 use parking_lot::Mutex;
 use std::{

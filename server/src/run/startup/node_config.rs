@@ -7,9 +7,9 @@ use super::{Fatal, StartupInfo, random_number};
 use kvorum_api::NodeId;
 use kvorum_consensus::{
     NodeConfig,
-    load::SplitConfig,
     metadata::{BootstrapConfig, NodeRow, scheduler::BalanceConfig},
     node::{ScrubConfig, SizeLimits, Timing},
+    shared::load::SplitConfig,
 };
 use kvorum_server_core::{build, config::Config};
 use std::{collections::BTreeMap, time::Duration};

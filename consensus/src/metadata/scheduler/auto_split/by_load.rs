@@ -9,11 +9,11 @@ use super::{
     history::{WINDOWS, WeightedKey, next_leader, total},
 };
 use crate::{
-    load::SAMPLE_INTERVAL,
     metadata::{
         ClusterMap, KeyspaceRow, MetadataCommand, NodeState, OperatorSpec, OperatorState, Origin, ShardRow, ShardStage,
         plan::plan,
     },
+    shared::load::SAMPLE_INTERVAL,
 };
 use bytes::Bytes;
 use kvorum_api::{NodeId, ShardId, Sharding, placement::HASH_BYTES};

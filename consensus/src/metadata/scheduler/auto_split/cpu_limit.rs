@@ -9,8 +9,8 @@
 
 use super::{PolicyInput, auto_keyspace_of, history::WINDOWS};
 use crate::{
-    load::report::WindowLoad,
     metadata::{ClusterMap, KeyspaceRow, LeaderCommand, LeaderMode, MetadataCommand},
+    shared::load::report::WindowLoad,
 };
 use kvorum_api::{KeyspaceId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,8 +3,8 @@
 //! Load is kept by key and not by shard or node, so it stays valid when a shard splits or its leader moves.
 
 use crate::{
-    load::report::WindowLoad,
     metadata::{ClusterMap, ShardRow, Task},
+    shared::load::report::WindowLoad,
 };
 use bytes::Bytes;
 use kvorum_api::{KeyspaceId, NodeId, PlacementRange};

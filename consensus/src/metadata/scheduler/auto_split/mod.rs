@@ -15,12 +15,12 @@ mod history;
 mod tests;
 
 use crate::{
-    load::{
-        SplitConfig,
-        report::{OversizedShard, WindowLoad},
-    },
     metadata::{
         ClusterMap, KeyspaceRow, MetadataCommand, OperatorState, Origin, SplitMode, SplitRequest, Task, check_split,
+    },
+    shared::load::{
+        SplitConfig,
+        report::{OversizedShard, WindowLoad},
     },
 };
 use by_load::LoadBalancer;

@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::{
-    load::{SAMPLE_INTERVAL, mix, report::LeaderLoad},
     metadata::{
         KeyspaceSpec, LayoutSpec, LeaderMode, OperatorResult, OperatorSpec, SplitCommand,
         plan::{
@@ -11,6 +10,7 @@ use crate::{
         },
         scheduler::{ClusterStats, balance, tests::ENABLED},
     },
+    shared::load::{SAMPLE_INTERVAL, mix, report::LeaderLoad},
 };
 use kvorum_api::Sharding;
 

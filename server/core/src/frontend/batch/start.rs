@@ -25,7 +25,7 @@ use kvorum_api::{
     ShardId, Stamp, WriteAck,
     frame::{Body, Call, Operation, Request, RequestIdSuffix},
 };
-use kvorum_consensus::{Replicator, span::Span};
+use kvorum_consensus::{Replicator, shared::span::Span};
 use kvorum_storage::{RequestId, WriteCommand};
 use std::{collections::BTreeMap, slice, sync::Arc, time::Duration};
 use tokio::time::Instant;

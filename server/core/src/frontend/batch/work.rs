@@ -13,7 +13,7 @@ use kvorum_api::{
     ShardId,
     frame::{Outcome, WireReceipt},
 };
-use kvorum_consensus::span::Span;
+use kvorum_consensus::shared::span::Span;
 use kvorum_storage::Entry;
 use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};

@@ -10,8 +10,8 @@ use crate::{
 };
 use kvorum_api::{AdminError, Mode, NodeId, ShardId, Sharding, placement::HASH_BYTES, proto};
 use kvorum_consensus::{
-    load::report::{KeyLoad, ShardLoad, merge_keys},
     metadata::{KeyspaceRow, SplitMode},
+    shared::load::report::{KeyLoad, ShardLoad, merge_keys},
 };
 use kvorum_doctor::LoadState;
 use std::{cmp::Reverse, collections::BTreeMap};

@@ -9,7 +9,7 @@ use kvorum_api::{
     proto::{self, BackupPageFlag, BackupRecord, backup_page, backup_record::Kind},
 };
 use kvorum_collections::Collection;
-use kvorum_consensus::backup::{Coverage, Page, Position, Record, RestoredRow, ScanPosition};
+use kvorum_consensus::copy::backup::{Coverage, Page, Position, Record, RestoredRow, ScanPosition};
 use kvorum_storage::{cp_shard::Row, pages::StoredPage};
 use prost::Message as _;
 use std::sync::Arc;

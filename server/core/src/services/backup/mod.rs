@@ -27,8 +27,8 @@ use kvorum_api::{
     proto::{self, BackupPageFlag},
 };
 use kvorum_consensus::{
-    backup::{self, BackupError, Page, ShardReader},
-    feed::FeedError,
+    changes::feed::FeedError,
+    copy::backup::{self, BackupError, Page, ShardReader},
     metadata::{ClusterMap, MetadataCommand, NodeState, ShardRow, check_name},
 };
 use prost::Message as _;

@@ -15,7 +15,7 @@ use kvorum_analytics::{
 };
 use kvorum_api::{Mode, PlacementRange, ReadError, ReadLevel, Receipt, Sharding, limits::INDEX_TERMS_MAX};
 use kvorum_consensus::{
-    feed::{FeedError, Point},
+    changes::feed::{FeedError, Point},
     replicator::Rows as _,
     snapshot::SnapshotReader,
 };

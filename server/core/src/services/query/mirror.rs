@@ -26,7 +26,7 @@ use kvorum_analytics::{
 use kvorum_api::{Mode, Sharding, Stamp};
 use kvorum_consensus::{
     Clock, Replicator,
-    feed::{ChangeBatch, FeedError, Point, Subscription},
+    changes::feed::{ChangeBatch, FeedError, Point, Subscription},
 };
 use kvorum_storage::{Blocking, Entry, cp_shard::ScanRange, planted};
 use parking_lot::Mutex;

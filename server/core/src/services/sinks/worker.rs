@@ -13,7 +13,7 @@ use kvorum_api::{
     consumer::{Batch, BatchToken, ConsumerId, Event, FetchOptions},
     limits::CONSUMER_WAIT_MS_MAX,
 };
-use kvorum_consensus::consumer::SinkProblem;
+use kvorum_consensus::changes::consumer::SinkProblem;
 use kvorum_sinks::{Outcome, Report, SinkError, Source};
 use std::{sync::Arc, time::Duration};
 use tokio::{

@@ -18,8 +18,10 @@ use bytes::Bytes;
 use kvorum_api::{KeyFilter, ReadError, ShardId, Sharding};
 use kvorum_consensus::{
     Replicator,
-    feed::{Change, Changes, FeedError, Point, Subscription, TRAILING_MAX, WatchSpec},
-    ordered_watch::BarrierPacer,
+    changes::{
+        feed::{Change, Changes, FeedError, Point, Subscription, TRAILING_MAX, WatchSpec},
+        ordered_watch::BarrierPacer,
+    },
 };
 use parking_lot::Mutex;
 use std::{
@@ -449,7 +451,7 @@ mod tests {
     };
     use futures::FutureExt as _;
     use kvorum_api::{Mode, Version, proto};
-    use kvorum_consensus::feed::{ChangeBatch, ChangeKind};
+    use kvorum_consensus::changes::feed::{ChangeBatch, ChangeKind};
     use prost::Message as _;
     use tokio::sync::mpsc;
 

@@ -9,7 +9,7 @@ use super::subscription::{Format, Sink, update_of};
 use crate::{error::Error, frontend::AcceptedSummaries, memory::Charge};
 use bytes::Bytes;
 use kvorum_api::proto;
-use kvorum_consensus::feed::{Change, ChangeKind, WatchEvent};
+use kvorum_consensus::changes::feed::{Change, ChangeKind, WatchEvent};
 use prost::Message as _;
 use std::{
     collections::{BTreeMap, btree_map::Entry},

@@ -11,8 +11,10 @@ use kvorum_api::{
 };
 use kvorum_consensus::{
     Node,
-    feed::{Change, FeedError, WatchEvent, WatchSpec},
-    ordered_watch::{OrderedError, OrderedSource, OrderedWatch},
+    changes::{
+        feed::{Change, FeedError, WatchEvent, WatchSpec},
+        ordered_watch::{OrderedError, OrderedSource, OrderedWatch},
+    },
 };
 use std::{convert::Infallible, ops::RangeInclusive, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout};

@@ -7,7 +7,7 @@ use crate::frontend::Frontend;
 use kvorum_api::ShardId;
 use kvorum_consensus::{
     Node,
-    feed::{Change, Changes, Subscription},
+    changes::feed::{Change, Changes, Subscription},
 };
 use std::{collections::VecDeque, time::Duration};
 use tokio::time::{Instant, sleep, timeout};

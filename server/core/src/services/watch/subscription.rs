@@ -25,9 +25,11 @@ use kvorum_api::{
 use kvorum_client::forward::ShardRelay;
 use kvorum_consensus::{
     Replicator, RequestContext,
-    feed::{ChangeKind, FeedError, Point, ShardWatch, WatchEvent, WatchSpec, WatchStart, WatchUpdate, is_sealed},
+    changes::{
+        feed::{ChangeKind, FeedError, Point, ShardWatch, WatchEvent, WatchSpec, WatchStart, WatchUpdate, is_sealed},
+        ordered_watch::OrderedSource,
+    },
     metadata::{ClusterMap, KeyspaceRow},
-    ordered_watch::OrderedSource,
 };
 use kvorum_storage::{cp_shard::Row, txn::Footprint};
 use std::{
