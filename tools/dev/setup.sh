@@ -30,7 +30,7 @@ choose_rocksdb() {
   prefix="$CARGO_TARGET_DIR/rocksdb-$version"
   if [[ "$1" == prebuilt ]]; then
     if install_from_conda_forge "$prefix" "rocksdb=$version=*default"; then
-      say "linking the prebuilt RocksDB $version; a first build takes about 10 minutes on two cores"
+      say "linking the prebuilt RocksDB $version; a first build takes about 15 minutes on two cores"
       export ROCKSDB_LIB_DIR="$prefix/lib" LD_LIBRARY_PATH="${LD_LIBRARY_PATH:+$LD_LIBRARY_PATH:}$prefix/lib"
       return 0
     fi
@@ -124,6 +124,14 @@ choose_compiler() {
     if have ccache && have gcc && have g++; then echo ccache >"$note"; else echo plain >"$note"; fi
   fi
   if [[ "$(cat "$note")" == ccache ]] && have ccache; then export CC="ccache gcc" CXX="ccache g++"; fi
+}
+
+# [TOOL...]: the demo needs neither tool, and they add a fifth to the time of a first build.
+build() {
+  local tool
+  for tool in "$@"; do [[ "$tool" =~ ^(jepsen|kvload)$ ]] || die "build $tool: write ./dev build [jepsen] [kvload]"; done
+  prepare
+  build_programs kvd kvctl "$@"
 }
 
 # PROGRAM...: builds them, and links them in ./bin. Naming an example makes cargo resolve the same features as for tests.
