@@ -1,64 +1,50 @@
-//! Breadth-first exploration of all step orders, so that a violation is shown with a shortest trace.
+//! The scenarios in which the model is explored, and the rules that each proves necessary.
 
 use super::{
+    explorer::{Outcome, StateSpace, search},
     rules::{Limits, Rules},
     state::World,
     steps::Step,
 };
-use std::{
-    collections::VecDeque,
-    hash::{DefaultHasher, Hash as _, Hasher as _},
-};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
-/// The result of an exploration.
-pub enum Outcome {
-    /// All states, this many, satisfy the invariants.
-    Passed(usize),
-    /// The violated invariant and its trace.
-    Violation(String),
-    /// The state limit was exceeded.
-    TooManyStates,
+/// The states of one scenario. A world is large, so the visited set holds only fingerprints.
+struct ScenarioSpace<'a> {
+    rules: &'a Rules,
+    limits: &'a Limits,
+    visited: Fingerprints,
+}
+
+#[allow(clippy::disallowed_types, reason = "only used for membership tests, never iterated")]
+type Fingerprints = std::collections::HashSet<u64>;
+
+impl StateSpace for ScenarioSpace<'_> {
+    type World = World;
+    type Step = Step;
+
+    fn start(&self) -> World {
+        World::new()
+    }
+
+    fn visit(&mut self, world: &World) -> bool {
+        let mut hasher = DefaultHasher::new();
+        world.hash(&mut hasher);
+        self.visited.insert(hasher.finish())
+    }
+
+    fn expand(&self, world: &World, successors: &mut Vec<(Step, World)>) -> Result<(), String> {
+        successors.append(&mut world.next(self.rules, self.limits));
+        Ok(())
+    }
+
+    fn violation_on_arrival(&self, world: &World) -> Option<String> {
+        world.violation(self.rules).map(|violation| format!("{violation}\n{world:#?}"))
+    }
 }
 
 /// Explores every reachable state, up to `states_max`.
-pub fn explore(rules: &Rules, limits: &Limits, states_max: usize) -> Outcome {
-    let fingerprint = |world: &World| {
-        let mut hasher = DefaultHasher::new();
-        world.hash(&mut hasher);
-        hasher.finish()
-    };
-    #[expect(clippy::disallowed_types, reason = "only used for membership tests, never iterated")]
-    let mut seen = std::collections::HashSet::from([fingerprint(&World::new())]);
-    let mut trace: Vec<(usize, Option<Step>)> = vec![(0, None)];
-    let mut queue = VecDeque::from([(0, World::new())]);
-    while let Some((number, world)) = queue.pop_front() {
-        for (step, next) in world.next(rules, limits) {
-            if !seen.insert(fingerprint(&next)) {
-                continue;
-            }
-            trace.push((number, Some(step)));
-            if let Some(violation) = next.violation(rules) {
-                return Outcome::Violation(format!("{violation}\n{}\n{next:#?}", format_trace(&trace)));
-            }
-            if seen.len() > states_max {
-                return Outcome::TooManyStates;
-            }
-            queue.push_back((trace.len() - 1, next));
-        }
-    }
-    Outcome::Passed(seen.len())
-}
-
-/// The steps that led to the last state.
-fn format_trace(trace: &[(usize, Option<Step>)]) -> String {
-    let mut at = trace.len() - 1;
-    let mut steps = Vec::new();
-    while let (before, Some(step)) = trace[at] {
-        steps.push(format!("{step:?}"));
-        at = before;
-    }
-    steps.reverse();
-    steps.join("\n")
+fn explore(rules: &Rules, limits: &Limits, states_max: usize) -> Outcome {
+    search(ScenarioSpace { rules, limits, visited: Fingerprints::new() }, states_max)
 }
 
 #[cfg(test)]

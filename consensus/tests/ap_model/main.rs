@@ -10,6 +10,9 @@
 
 mod check;
 mod explore;
+#[allow(dead_code, reason = "this model has no fixed list of steps, so it does not use `Model`")]
+#[path = "../explorer/mod.rs"]
+mod explorer;
 mod rules;
 mod state;
 mod steps;

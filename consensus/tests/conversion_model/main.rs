@@ -5,11 +5,11 @@
 
 #![allow(clippy::print_stdout, reason = "the counterexamples are worth reading")]
 
-#[path = "../split_model/explore.rs"]
-mod explore;
+#[path = "../explorer/mod.rs"]
+mod explorer;
 mod protocol;
 
-use explore::{assert_violates, explore};
+use explorer::{assert_violates, explore};
 use protocol::{Mode, Rule, Setup};
 
 #[test]

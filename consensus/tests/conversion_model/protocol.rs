@@ -6,7 +6,7 @@
 //! A fence is its epoch, and even epochs are closed. A driver goes on after its pause has ended, which stands for a
 //! deposed leader and for late calls. A batch may arrive at any time, and again.
 
-use crate::explore::Model;
+use crate::explorer::Model;
 
 const PUT: u8 = 1;
 const DELETE: u8 = 2;

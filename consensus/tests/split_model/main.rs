@@ -6,11 +6,12 @@
 
 #![allow(clippy::print_stdout, reason = "the counterexamples are worth reading")]
 
-mod explore;
+#[path = "../explorer/mod.rs"]
+mod explorer;
 mod replicas;
 mod requests;
 
-use explore::{Model, assert_violates, explore};
+use explorer::{Model, assert_violates, explore};
 
 #[test]
 fn rows_survive_a_split_in_every_order_of_steps() {

@@ -3,13 +3,15 @@
 //! **Invariant.** With all rules, no order of steps violates an invariant; without any one rule, some order does.
 //! `docs/internals/transactions.md` explains the rules.
 
+#[path = "../explorer/mod.rs"]
+mod explorer;
 mod protocol;
 
+use explorer::{assert_violates, explore};
 use protocol::{
     Op::{Add, Create, Read, Skip},
-    Rule, Setup, World,
+    Rule, Setup,
 };
-use std::collections::{BTreeSet, VecDeque};
 
 /// The operations of two transactions on three shards, and the transaction of each attempt. A second attempt at a
 /// transaction is its client repeating the request id through another coordinator, at any time.
@@ -24,27 +26,6 @@ const SETUPS: [Setup; 5] = [
     Setup { programs: [[Add, Create, Add], [Skip, Add, Skip]], attempts: &[0, 0, 1], without: None },
     Setup { programs: [[Add, Skip, Create], [Skip, Skip, Add]], attempts: &[0, 0, 1], without: None },
 ];
-
-/// Explores breadth-first. Returns the number of states, or a violation with a shortest trace.
-fn explore(setup: &Setup) -> Result<usize, String> {
-    let mut seen = BTreeSet::from([World::default()]);
-    let mut trace = vec![None];
-    let mut queue = VecDeque::from([(0, World::default())]);
-    while let Some((number, world)) = queue.pop_front() {
-        let successors = world.successors(setup);
-        if let Some(violation) = world.violation(setup, successors.is_empty()) {
-            let steps = std::iter::successors(trace[number], |(before, _): &(usize, _)| trace[*before]);
-            let mut steps: Vec<_> = steps.map(|(_, step)| step).collect();
-            steps.reverse();
-            return Err(format!("{violation}: {steps:?}"));
-        }
-        for (step, next) in successors.into_iter().filter(|(_, next)| seen.insert(*next)) {
-            queue.push_back((trace.len(), next));
-            trace.push(Some((number, step)));
-        }
-    }
-    Ok(seen.len())
-}
 
 #[test]
 fn protocol_is_safe_in_every_order_of_steps() {
@@ -74,8 +55,6 @@ fn every_rule_is_necessary() {
         (Rule::PrepareIsAppliedOnce, 2, "not atomic"),
     ];
     for (rule, setup, expected) in cases {
-        let violation = explore(&Setup { without: Some(rule), ..SETUPS[setup] }).expect_err(&format!("{rule:?}"));
-        println!("without {rule:?}: {violation}");
-        assert!(violation.starts_with(expected), "without {rule:?}: {violation}");
+        assert_violates(&Setup { without: Some(rule), ..SETUPS[setup] }, rule, expected);
     }
 }

@@ -7,6 +7,8 @@
 //! Strict serializability is checked against `serial`, a store in which each transaction runs alone at the moment when
 //! its primary commits it. That moment lies between the client's request and its answer.
 
+use crate::explorer::Model;
+
 const SHARDS: usize = 3;
 const ATTEMPTS: usize = 3;
 
@@ -142,16 +144,36 @@ pub struct World {
     has_stale_commit: bool,
 }
 
-impl World {
-    /// The steps that change anything, by attempt, and their results.
-    pub fn successors(&self, setup: &Setup) -> Vec<((usize, Step), World)> {
+impl Model for Setup {
+    type World = World;
+    /// An attempt and its step.
+    type Step = (usize, Step);
+
+    fn start(&self) -> World {
+        World::default()
+    }
+
+    fn steps(&self) -> Vec<(usize, Step)> {
         use Step::*;
         let by_shard = (0..SHARDS).flat_map(|shard| [Prepare(shard), ResolveByCommit(shard), ResolveByAbort(shard)]);
         let steps = [Begin, Commit, TimeOut, Crash, Abort, DropAbortRecord, ForgetCommit].into_iter().chain(by_shard);
-        let steps = steps.flat_map(|step| (0..setup.attempts.len()).map(move |id| (id, step)));
-        steps.map(|(id, step)| ((id, step), self.step(setup, id, step))).filter(|(_, next)| next != self).collect()
+        steps.flat_map(|step| (0..self.attempts.len()).map(move |id| (id, step))).collect()
     }
 
+    fn step(&self, world: World, (id, step): (usize, Step)) -> World {
+        world.step(self, id, step)
+    }
+
+    fn is_fault(_: (usize, Step)) -> bool {
+        false
+    }
+
+    fn violation(&self, world: &World, is_final: bool) -> Option<&'static str> {
+        world.violation(self, is_final)
+    }
+}
+
+impl World {
     /// The world after a step; unchanged if the step is not possible.
     fn step(mut self, setup: &Setup, id: usize, step: Step) -> World {
         let attempt = &mut self.attempts[id];
@@ -272,7 +294,7 @@ impl World {
     }
 
     /// The first invariant that does not hold. `is_final` says that no step is possible.
-    pub fn violation(&self, setup: &Setup, is_final: bool) -> Option<&'static str> {
+    fn violation(&self, setup: &Setup, is_final: bool) -> Option<&'static str> {
         let holders = |shard: usize| (0..ATTEMPTS).filter(move |id| self.attempts[*id].locks[shard].is_some());
         // A plain reader may read any shard in any state, so it needs no steps of its own.
         let is_readable = |at| !(setup.has(Rule::PlainReadsWait) && holders(at).any(|id| setup.op(id, at).writes()));
