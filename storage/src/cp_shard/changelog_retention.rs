@@ -3,7 +3,7 @@
 //! Trimming is local to each replica. It stops at the lowest position that a consumer has acknowledged. On a full
 //! disk it stops only at the consumers that refuse writes.
 
-use super::CpShard;
+use super::{CpShard, consumers::Consumers};
 use crate::{
     changelog::page::PageReader,
     consumer::FullPolicy,
@@ -11,20 +11,21 @@ use crate::{
     error::StorageError,
     keys, planted,
 };
+use parking_lot::Mutex;
 
 /// A call stops at the next page boundary after removing this many changes.
 const TRIMMED_MAX: u64 = 4_096;
 
 /// The oldest remaining page, cached so that it need not be re-read to check its age.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct OldestPage {
+struct OldestPage {
     seq: u64,
     time_ms: u64,
 }
 
 /// Whose unacknowledged changes stay.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum KeepFor {
+pub(super) enum KeepFor {
     AllConsumers,
     RefusingConsumers,
 }
@@ -40,36 +41,31 @@ pub struct TrimResult {
     pub more: bool,
 }
 
-impl CpShard {
-    /// Removes the oldest pages: those whose last change is older than `age_ms_max` in logged time, and as many as
-    /// needed to fit into `bytes_max`. A page that a consumer needs stays. Bounded per call. May block on disk I/O.
-    ///
-    /// # Errors
-    /// An engine error, or `Installing`.
-    pub fn trim_changelog(&self, age_ms_max: u64, bytes_max: u64) -> Result<TrimResult, StorageError> {
-        self.trim_pages(age_ms_max, bytes_max, KeepFor::AllConsumers)
-    }
+/// Trims the changelog of one replica.
+#[derive(Default)]
+pub(super) struct ChangelogTrimmer {
+    /// This lock also serializes trimming.
+    oldest: Mutex<OldestPage>,
+}
 
-    /// For a full disk: trims to `bytes_max`, also past the consumers with the policy `Lose`. Such a consumer is lost
-    /// only if this replica leads while it still needs those changes. Bounded per call. May block on disk I/O.
-    ///
-    /// # Errors
-    /// An engine error, or `Installing`.
-    pub fn trim_backlogs(&self, bytes_max: u64) -> Result<TrimResult, StorageError> {
-        self.trim_pages(u64::MAX, bytes_max, KeepFor::RefusingConsumers)
-    }
-
+impl ChangelogTrimmer {
     /// Chooses the pages without the writer lock, so that reading them holds up no write. It then takes the lock,
     /// checks that no snapshot was installed and no consumer opened meanwhile, and deletes them in one batch.
-    fn trim_pages(&self, age_ms_max: u64, bytes_max: u64, keep_for: KeepFor) -> Result<TrimResult, StorageError> {
-        let mut oldest = self.trim_lock.lock();
+    pub(super) fn trim(
+        &self,
+        shard: &CpShard,
+        age_ms_max: u64,
+        bytes_max: u64,
+        keep_for: KeepFor,
+    ) -> Result<TrimResult, StorageError> {
+        let mut oldest = self.oldest.lock();
         // Delete page by page: a range delete would write the buffer of every shard back.
         let mut batch = Batch::new();
-        let installs = self.installs.count();
-        let kept_seq = self.first_kept_seq(keep_for);
+        let installs = shard.installs.count();
+        let kept_seq = first_kept_seq(&shard.consumers, keep_for);
         // No writer lock is needed for the scan: concurrent appends come after the removed pages.
-        let (state, trimmed) = self.unless_installing(|| {
-            let state = self.state();
+        let (state, trimmed) = shard.unless_installing(|| {
+            let state = shard.state();
             let cutoff_ms = state.logged_time_ms.saturating_sub(age_ms_max);
             let mut trimmed = TrimResult::default();
             let is_known = oldest.seq == state.change_oldest_seq && oldest.time_ms >= cutoff_ms;
@@ -78,8 +74,8 @@ impl CpShard {
             {
                 return Ok((state, trimmed));
             }
-            let range = keys::changes_from(self.spec.shard, state.change_oldest_seq);
-            let mut cursor = self.engine.view().cursor(ColumnFamily::Changes, range, Direction::Forward);
+            let range = keys::changes_from(shard.spec.shard, state.change_oldest_seq);
+            let mut cursor = shard.engine.view().cursor(ColumnFamily::Changes, range, Direction::Forward);
             while let Some((key, row)) = cursor.next()? {
                 if keys::change_seq(&key) >= kept_seq {
                     break;
@@ -111,34 +107,34 @@ impl CpShard {
             return Ok(trimmed);
         }
         let oldest_seq = state.change_oldest_seq + trimmed.changes;
-        let _writer = self.writer.lock();
-        let mut state = self.state();
-        if self.installs.count() != installs {
+        let _writer = shard.writer.lock();
+        let mut state = shard.state();
+        if shard.installs.count() != installs {
             return Err(StorageError::Installing);
         }
-        if self.first_kept_seq(keep_for) < oldest_seq {
+        if first_kept_seq(&shard.consumers, keep_for) < oldest_seq {
             // A consumer was opened during the scan.
             return Ok(TrimResult { more: true, ..TrimResult::default() });
         }
         state.change_oldest_seq = oldest_seq;
         state.change_bytes -= trimmed.bytes;
-        state.put_changelog_bounds_into(&mut batch, self.spec.shard);
-        self.engine.write_consuming(batch)?;
-        self.publish(state);
+        state.put_changelog_bounds_into(&mut batch, shard.spec.shard);
+        shard.engine.write_consuming(batch)?;
+        shard.publish(state);
         Ok(trimmed)
     }
+}
 
-    /// The first seq that a consumer needs.
-    fn first_kept_seq(&self, keep_for: KeepFor) -> u64 {
-        if planted!("trim-ignores-consumers") {
-            return u64::MAX;
-        }
-        let mut kept_seq = u64::MAX;
-        for row in self.consumers().values() {
-            if row.lost.is_none() && (keep_for == KeepFor::AllConsumers || row.when_full == FullPolicy::Refuse) {
-                kept_seq = kept_seq.min(row.position.next_seq);
-            }
-        }
-        kept_seq
+/// The first seq that a consumer needs.
+fn first_kept_seq(consumers: &Consumers, keep_for: KeepFor) -> u64 {
+    if planted!("trim-ignores-consumers") {
+        return u64::MAX;
     }
+    let mut kept_seq = u64::MAX;
+    for row in consumers.table().values() {
+        if row.lost.is_none() && (keep_for == KeepFor::AllConsumers || row.when_full == FullPolicy::Refuse) {
+            kept_seq = kept_seq.min(row.position.next_seq);
+        }
+    }
+    kept_seq
 }

@@ -1,6 +1,6 @@
 //! How much of its shares of the keyspace's bound and history limit a shard uses. Nothing here does I/O.
 
-use super::CpShard;
+use super::{ShardState, uses::UseSummary};
 use crate::record;
 
 /// The times by which a shard removes rows to make room: uses or expiries for a bound, and stamps for history.
@@ -35,29 +35,22 @@ pub struct Headroom {
     pub share: u64,
 }
 
-impl CpShard {
-    /// Its use of the bound, with the bytes that prepared transactions have reserved.
-    #[must_use]
-    pub fn bound_fill(&self) -> ShardFill {
-        let reserved_bytes = self.txns.read().reserved_bytes;
-        let state = self.state.read();
+impl ShardFill {
+    pub(super) fn of_bound(state: &ShardState, reserved_bytes: u64, uses: &UseSummary) -> Self {
         let settings = state.bound_settings();
         let mut fill = ShardFill { changed_ms: settings.changed_ms, share: settings.bytes_max, ..ShardFill::default() };
         if let Some(usage) = &state.usage {
             fill.used = usage.bytes.saturating_add(reserved_bytes);
             fill.is_counting = usage.is_counting();
             fill.ages = usage.candidates.extent_ms().map(|(oldest_ms, newest_ms)| AgeRange { oldest_ms, newest_ms });
-            if self.evicts_by_use() {
-                fill.ages = self.uses.ages(&state, fill.ages);
+            if uses.is_enabled() {
+                fill.ages = uses.ages(state, fill.ages);
             }
         }
         fill
     }
 
-    /// Its use of the history limit.
-    #[must_use]
-    pub fn history_fill(&self) -> ShardFill {
-        let state = self.state.read();
+    pub(super) fn of_history(state: &ShardState) -> Self {
         let settings = state.history_settings();
         let mut fill = ShardFill { changed_ms: settings.changed_ms, share: settings.bytes_max, ..ShardFill::default() };
         if let Some(history) = &state.history {
@@ -67,24 +60,21 @@ impl CpShard {
         }
         fill
     }
+}
 
-    /// For the bound, then for history. `None` if it has no such limit, or no other shard to get room from.
-    #[must_use]
-    pub fn headroom(&self) -> [Option<Headroom>; 2] {
-        let state = self.state.read();
+impl Headroom {
+    /// The headroom of the bound, before reservations, and that of history.
+    #[inline]
+    pub(super) fn of(state: &ShardState) -> [Option<Self>; 2] {
         let Some(settings) = &state.settings else { return [None; 2] };
         if state.sealed.is_some() || (settings.range.start.is_empty() && settings.range.end.is_none()) {
             return [None; 2];
         }
         let share = settings.bounds.bytes_max;
-        let mut bound = state.usage.as_ref().map(|usage| Headroom { free: usage.free_bytes(share), share });
+        let bound = state.usage.as_ref().map(|usage| Headroom { free: usage.free_bytes(share), share });
         let share = settings.history.bytes_max;
         let history = state.history.as_ref().filter(|_| share > 0);
         let history = history.map(|history| Headroom { free: share.saturating_sub(history.bytes()), share });
-        drop(state);
-        if let Some(bound) = &mut bound {
-            bound.free = bound.free.saturating_sub(self.txns.read().reserved_bytes);
-        }
         [bound, history]
     }
 }

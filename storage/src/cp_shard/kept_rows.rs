@@ -11,11 +11,11 @@
 //! **Invariant.** Kept rows are claimed by exactly one state, are never served, and no log is applied on top of them.
 //! After a rollback, an older release may serve them at level `local`.
 
-use super::{AppliedState, CpShard, ShardSpec, ShardState, claims};
+use super::{AppliedState, ShardSpec, ShardState, claims};
 use crate::{
     codec::history::encode_undo_index,
     command::Settings,
-    engine::{Batch, ColumnFamily, Direction, View},
+    engine::{Batch, ColumnFamily, Direction, Engine, View},
     error::StorageError,
     keys::{self, MetaKind},
     pages::PageCounts,
@@ -114,56 +114,52 @@ pub(super) fn children_of(state: &ShardState) -> Vec<RangePart> {
     ranges.into_iter().zip(sealed.children()).map(|(range, shard)| RangePart { range, shard: Some(shard) }).collect()
 }
 
-impl CpShard {
-    /// The state of the ancestor whose rows this empty replica keeps, if it keeps any. May block on disk I/O.
-    ///
-    /// # Errors
-    /// An engine error or an unknown format.
-    pub fn kept_state(&self) -> Result<Option<ShardState>, StorageError> {
-        let state = self.state();
-        if state.applied.position.is_some() || state.is_installing {
-            return Ok(None);
-        }
-        let record = self.engine.get(ColumnFamily::Meta, &keys::meta_key(MetaKind::State, self.spec.shard))?;
-        record.map(ShardState::of_record).transpose()
+/// The stored state that claims the kept rows of a replica whose published state is `state`.
+pub(super) fn kept_state(
+    engine: &dyn Engine,
+    shard: ShardId,
+    state: &ShardState,
+) -> Result<Option<ShardState>, StorageError> {
+    if state.applied.position.is_some() || state.is_installing {
+        return Ok(None);
     }
+    let record = engine.get(ColumnFamily::Meta, &keys::meta_key(MetaKind::State, shard))?;
+    record.map(ShardState::of_record).transpose()
+}
 
-    /// For an unsafe recovery: durably makes the kept rows the shard's state at `position`, with no members, history
-    /// or open transactions. Does nothing if it keeps none.
-    ///
-    /// # Errors
-    /// An engine error; retry.
-    pub fn adopt_kept_rows(&self, position: LogPosition) -> Result<(), StorageError> {
-        let _writer = self.writer.lock();
-        let Some(kept) = self.kept_state()? else { return Ok(()) };
-        let Some(mut settings) = kept.settings.clone() else { return Ok(()) };
-        settings.feature_version = settings.feature_version.max(crate::split::SPLIT_VERSION);
-        let rebuild = Rebuild {
-            unindexed: Some(settings.range.start.clone()),
-            uncounted_page: Some(keys::pages_range(self.spec.keyspace, &settings.range).start.into()),
-        };
-        let state = ShardState {
-            applied: AppliedState { position: Some(position), ..AppliedState::default() },
-            settings: Some(settings),
-            history: None,
-            pages: PageCounts { pages: 0, marks: kept.pages.marks },
-            usage: kept.usage.as_ref().map(|usage| Box::new(usage.of_child(kept.bound_settings(), false))),
-            rebuild: Some(Box::new(rebuild)),
-            change_oldest_seq: kept.change_next_seq,
-            ..kept
-        };
-        let shard = self.spec.shard;
-        let mut batch = Batch::new();
-        // An index of the empty replica lacks the rows.
-        let indexes = (ColumnFamily::Meta, keys::meta_range(MetaKind::Index, shard));
-        claims::delete_ranges(&*self.engine.view(), &mut batch, [indexes])?;
-        state.put_into(&mut batch, shard);
-        // Has the ancestor's undo rows swept.
-        let undo_index = keys::undo_index_key(shard, state.last_version.stamp, 0);
-        batch.put(ColumnFamily::Meta, undo_index, encode_undo_index(&Vec::new()));
-        self.engine.write(&batch)?;
-        self.engine.flush()?;
-        self.publish(self.load()?);
-        Ok(())
-    }
+/// Durably stores `kept` as the shard's state at `position`. Returns false, and writes nothing, if it has no settings.
+pub(super) fn adopt(
+    engine: &dyn Engine,
+    spec: ShardSpec,
+    kept: ShardState,
+    position: LogPosition,
+) -> Result<bool, StorageError> {
+    let Some(mut settings) = kept.settings.clone() else { return Ok(false) };
+    settings.feature_version = settings.feature_version.max(crate::split::SPLIT_VERSION);
+    let rebuild = Rebuild {
+        unindexed: Some(settings.range.start.clone()),
+        uncounted_page: Some(keys::pages_range(spec.keyspace, &settings.range).start.into()),
+    };
+    let state = ShardState {
+        applied: AppliedState { position: Some(position), ..AppliedState::default() },
+        settings: Some(settings),
+        history: None,
+        pages: PageCounts { pages: 0, marks: kept.pages.marks },
+        usage: kept.usage.as_ref().map(|usage| Box::new(usage.of_child(kept.bound_settings(), false))),
+        rebuild: Some(Box::new(rebuild)),
+        change_oldest_seq: kept.change_next_seq,
+        ..kept
+    };
+    let shard = spec.shard;
+    let mut batch = Batch::new();
+    // An index of the empty replica lacks the rows.
+    let indexes = (ColumnFamily::Meta, keys::meta_range(MetaKind::Index, shard));
+    claims::delete_ranges(&*engine.view(), &mut batch, [indexes])?;
+    state.put_into(&mut batch, shard);
+    // Has the ancestor's undo rows swept.
+    let undo_index = keys::undo_index_key(shard, state.last_version.stamp, 0);
+    batch.put(ColumnFamily::Meta, undo_index, encode_undo_index(&Vec::new()));
+    engine.write(&batch)?;
+    engine.flush()?;
+    Ok(true)
 }

@@ -49,6 +49,7 @@ mod collection_proptests;
 mod consumers;
 mod conversion;
 mod destroy;
+mod facade;
 pub mod fill;
 #[cfg(test)]
 mod history_proptests;
@@ -94,7 +95,7 @@ pub use apply::log_entry::{LogPayload, LoggedEntry};
 use apply::{ApplyContext, bounds::growth_max, dedup::DedupTable, require_supported};
 pub use apply::{EXPIRED_PER_COMMAND_MAX, FEATURE_VERSION, bounds::BOUND_STEP_ROWS_MAX, pages::SWEPT_PER_COMMAND_MAX};
 use bytes::Bytes;
-use changelog_retention::OldestPage;
+use changelog_retention::ChangelogTrimmer;
 pub use changelog_retention::TrimResult;
 use consumers::Consumers;
 pub use indexes::IndexScan;
@@ -148,8 +149,7 @@ pub struct CpShard {
     /// The writer lock, which also guards the deduplication cache.
     writer: Mutex<DedupTable>,
     txns: TxnTable,
-    /// Serializes changelog trimming and caches the oldest page.
-    trim_lock: Mutex<OldestPage>,
+    trimmer: ChangelogTrimmer,
     sweeper: HistorySweeper,
     indexes: IndexTable,
     consumers: Consumers,
@@ -189,7 +189,7 @@ impl CpShard {
             engine,
             writer: Mutex::new(DedupTable::new(spec.shard)),
             txns: TxnTable::default(),
-            trim_lock: Mutex::default(),
+            trimmer: ChangelogTrimmer::default(),
             sweeper: HistorySweeper::new(),
             indexes: IndexTable::default(),
             consumers: Consumers::default(),

@@ -4,7 +4,6 @@
 //!
 //! **Invariant.** A split point is an allowed boundary with a stored row on each side.
 
-use super::CpShard;
 use crate::{
     engine::{ColumnFamily, Direction, Engine, View},
     error::StorageError,
@@ -16,50 +15,6 @@ use std::sync::Arc;
 
 /// Two probes at least halve the distance between the bounds. Only contrived keys need more than this.
 const PROBES_MAX: usize = 512;
-
-impl CpShard {
-    /// The best key to split at, or `None` if no allowed boundary has rows on both sides. `round` returns the greatest
-    /// allowed boundary at or below a placement key. May block on disk I/O.
-    ///
-    /// # Errors
-    /// An engine error, `Installing`, or `OutOfRange` if the shard has split.
-    pub fn split_point(&self, round: &dyn Fn(&[u8]) -> Bytes) -> Result<Option<Bytes>, StorageError> {
-        let (view, state) = self.pinned_rows()?;
-        let Some(range) = state.range() else { return Ok(None) };
-        let search = Search { engine: &*self.engine, view, keyspace: self.spec.keyspace, range };
-        let Some(first) = search.key_in(range, Direction::Forward)? else { return Ok(None) };
-        let Some(last) = search.key_in(range, Direction::Reverse)? else { return Ok(None) };
-        let is_past_middle = |key: &Bytes| {
-            let sizes = search.sizes_at(key);
-            sizes.below >= sizes.above
-        };
-        let (before, after) = search.bisect(first.clone(), last.clone(), is_past_middle)?;
-        let rounded = round(&after);
-        let mut candidates = vec![round(&before), rounded.clone()];
-        // The middle may lie near the end of a group of keys that stay together.
-        if rounded != after && round(&last) > rounded {
-            let (_, next_group) = search.bisect(after, last, |key| round(key) > rounded)?;
-            candidates.push(round(&next_group));
-        }
-        candidates.retain(|key| *key > first);
-        Ok(candidates.into_iter().min_by_key(|key| search.sizes_at(key).imbalance()))
-    }
-
-    /// The shortest prefix of `point` that is above every stored key below it, or `None` if there is no such key. It
-    /// divides the rows as `point` does, and shows less of a key to those who see the bounds of shards.
-    ///
-    /// # Errors
-    /// As [`CpShard::split_point`].
-    pub fn shortest_separator(&self, point: &Bytes) -> Result<Option<Bytes>, StorageError> {
-        let (view, state) = self.pinned_rows()?;
-        let Some(range) = state.range() else { return Ok(None) };
-        let search = Search { engine: &*self.engine, view, keyspace: self.spec.keyspace, range };
-        let below = PlacementRange { start: range.start.clone(), end: Some(point.clone()) };
-        let Some(before) = search.key_in(&below, Direction::Reverse)? else { return Ok(None) };
-        let common = before.iter().zip(point.iter()).take_while(|(left, right)| left == right).count();
-        Ok(Some(point.slice(..point.len().min(common + 1))))
-    }
-}
 
 /// The estimated bytes on the two sides of a key, which itself counts as above.
 struct Sizes {
@@ -73,14 +28,43 @@ impl Sizes {
     }
 }
 
-struct Search<'a> {
-    engine: &'a dyn Engine,
-    view: Arc<dyn View>,
-    keyspace: KeyspaceId,
-    range: &'a PlacementRange,
+/// The rows of one shard in one view.
+pub(super) struct SplitSearch<'a> {
+    pub(super) engine: &'a dyn Engine,
+    pub(super) view: Arc<dyn View>,
+    pub(super) keyspace: KeyspaceId,
+    pub(super) range: &'a PlacementRange,
 }
 
-impl Search<'_> {
+impl SplitSearch<'_> {
+    /// The allowed boundary that divides the rows most evenly. `round` returns the one at or below a key.
+    pub(super) fn split_point(&self, round: &dyn Fn(&[u8]) -> Bytes) -> Result<Option<Bytes>, StorageError> {
+        let Some(first) = self.key_in(self.range, Direction::Forward)? else { return Ok(None) };
+        let Some(last) = self.key_in(self.range, Direction::Reverse)? else { return Ok(None) };
+        let is_past_middle = |key: &Bytes| {
+            let sizes = self.sizes_at(key);
+            sizes.below >= sizes.above
+        };
+        let (before, after) = self.bisect(first.clone(), last.clone(), is_past_middle)?;
+        let rounded = round(&after);
+        let mut candidates = vec![round(&before), rounded.clone()];
+        // The middle may lie near the end of a group of keys that stay together.
+        if rounded != after && round(&last) > rounded {
+            let (_, next_group) = self.bisect(after, last, |key| round(key) > rounded)?;
+            candidates.push(round(&next_group));
+        }
+        candidates.retain(|key| *key > first);
+        Ok(candidates.into_iter().min_by_key(|key| self.sizes_at(key).imbalance()))
+    }
+
+    /// The shortest prefix of `point` that is above every stored key below it.
+    pub(super) fn shortest_separator(&self, point: &Bytes) -> Result<Option<Bytes>, StorageError> {
+        let below = PlacementRange { start: self.range.start.clone(), end: Some(point.clone()) };
+        let Some(before) = self.key_in(&below, Direction::Reverse)? else { return Ok(None) };
+        let common = before.iter().zip(point.iter()).take_while(|(left, right)| left == right).count();
+        Ok(Some(point.slice(..point.len().min(common + 1))))
+    }
+
     /// Narrows two stored keys to the neighbours between which `is_past` becomes true.
     fn bisect(
         &self,

@@ -1,11 +1,10 @@
 //! What a leader that evicts by use asks of its shard, and notes about it. None of it is replicated.
 
-use super::{CpShard, ShardState, commands_growth_max, fill::AgeRange};
+use super::{GetResult, ShardState, commands_growth_max, fill::AgeRange};
 use crate::{
     bounds::ROW_OVERHEAD_BYTES,
     command::{Command, Operation, Settings},
     error::StorageError,
-    eviction::UseTable,
     txn::{Step, Table, Target},
 };
 use kvorum_api::{EvictionPolicy, PlacementRange};
@@ -27,6 +26,24 @@ pub(super) struct UseSummary {
 impl UseSummary {
     pub(super) fn follow(&self, state: &ShardState) {
         self.is_enabled.store(state.settings.as_ref().is_some_and(Settings::evicts_by_use), Ordering::Relaxed);
+    }
+
+    #[inline]
+    pub(super) fn is_enabled(&self) -> bool {
+        self.is_enabled.load(Ordering::Relaxed)
+    }
+
+    #[inline]
+    pub(super) fn record_use(&self, now_ms: u64) {
+        self.last_use_ms.store(now_ms, Ordering::Relaxed);
+    }
+
+    pub(super) fn set_measured(&self, now_ms: u64, ages: Option<AgeRange>) {
+        *self.measured.lock() = ages.map(|ages| (now_ms, ages));
+    }
+
+    pub(super) fn measured_ms(&self) -> u64 {
+        self.measured.lock().filter(|_| self.is_enabled()).map_or(0, |(at_ms, _)| at_ms)
     }
 
     /// Times of use in place of the `expiries`. Without a walk, it assumes that the rows were written over as long a
@@ -57,22 +74,10 @@ pub struct Room {
     pub is_shared: bool,
 }
 
-impl CpShard {
-    /// As [`Settings::evicts_by_use`]. One atomic load.
+impl Room {
+    /// `None` unless the shard has counted its rows and may have some to evict.
     #[inline]
-    #[must_use]
-    pub fn evicts_by_use(&self) -> bool {
-        self.uses.is_enabled.load(Ordering::Relaxed)
-    }
-
-    /// `None` unless it evicts by use, has counted its rows, and may have some to evict.
-    #[must_use]
-    pub fn room(&self) -> Option<Room> {
-        if !self.evicts_by_use() {
-            return None;
-        }
-        let reserved_bytes = self.txns.read().reserved_bytes;
-        let state = self.state.read();
+    pub(super) fn of(state: &ShardState, reserved_bytes: u64) -> Option<Self> {
         let usage = state.usage.as_ref().filter(|usage| !usage.is_counting() && state.sealed.is_none())?;
         let bounds = state.bound_settings();
         if !usage.may_have_evictable(bounds.eviction) {
@@ -85,55 +90,31 @@ impl CpShard {
             is_shared: state.range() != Some(&PlacementRange::all()),
         })
     }
+}
 
-    /// Counts a use of a placement key.
-    pub fn record_use(&self, table: &UseTable, key: &[u8], now_ms: u64) {
-        self.uses.last_use_ms.store(now_ms, Ordering::Relaxed);
-        table.record(self.spec.keyspace, key, now_ms);
-    }
-
-    /// Counts a use of the row that a step names. A scan uses none.
-    pub fn record_step(&self, table: &UseTable, step: &Step, now_ms: u64) {
-        if let Target::Row { table: Table::Data, key, .. } = step.target() {
-            self.record_use(table, key, now_ms);
+/// [`commands_growth_max`] without the values that the commands would replace, which `get` reads.
+pub(super) fn net_growth(
+    commands: &[Command],
+    get: impl Fn(&[u8]) -> Result<GetResult, StorageError>,
+) -> Result<u64, StorageError> {
+    let mut keys = BTreeSet::new();
+    for command in commands {
+        if let Command::Write(write) = command {
+            keys.extend(write.operations.iter().map(Operation::key));
         }
-    }
-
-    /// Notes what a walk has found, for [`CpShard::bound_fill`].
-    pub fn set_measured_ages(&self, now_ms: u64, ages: Option<AgeRange>) {
-        *self.uses.measured.lock() = ages.map(|ages| (now_ms, ages));
-    }
-
-    /// When the ages in [`CpShard::bound_fill`] were measured; 0 if they were not.
-    #[must_use]
-    pub fn ages_measured_ms(&self) -> u64 {
-        self.uses.measured.lock().filter(|_| self.evicts_by_use()).map_or(0, |(at_ms, _)| at_ms)
-    }
-
-    /// [`commands_growth_max`] without the values that the commands would replace now. May block on disk I/O.
-    ///
-    /// # Errors
-    /// As [`CpShard::get`].
-    pub fn net_growth(&self, commands: &[Command]) -> Result<u64, StorageError> {
-        let mut keys = BTreeSet::new();
-        for command in commands {
-            if let Command::Write(write) = command {
-                keys.extend(write.operations.iter().map(Operation::key));
-            }
-            for step in command.steps() {
-                if let Target::Row { table: Table::Data, key, is_write: true } = step.target()
-                    && matches!(step, Step::Write(..) | Step::PutCollection(_) | Step::SpliceCollection(_))
-                {
-                    keys.insert(key);
-                }
+        for step in command.steps() {
+            if let Target::Row { table: Table::Data, key, is_write: true } = step.target()
+                && matches!(step, Step::Write(..) | Step::PutCollection(_) | Step::SpliceCollection(_))
+            {
+                keys.insert(key);
             }
         }
-        let mut growth = commands_growth_max(commands);
-        for key in keys {
-            if let Some(entry) = self.get(key)?.entry {
-                growth = growth.saturating_sub(ROW_OVERHEAD_BYTES + (key.len() + entry.value_bytes()) as u64);
-            }
-        }
-        Ok(growth)
     }
+    let mut growth = commands_growth_max(commands);
+    for key in keys {
+        if let Some(entry) = get(key)?.entry {
+            growth = growth.saturating_sub(ROW_OVERHEAD_BYTES + (key.len() + entry.value_bytes()) as u64);
+        }
+    }
+    Ok(growth)
 }

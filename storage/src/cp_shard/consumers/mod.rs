@@ -8,23 +8,19 @@ mod limit;
 mod proptests;
 mod read;
 
+pub(super) use read::BatchBuilder;
+
 use super::CpShard;
 use crate::{
-    changelog::ChangesError,
     codec::consumer::decode_table,
-    consumer::{
-        Backlog, ConsumerAction, ConsumerBatch, ConsumerCommand, ConsumerPosition, ConsumerRead, ConsumerRow,
-        ConsumerTable, FullPolicy,
-    },
+    consumer::{ConsumerAction, ConsumerCommand, ConsumerTable, FullPolicy},
     engine::{ColumnFamily, View},
     error::StorageError,
     keys::{self, MetaKind},
 };
-use bytes::Bytes;
-use kvorum_api::{ShardId, Sharding};
+use kvorum_api::ShardId;
 use limit::BacklogLimit;
 use parking_lot::{Mutex, RwLock};
-use read::BatchBuilder;
 use std::{
     collections::VecDeque,
     sync::{
@@ -82,6 +78,44 @@ impl Consumers {
         self.publish(ConsumerWriter { table: Arc::new(table_in(view, shard)?), page_ends: Vec::new() });
         Ok(())
     }
+
+    #[inline]
+    pub(super) fn table(&self) -> Arc<ConsumerTable> {
+        self.table.read().clone()
+    }
+
+    #[inline]
+    pub(super) fn has_rows(&self) -> bool {
+        self.has_rows.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn measure_backlogs(&self, shard: &CpShard, bytes_max: u64) -> Result<(), StorageError> {
+        self.limit.measure(shard, bytes_max)
+    }
+
+    /// The `MarkLost` commands that are due if the changelog begins at `oldest_seq`. The caller reads that first,
+    /// because trimming may follow an acknowledgement that an older table lacks.
+    pub(super) fn losses(&self, oldest_seq: u64) -> Vec<ConsumerCommand> {
+        let mut commands = Vec::new();
+        for (id, row) in self.table.read().iter() {
+            if let Some(cause) = self.limit.loss_cause(row, oldest_seq) {
+                commands.push(ConsumerCommand { id: *id, run: row.run, action: ConsumerAction::MarkLost(cause) });
+            }
+        }
+        commands
+    }
+
+    /// The id of a consumer that is over the measured limit and refuses writes.
+    #[inline]
+    pub(super) fn refusing(&self) -> Option<u64> {
+        let limit = &self.limit;
+        if limit.all_fit() {
+            return None;
+        }
+        let table = self.table.read();
+        let (id, _) = table.iter().find(|(_, row)| row.when_full == FullPolicy::Refuse && limit.is_exceeded_by(row))?;
+        Some(*id)
+    }
 }
 
 /// Reads a shard's table from a view.
@@ -89,97 +123,5 @@ pub(super) fn table_in(view: &dyn View, shard: ShardId) -> Result<ConsumerTable,
     match view.get(ColumnFamily::Meta, &keys::meta_key(MetaKind::Consumers, shard))? {
         Some(record) => decode_table(record),
         None => Ok(ConsumerTable::new()),
-    }
-}
-
-impl CpShard {
-    /// The consumer table as of the last applied entry. No I/O.
-    #[must_use]
-    pub fn consumers(&self) -> Arc<ConsumerTable> {
-        self.consumers.table.read().clone()
-    }
-
-    /// Whether the consumer table has a row. One atomic load.
-    #[must_use]
-    pub fn has_consumers(&self) -> bool {
-        self.consumers.has_rows.load(Ordering::SeqCst)
-    }
-
-    /// Whether a read from `position` would advance. No I/O.
-    #[must_use]
-    pub fn has_backlog(&self, position: &ConsumerPosition) -> bool {
-        let state = self.state.read();
-        position.next_seq < state.change_next_seq || position.scan.is_some() && state.sealed.is_none()
-    }
-
-    /// Whether the shard has split, and the consumer has acknowledged all changes of it and of its ancestors. No I/O.
-    #[must_use]
-    pub fn is_drained(&self, row: &ConsumerRow) -> bool {
-        self.sealed().is_some() && row.lost.is_none() && !row.waits_for_parent && !self.has_backlog(&row.position)
-    }
-
-    /// The batch that follows `read.from`. The caller checks that the consumer's row allows delivery. May block on disk
-    /// I/O.
-    ///
-    /// # Errors
-    /// [`ChangesError::Truncated`] if this replica lacks the first change, an engine error, or `Installing`.
-    pub fn read_for_consumer(&self, read: &ConsumerRead) -> Result<ConsumerBatch, ChangesError> {
-        BatchBuilder::new(self, read).fill()
-    }
-
-    /// The changes from `position` on. May block on disk I/O.
-    ///
-    /// # Errors
-    /// As [`CpShard::read_for_consumer`].
-    pub fn backlog(&self, position: &ConsumerPosition) -> Result<Backlog, ChangesError> {
-        let from = ConsumerPosition { next_seq: position.next_seq, scan: None };
-        let read = ConsumerRead { from, sharding: Sharding::Range, prefix: Bytes::new(), events_max: 1, bytes_max: 0 };
-        let batch = self.read_for_consumer(&read)?;
-        let first = batch.changes.first();
-        let first_seq = first.map_or(batch.end.next_seq, |change| change.seq);
-        let changes = self.state.read().change_next_seq.saturating_sub(first_seq);
-        Ok(Backlog { changes, oldest_time_ms: first.map(|change| change.time_ms) })
-    }
-
-    /// Finds out which positions have more than `bytes_max` of changelog after them. Call it after trimming: it reads
-    /// the pages that are over the limit. May block on disk I/O.
-    ///
-    /// # Errors
-    /// An engine error, or `Installing`.
-    pub fn measure_backlogs(&self, bytes_max: u64) -> Result<(), StorageError> {
-        self.consumers.limit.measure(self, bytes_max)
-    }
-
-    /// The `MarkLost` commands for the consumers that are over the measured limit and do not refuse writes, and for
-    /// those whose next change this replica lacks. No I/O.
-    #[must_use]
-    pub fn consumers_to_lose(&self) -> Vec<ConsumerCommand> {
-        // The table of an older snapshot lacks acknowledgements.
-        self.unless_installing(|| Ok(self.losses_in_table())).unwrap_or_default()
-    }
-
-    fn losses_in_table(&self) -> Vec<ConsumerCommand> {
-        // Before the table is read: trimming may follow an acknowledgement that an older table lacks.
-        let oldest_seq = self.state.read().change_oldest_seq;
-        let mut commands = Vec::new();
-        for (id, row) in self.consumers.table.read().iter() {
-            if let Some(cause) = self.consumers.limit.loss_cause(row, oldest_seq) {
-                commands.push(ConsumerCommand { id: *id, run: row.run, action: ConsumerAction::MarkLost(cause) });
-            }
-        }
-        commands
-    }
-
-    /// The id of a consumer that is over the measured limit and refuses writes. One atomic load if the changelog fits.
-    #[inline]
-    #[must_use]
-    pub fn refusing_consumer(&self) -> Option<u64> {
-        let limit = &self.consumers.limit;
-        if limit.all_fit() {
-            return None;
-        }
-        let table = self.consumers.table.read();
-        let (id, _) = table.iter().find(|(_, row)| row.when_full == FullPolicy::Refuse && limit.is_exceeded_by(row))?;
-        Some(*id)
     }
 }

@@ -23,7 +23,7 @@ const SKIPPED_MAX: usize = 16_384;
 const SKIPPED_BYTES_MAX: usize = 8 << 20;
 
 /// A batch being filled.
-pub(super) struct BatchBuilder<'a> {
+pub(crate) struct BatchBuilder<'a> {
     shard: &'a CpShard,
     read: &'a ConsumerRead,
     batch: ConsumerBatch,
@@ -34,12 +34,12 @@ pub(super) struct BatchBuilder<'a> {
 }
 
 impl<'a> BatchBuilder<'a> {
-    pub(super) fn new(shard: &'a CpShard, read: &'a ConsumerRead) -> Self {
+    pub(crate) fn new(shard: &'a CpShard, read: &'a ConsumerRead) -> Self {
         let batch = ConsumerBatch { end: read.from.clone(), ..ConsumerBatch::default() };
         BatchBuilder { shard, read, batch, bytes: 0, skipped: 0, skipped_bytes: 0, is_full: false }
     }
 
-    pub(super) fn fill(mut self) -> Result<ConsumerBatch, ChangesError> {
+    pub(crate) fn fill(mut self) -> Result<ConsumerBatch, ChangesError> {
         let BatchBuilder { shard, read, .. } = self;
         if read.from.scan.is_none() || shard.sealed().is_some() {
             let is_at_end = shard.has_no_change_from(read.from.next_seq);

@@ -20,7 +20,7 @@ use kvorum_api::ShardId;
 /// A step ends with the row that brings it to this many bytes.
 const STEP_BYTES_MAX: usize = 1 << 20;
 
-pub(super) fn remove_unused(shard: &CpShard) -> Result<(), StorageError> {
+pub(crate) fn remove_unused(shard: &CpShard) -> Result<(), StorageError> {
     let _writer = shard.writer.lock();
     let (view, _) = shard.pinned()?;
     let ids: Vec<u64> = shard.indexes.indexes.lock().unused.iter().map(|state| state.id()).collect();
@@ -36,7 +36,7 @@ pub(super) fn remove_unused(shard: &CpShard) -> Result<(), StorageError> {
     })
 }
 
-pub(super) fn build(shard: &CpShard, rows_max: usize) -> Result<(), StorageError> {
+pub(crate) fn build(shard: &CpShard, rows_max: usize) -> Result<(), StorageError> {
     // Writes the buffer back now, so that little is left to write under the lock.
     drop(shard.engine.view());
     let _writer = shard.writer.lock();

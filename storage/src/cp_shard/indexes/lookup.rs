@@ -127,7 +127,7 @@ impl PinnedRows {
 }
 
 /// One lookup in an index that is ready.
-pub(super) struct IndexLookup<'a> {
+pub(crate) struct IndexLookup<'a> {
     shard: &'a CpShard,
     definition: Arc<Definition>,
     /// Sorted, each once.
@@ -216,14 +216,14 @@ fn live_row(key: Bytes, stored: Option<Bytes>, time_ms: u64) -> Result<Option<Ro
 }
 
 impl<'a> IndexLookup<'a> {
-    pub(super) fn new(shard: &'a CpShard, definition: Arc<Definition>, terms: &[Bytes], range: &'a ScanRange) -> Self {
+    pub(crate) fn new(shard: &'a CpShard, definition: Arc<Definition>, terms: &[Bytes], range: &'a ScanRange) -> Self {
         let mut hashes: Vec<u64> = terms.iter().map(|term| definition.hash(term)).collect();
         hashes.sort_unstable();
         hashes.dedup();
         IndexLookup { shard, definition, hashes, range }
     }
 
-    pub(super) fn run(&self) -> Result<Option<IndexScan>, StorageError> {
+    pub(crate) fn run(&self) -> Result<Option<IndexScan>, StorageError> {
         let shard = self.shard;
         for _ in 0..UNPINNED_ATTEMPTS {
             match shard.unless_installing(|| shard.between_batches(|| self.read_unpinned()))? {
@@ -287,7 +287,7 @@ impl<'a> IndexLookup<'a> {
         Ok(Some(IndexScan { position, rows: VecDeque::new(), rest: Some(rest) }))
     }
 
-    pub(super) fn run_at(&self, past: &PastView) -> Result<Result<IndexScan, IndexRefusal>, StorageError> {
+    pub(crate) fn run_at(&self, past: &PastView) -> Result<Result<IndexScan, IndexRefusal>, StorageError> {
         let view = past.view.clone();
         let position = past.position();
         let Some(state) = self.ready_state(&*view, position)? else { return Ok(Err(IndexRefusal::NotBuilt)) };

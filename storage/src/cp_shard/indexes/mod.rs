@@ -11,31 +11,29 @@
 //! **Invariant.** For the keys that its stage covers, an index has exactly one row for each stored row with a term. Its
 //! state is written in every batch that changes either, so a crash leaves them in agreement.
 
-mod backfill;
+pub(super) mod backfill;
 mod buffered;
 mod lookup;
 #[cfg(test)]
 mod tests;
 mod writer;
 
+pub(super) use lookup::IndexLookup;
 pub use lookup::IndexScan;
 pub(super) use writer::IndexWriter;
 
-use super::{CpShard, PastView, ScanRange};
 use crate::{
     engine::{ColumnFamily, Direction, View},
     error::StorageError,
     index::{
-        IndexProgress, IndexRefusal, IndexSpec, Indexing, TermExtractor,
+        IndexProgress, IndexSpec, Indexing, TermExtractor,
         state::{Definition, IndexState, Stage},
     },
     keys::{self, MetaKind},
     planted,
 };
 use buffered::BufferedTerms;
-use bytes::Bytes;
-use kvorum_api::ShardId;
-use lookup::IndexLookup;
+use kvorum_api::{LogPosition, ShardId};
 use parking_lot::Mutex;
 use std::sync::{
     Arc,
@@ -114,22 +112,17 @@ impl IndexTable {
     pub(super) fn release_caches(&self) {
         self.indexes.lock().buffered.forget();
     }
-}
 
-impl CpShard {
-    /// Whether `specs` is what [`CpShard::set_indexes`] was last given; at first that is none. No I/O.
-    #[must_use]
-    pub fn has_indexes(&self, specs: &[IndexSpec]) -> bool {
-        self.indexes.indexes.lock().desired == specs
+    /// Whether `specs` is the argument of the last [`IndexTable::set`].
+    #[inline]
+    pub(super) fn is_set_to(&self, specs: &[IndexSpec]) -> bool {
+        self.indexes.lock().desired == specs
     }
 
-    /// Sets the indexes that the shard maintains. [`CpShard::build_indexes`] then builds new ones and removes the
-    /// others. Call it before the first `apply`: a stored index that has missed one is built again. Waits for the
-    /// writer lock, and writes nothing.
-    pub fn set_indexes(&self, specs: &[IndexSpec], indexing: &Indexing) {
-        let _writer = self.writer.lock();
-        let position = self.state.read().applied.position;
-        let mut indexes = self.indexes.indexes.lock();
+    /// Sets the maintained indexes. A stored index is reused only if it is at the applied `position`. The caller holds
+    /// the writer lock.
+    pub(super) fn set(&self, shard: ShardId, position: Option<LogPosition>, specs: &[IndexSpec], indexing: &Indexing) {
+        let mut indexes = self.indexes.lock();
         let mut previous = std::mem::take(&mut indexes.maintained);
         let mut maintained = Vec::new();
         for spec in specs {
@@ -145,94 +138,36 @@ impl CpShard {
             });
             let state = match stored {
                 Some(state) => state.clone(),
-                None => IndexState::new(self.spec.shard, spec, indexing),
+                None => IndexState::new(shard, spec, indexing),
             };
             maintained.push(LocalIndex { state, extractor: Arc::new(Mutex::new(extractor)) });
         }
         indexes.unused.extend(previous.into_iter().map(|index| index.state));
         indexes.unused.retain(|state| maintained.iter().all(|index| index.state.id() != state.id()));
-        self.indexes.is_used.store(!maintained.is_empty(), Ordering::Relaxed);
+        self.is_used.store(!maintained.is_empty(), Ordering::Relaxed);
         indexes.maintained = maintained;
         indexes.desired = specs.to_vec();
     }
 
-    /// Whether a lookup would find this index built. No I/O.
-    #[must_use]
-    pub fn is_index_ready(&self, spec: &IndexSpec) -> bool {
-        !self.installs.is_writing() && self.indexes.indexes.lock().ready(spec).is_some()
+    /// The definition of an index, if it is built.
+    pub(super) fn ready(&self, spec: &IndexSpec) -> Option<Arc<Definition>> {
+        self.indexes.lock().ready(spec).cloned()
     }
 
-    /// How far each maintained index is built. No I/O.
-    #[must_use]
-    pub fn index_progress(&self) -> Vec<IndexProgress> {
-        let is_installing = self.installs.is_writing();
+    pub(super) fn progress(&self, is_installing: bool) -> Vec<IndexProgress> {
         let progress = |index: &LocalIndex| IndexProgress {
             id: index.state.id(),
             is_ready: !is_installing && index.state.stage == Stage::Ready,
             counts: index.state.counts,
         };
-        self.indexes.indexes.lock().maintained.iter().map(progress).collect()
+        self.indexes.lock().maintained.iter().map(progress).collect()
     }
 
-    /// Whether [`CpShard::remove_unused_indexes`] has anything to remove. No I/O.
-    #[must_use]
-    pub fn has_unused_indexes(&self) -> bool {
-        !self.installs.is_writing() && !self.indexes.indexes.lock().unused.is_empty()
+    pub(super) fn has_unused(&self) -> bool {
+        !self.indexes.lock().unused.is_empty()
     }
 
-    /// Deletes the stored indexes that [`CpShard::set_indexes`] did not name. May block on disk I/O.
-    ///
-    /// # Errors
-    /// An engine error, or `Installing`.
-    pub fn remove_unused_indexes(&self) -> Result<(), StorageError> {
-        backfill::remove_unused(self)
-    }
-
-    /// Whether [`CpShard::build_indexes`] has anything to do. No I/O.
-    #[must_use]
-    pub fn needs_index_build(&self) -> bool {
-        let is_building = self.indexes.indexes.lock().maintained.iter().any(|index| index.state.stage != Stage::Ready);
-        is_building && !self.installs.is_writing() && self.state.read().range().is_some()
-    }
-
-    /// Adds up to `rows_max` rows to the first index that is not ready. May block on disk I/O.
-    ///
-    /// # Errors
-    /// An engine error, or `Installing`.
-    pub fn build_indexes(&self, rows_max: usize) -> Result<(), StorageError> {
-        backfill::build(self, rows_max)
-    }
-
-    /// The rows of `range` that may have one of `terms`, with their values; `None` if this replica has not built the
-    /// index. May block on disk I/O.
-    ///
-    /// # Errors
-    /// An engine error, `Installing`, or `OutOfRange` if the shard has split.
-    pub fn lookup(
-        &self,
-        spec: &IndexSpec,
-        terms: &[Bytes],
-        range: &ScanRange,
-    ) -> Result<Option<IndexScan>, StorageError> {
-        self.check_unsealed()?;
-        let Some(definition) = self.indexes.indexes.lock().ready(spec).cloned() else { return Ok(None) };
-        IndexLookup::new(self, definition, terms, range).run()
-    }
-
-    /// As [`CpShard::lookup`], at a moment of this shard. The index may be younger than the moment.
-    ///
-    /// # Errors
-    /// An engine error.
-    pub fn lookup_at(
-        &self,
-        past: &PastView,
-        spec: &IndexSpec,
-        terms: &[Bytes],
-        range: &ScanRange,
-    ) -> Result<Result<IndexScan, IndexRefusal>, StorageError> {
-        let Some(definition) = self.indexes.indexes.lock().ready(spec).cloned() else {
-            return Ok(Err(IndexRefusal::NotBuilt));
-        };
-        IndexLookup::new(self, definition, terms, range).run_at(past)
+    pub(super) fn is_building(&self) -> bool {
+        self.indexes.lock().maintained.iter().any(|index| index.state.stage != Stage::Ready)
     }
 }

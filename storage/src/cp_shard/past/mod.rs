@@ -3,18 +3,19 @@
 //! **Invariant.** Rows, undo rows, floor and holds come from one engine view, and expiry is judged by the moment's own
 //! millisecond. So a read at one moment gives the same answer on every replica and at any later time, or is refused.
 //!
-//! The caller first waits for the intents that may commit at or below the moment: [`CpShard::blockers_at`].
+//! The caller first waits for the intents that may commit at or below the moment:
+//! [`CpShard::blockers_at`](super::CpShard::blockers_at).
 
 mod scan;
 mod sweep;
-mod versions;
+pub(super) mod versions;
 
 pub use scan::PastScan;
 pub(super) use sweep::HistorySweeper;
 pub use versions::{KeyVersion, KeyVersions, VersionsPage};
 
 use super::{
-    CpShard, ScanRange, ShardSpec, ShardState,
+    ScanRange, ShardSpec, ShardState,
     apply::steps::{RowSource, evaluate_steps, is_in_range},
 };
 use crate::{
@@ -50,48 +51,19 @@ pub struct PastView {
     state: ShardState,
 }
 
-impl CpShard {
-    /// The shard at a moment, or why this replica cannot show it. May block on disk I/O.
-    ///
-    /// # Errors
-    /// An engine error, `Installing`, or `OutOfRange` if the shard has split.
-    pub fn read_at(&self, at: Moment) -> Result<Result<PastView, HistoryRefusal>, StorageError> {
-        let (view, mut state) = self.pinned_rows()?;
-        if let Err(refusal) = state.check_moment(at) {
-            return Ok(Err(refusal));
-        }
-        state.logged_time_ms = at.stamp.ms();
-        Ok(Ok(PastView { view, spec: self.spec, stamp: at.stamp, state }))
-    }
-
-    /// The versions of a placement key that are kept; only the current one if the shard records nothing. May block on
-    /// disk I/O.
-    ///
-    /// # Errors
-    /// An engine error, `Installing`, or `OutOfRange`.
-    pub fn key_versions(&self, key: &[u8], page: VersionsPage) -> Result<KeyVersions, StorageError> {
-        let (view, state) = self.pinned()?;
-        state.check_owns(key)?;
-        versions::list(&*view, &state, self.spec.keyspace, key, page)
-    }
-
-    /// Whether [`CpShard::sweep_history`] may find anything to remove. No I/O.
-    #[must_use]
-    pub fn needs_history_sweep(&self) -> bool {
-        self.sweeper.is_due(self)
-    }
-
-    /// Removes a bounded number of undo rows that no read can use, and returns whether more remain. May block on disk
-    /// I/O.
-    ///
-    /// # Errors
-    /// An engine error, or `Installing`.
-    pub fn sweep_history(&self) -> Result<bool, StorageError> {
-        self.sweeper.sweep(self)
-    }
-}
-
 impl PastView {
+    /// The shard at a moment, from a view and the state that was read from it.
+    pub(super) fn new(
+        view: Arc<dyn View>,
+        spec: ShardSpec,
+        mut state: ShardState,
+        at: Moment,
+    ) -> Result<Self, HistoryRefusal> {
+        state.check_moment(at)?;
+        state.logged_time_ms = at.stamp.ms();
+        Ok(PastView { view, spec, stamp: at.stamp, state })
+    }
+
     /// The applied position of the engine view, which is at or after the moment.
     #[must_use]
     pub fn position(&self) -> Option<LogPosition> {

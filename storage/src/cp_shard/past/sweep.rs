@@ -64,13 +64,13 @@ impl HistorySweeper {
         Ok(())
     }
 
-    pub(super) fn is_due(&self, shard: &CpShard) -> bool {
+    pub(crate) fn is_due(&self, shard: &CpShard) -> bool {
         let oldest = self.oldest.load(Ordering::SeqCst);
         oldest != NO_INDEX_ROW && Stamp(oldest) <= sweep_limit(&shard.state.read())
     }
 
     /// Takes one step, and returns whether another is due.
-    pub(super) fn sweep(&self, shard: &CpShard) -> Result<bool, StorageError> {
+    pub(crate) fn sweep(&self, shard: &CpShard) -> Result<bool, StorageError> {
         if !self.is_due(shard) {
             return Ok(false);
         }

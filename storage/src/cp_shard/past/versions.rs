@@ -43,7 +43,7 @@ pub struct KeyVersions {
     pub floor: Option<Stamp>,
 }
 
-pub(super) fn list(
+pub(crate) fn list(
     view: &dyn View,
     state: &ShardState,
     keyspace: KeyspaceId,
