@@ -1,11 +1,13 @@
 //! When the shards of a keyspace split, and where their leaders go.
 
+use crate::proto;
 use std::fmt;
 
 /// When the shards of a keyspace split.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SplitMode {
-    /// Not until one is requested, which changes the mode to [`SplitMode::Manual`].
+    /// Not until one is requested, which changes the mode to [`SplitMode::Manual`]. A stored keyspace without a mode
+    /// has this one; a new CP keyspace that is sharded by range usually gets `Auto`.
     #[default]
     Off,
     /// On request.
@@ -71,5 +73,17 @@ impl LeaderMode {
 impl fmt::Display for LeaderMode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())
+    }
+}
+
+impl proto::Placement {
+    /// Whether the placement has only the modes that a new CP keyspace gets by default: `auto` leaders, and `auto`
+    /// splits or none. The split size is ignored, because a backup records it even if the user chose none.
+    #[must_use]
+    pub fn has_only_default_modes(&self) -> bool {
+        let others = proto::Placement { split: None, split_bytes: None, leaders: None, ..self.clone() };
+        self.leaders.as_deref() == Some(LeaderMode::Auto.as_str())
+            && self.split.as_deref().is_none_or(|mode| mode == SplitMode::Auto.as_str())
+            && others == proto::Placement::default()
     }
 }

@@ -198,8 +198,9 @@ class Client(Resource[_native.Client]):
 
         In AP, `write_order="clock"` saves each write a round trip, and lets the clocks of the nodes order the writes.
 
-        With `split="auto"` its shards split by load, and at `split_size` bytes. Keys that are equal up to the delimiter
-        `keep_together` stay in one shard. `regions` keeps prefixes in zones, as in `{"eu/": ["zone-a", "zone-b"]}`.
+        With `split="auto"`, the default for ranges in CP, its shards split by load, and at `split_size` bytes. With
+        `"manual"` they split only on request. Keys that are equal up to the delimiter `keep_together` stay in one
+        shard. `regions` keeps prefixes in zones, as in `{"eu/": ["zone-a", "zone-b"]}`.
         `leaders="together"` keeps the leaders on one node if it holds every shard, or else on a few. That saves CPU,
         but one failure can interrupt every shard. `"spread"` uses all nodes, and `"auto"`, the default, spreads them
         only while the load needs it.

@@ -37,7 +37,8 @@ impl Region {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PlacementOptions {
-    /// As [`Placement::split`].
+    /// As [`Placement::split`]. Without it, [`Admin::create_keyspace_from`] takes the cluster's default, usually
+    /// [`SplitMode::Auto`] for a CP keyspace that is sharded by range.
     pub split: Option<SplitMode>,
     /// As [`Placement::split_bytes`]; 0 is the default size.
     pub split_bytes: Option<u64>,
@@ -166,7 +167,8 @@ impl Placement {
     }
 
     /// These settings as options. Those that are off are left unset, and so is [`LeaderMode::Spread`]: set
-    /// [`PlacementOptions::leaders`] too if a new keyspace must not get the cluster's default.
+    /// [`PlacementOptions::split`] and [`PlacementOptions::leaders`] too if a new keyspace must not get the cluster's
+    /// defaults.
     #[must_use]
     pub fn to_options(&self) -> PlacementOptions {
         PlacementOptions {

@@ -126,7 +126,8 @@ async fn create(globals: &Globals, output: &Output, create: Create) -> anyhow::R
             let plural = if shards == 1 { "" } else { "s" };
             let how = if is_leaderless(&ready) { "ready" } else { "ready and led" };
             output.line(&format!("created {name} (id {}): {shards} shard{plural}, {how}", ready.id))?;
-            if !is_split_chosen && !is_leaderless(&ready) && !output.quiet {
+            let is_hashed = ready.spec.as_ref().is_some_and(|spec| spec.shard_by == "hash");
+            if is_hashed && !is_split_chosen && !is_leaderless(&ready) && !output.quiet {
                 recommend_splits(&name);
             }
         }

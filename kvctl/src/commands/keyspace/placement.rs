@@ -17,8 +17,8 @@ pub const OFF: &str = "off";
 
 #[derive(Debug, Default, Args)]
 pub struct PlacementFlags {
-    /// When shards split (cp): `auto` by size and load, `manual` by `shard split` [default: off, until the first
-    /// `shard split`]
+    /// When shards split (cp): `auto` by size and load, `manual` by `shard split`, `off` not until the first
+    /// `shard split` [default: auto; off with `hash`, or if the balancer is off]
     #[arg(long, value_name = "auto|manual|off", value_parser = split_mode)]
     split: Option<SplitMode>,
     /// The size at which `--split auto` splits a shard [default: 512MiB]
@@ -79,9 +79,9 @@ impl PlacementFlags {
     }
 
     /// Leaves out a flag that is `off`, as it is in every new keyspace, so that only the settings in use are checked.
+    /// `--split off` is kept, because the server's default may be `auto`.
     pub fn to_create_options(&self) -> Result<PlacementOptions, String> {
         let mut options = self.to_options()?;
-        options.split.take_if(|mode| *mode == SplitMode::Off);
         options.keep_together.take_if(|delimiter| delimiter.is_empty());
         options.regions.take_if(|regions| regions.is_empty());
         options.leader_zone.take_if(|zone| zone.is_empty());
@@ -228,11 +228,12 @@ mod tests {
     }
 
     #[test]
-    fn off_removes_a_setting_and_is_not_sent_for_a_new_keyspace() {
+    fn off_is_sent_for_a_new_keyspace_only_for_splits() {
         let off = flags("--split off --keep-together off --region off --leader-zone off --leaders spread").unwrap();
         let removal = PlacementOptions::default().split(SplitMode::Off).keep_together("").regions([]).leader_zone("");
         assert_eq!(off.to_options(), Ok(removal.leaders(LeaderMode::Spread)));
-        assert_eq!(off.to_create_options(), Ok(PlacementOptions::default().leaders(LeaderMode::Spread)));
+        let modes = PlacementOptions::default().split(SplitMode::Off).leaders(LeaderMode::Spread);
+        assert_eq!(off.to_create_options(), Ok(modes));
         assert!(flags("--region off --region eu/=a").unwrap().to_options().unwrap_err().contains("alone"));
     }
 

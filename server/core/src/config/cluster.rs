@@ -13,7 +13,7 @@ use kvorum_api::{
     placement::SHARDS_MAX,
     units::{self, UnitError},
 };
-use kvorum_consensus::metadata::{KeyspaceSpec, LayoutSpec, LeaderMode, OptionsSpec};
+use kvorum_consensus::metadata::{KeyspaceSpec, LayoutSpec, LeaderMode, OptionsSpec, SplitMode};
 use kvorum_storage::command::ChangeImages;
 use std::{collections::BTreeSet, time::Duration};
 use toml::{Table, Value};
@@ -206,7 +206,9 @@ fn options(entry: &Value) -> OptionsSpec {
         option.set(&mut named, &text).expect("checked: the field has the option's kind");
     }
     let leaders = entry.get("leaders").and_then(Value::as_str).and_then(LeaderMode::parse);
-    let mut options = OptionsSpec { layout: LayoutSpec { leaders, ..LayoutSpec::default() }, ..OptionsSpec::default() };
+    let split = entry.get("split").and_then(Value::as_str).and_then(SplitMode::parse);
+    let layout = LayoutSpec { split, leaders, ..LayoutSpec::default() };
+    let mut options = OptionsSpec { layout, ..OptionsSpec::default() };
     options.set_named(named);
     options
 }

@@ -62,6 +62,7 @@ fn fields(keyspace: &Keyspace, row: &KeyspaceRow, map: &ClusterMap) -> Vec<Strin
     for option in OPTIONS {
         compare(option.name, option.get(&listed), option.get_or_default(&actual));
     }
+    compare("split", spec.options.layout.split.map(|it| it.to_string()), row.options.layout.split.to_string());
     compare("leaders", spec.options.layout.leaders.map(|it| it.to_string()), row.options.layout.leaders.to_string());
     compare("leases", spec.has_leases.map(|leases| leases.to_string()), row.has_leases.to_string());
     fields

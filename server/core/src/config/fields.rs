@@ -133,6 +133,8 @@ const OWN_FIELDS: &[Field] = &[
         "maximum value size, at most 16MiB"),
     field("keyspaces", "changes", Kind::Word(&["keys", "new", "new_and_old"]), None,
         "what a change record contains; cp: default `keys`; ap: no changelog unless set"),
+    field("keyspaces", "split", Kind::Word(&["auto", "manual", "off"]), None,
+        "cp: when shards split; default `auto` for `range`, or `off` for `hash` and without `balance.enabled`"),
     field("keyspaces", "leaders", Kind::Word(&["auto", "together", "spread"]), None,
         "cp: where the leaders go; default `auto`, or `spread` without `balance.enabled`"),
     field("keyspaces", "leases", Kind::Flag, None,

@@ -24,10 +24,10 @@ pub use security::{Audit, Auth, CertificateFiles, PeerCertificates, StorageKeySo
 
 use crate::limits::REQUEST_BYTES_MAX;
 use kvorum_api::{
-    ClusterId, Mode, NodeId,
+    ClusterId, Mode, NodeId, Sharding,
     limits::{BATCH_BYTES_MAX, VALUE_BYTES_CEILING},
 };
-use kvorum_consensus::metadata::{KeyspaceSpec, LeaderMode};
+use kvorum_consensus::metadata::{KeyspaceSpec, LeaderMode, SplitMode};
 use kvorum_sinks::SinkConfig;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -278,12 +278,22 @@ pub struct Fault {
 }
 
 impl Config {
-    /// Gives a new CP keyspace `auto` leaders unless it has a leader mode. Without the balancer they could never
-    /// spread, so then the mode stays unset, which means `spread`.
+    /// Fills in the modes that the caller left unset for a new CP keyspace: `auto` leaders, and `auto` splits if it is
+    /// sharded by range. The number of hash shards is the caller's choice, so it stays.
+    ///
+    /// Both modes need the balancer. Without it they stay unset, which apply reads as `spread` and `off`. The defaults
+    /// are part of the proposed command, so that every replica and every replay creates the same keyspace.
     #[must_use]
-    pub fn with_default_leaders(&self, mut spec: KeyspaceSpec) -> KeyspaceSpec {
-        if self.balance.enabled && spec.mode != Some(Mode::Ap) && spec.options.layout.leaders.is_none() {
-            spec.options.layout.leaders = Some(LeaderMode::Auto);
+    pub fn with_default_placement(&self, mut spec: KeyspaceSpec) -> KeyspaceSpec {
+        if !self.balance.enabled || spec.mode == Some(Mode::Ap) {
+            return spec;
+        }
+        let layout = &mut spec.options.layout;
+        if layout.leaders.is_none() {
+            layout.leaders = Some(LeaderMode::Auto);
+        }
+        if layout.split.is_none() && spec.sharding != Some(Sharding::Hash) {
+            layout.split = Some(SplitMode::Auto);
         }
         spec
     }

@@ -200,7 +200,23 @@ fn leaders_default_to_auto_in_cp_while_the_balancer_runs() {
         ("[balance]\nenabled = false", None),
     ] {
         let config = parse(&format!("[[keyspaces]]\nname = \"k\"\n{text}\n")).unwrap();
-        let spec = config.with_default_leaders(config.keyspaces[0].spec.clone());
+        let spec = config.with_default_placement(config.keyspaces[0].spec.clone());
         assert_eq!(spec.options.layout.leaders, expected, "{text}");
+    }
+}
+
+#[test]
+fn splits_default_to_auto_in_cp_ranges_while_the_balancer_runs() {
+    for (text, expected) in [
+        ("", Some(SplitMode::Auto)),
+        ("split = \"manual\"", Some(SplitMode::Manual)),
+        ("split = \"off\"", Some(SplitMode::Off)),
+        ("shard_by = \"hash:2\"", None),
+        ("mode = \"ap\"", None),
+        ("[balance]\nenabled = false", None),
+    ] {
+        let config = parse(&format!("[[keyspaces]]\nname = \"k\"\n{text}\n")).unwrap();
+        let spec = config.with_default_placement(config.keyspaces[0].spec.clone());
+        assert_eq!(spec.options.layout.split, expected, "{text}");
     }
 }

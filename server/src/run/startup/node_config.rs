@@ -41,7 +41,7 @@ pub fn bootstrap_config(config: &Config, startup: &StartupInfo) -> BootstrapConf
     let keyspaces = config
         .keyspaces
         .iter()
-        .map(|keyspace| (keyspace.name.clone(), config.with_default_leaders(keyspace.spec.clone())));
+        .map(|keyspace| (keyspace.name.clone(), config.with_default_placement(keyspace.spec.clone())));
     BootstrapConfig { nodes, keyspaces: keyspaces.collect() }
 }
 

@@ -124,10 +124,13 @@ async fn policy_against_restores_covers_one_with_default_leaders() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), "package kvorum\ndeny if input.call == \"Backup/BeginRestore\"\n").unwrap();
     let secured = Secured::start(1, &format!("[auth]\npolicy_file = {:?}", file.path())).await;
-    let placement = Some(proto::Placement { leaders: Some("auto".to_owned()), ..Default::default() });
-    let request = proto::BeginPlacedRestoreRequest { restore: None, placement };
-    let refused = secured.call::<()>(&secured.root(), "Restores/BeginPlaced", request).await;
-    assert!(refused.unwrap_err().message().contains("auth.policy_file"));
+    let hashed = proto::Placement { leaders: Some("auto".to_owned()), ..Default::default() };
+    let ranged = proto::Placement { split: Some("auto".to_owned()), split_bytes: Some(512 << 20), ..hashed.clone() };
+    for placement in [hashed, ranged] {
+        let request = proto::BeginPlacedRestoreRequest { restore: None, placement: Some(placement) };
+        let refused = secured.call::<()>(&secured.root(), "Restores/BeginPlaced", request).await;
+        assert!(refused.unwrap_err().message().contains("auth.policy_file"));
+    }
 }
 
 #[tokio::test]

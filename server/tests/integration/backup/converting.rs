@@ -22,7 +22,7 @@ async fn rows(client: &Client, name: &str) -> Vec<(Bytes, Bytes, bool)> {
 async fn read_only_keyspace_is_restored_as_ap_and_back() {
     let (cluster, client) = start(1).await;
     let place = destination(&cluster);
-    run(&cluster, "keyspace create carts --split auto --keep-together : --history 1h").await.ok();
+    run(&cluster, "keyspace create carts --split manual --keep-together : --history 1h").await.ok();
     fill(&client, "carts", 0..100, 20).await;
     client.keyspace("carts").put("brief", "v").ttl(HOUR).await.unwrap();
     run(&cluster, "keyspace alter carts --read-only").await.ok();

@@ -88,7 +88,7 @@ async fn shards_split_on_request_and_stay_split_after_a_kill() {
 
 async fn range_splits_at_a_key_and_in_the_middle(cluster: &Cluster) {
     let created = run(cluster, "keyspace create ranges").await.ok();
-    assert!(created.err.contains("--split auto") && !created.out.contains("split"), "{created:?}");
+    assert!(!created.err.contains("--split auto") && !created.out.contains("split"), "{created:?}");
     fill(cluster, "ranges").await;
     let parent = shards_of(cluster, "ranges").await[0].id;
     let planned = json_of(cluster, &format!("shard split {parent} --at t2 --dry-run")).await;

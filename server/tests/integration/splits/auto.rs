@@ -1,9 +1,12 @@
 //! `--split auto` against real nodes: splits by size and by load, and the spread of a zipf load.
 
 use super::{client_of, hot::under_load, run, shards_of};
-use crate::cluster::{Cluster, wait_until};
+use crate::cluster::{Cluster, program::kvctl, wait_until};
 use kvorum_api::proto::{ListOperatorsRequest, OperatorDescription};
-use kvorum_client::{Client, admin::hot::ListHotRequest};
+use kvorum_client::{
+    Client,
+    admin::{KeyspaceSpec, SplitMode, hot::ListHotRequest},
+};
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -19,6 +22,40 @@ async fn operators_of(client: &Client, keyspace: &str) -> Vec<OperatorDescriptio
         client.admin().operators(ListOperatorsRequest { all: true, ..Default::default() }).await.unwrap();
     operators.retain(|operator| operator.keyspace == keyspace);
     operators
+}
+
+#[tokio::test]
+async fn new_range_keyspace_splits_automatically_unless_its_creator_chose() {
+    let cluster = Cluster::start(1).await;
+    let admin = client_of(&cluster).admin();
+    for line in ["plain", "manual --split manual", "fixed --split off", "hashed --shard-by hash:2", "loose --mode ap"] {
+        run(&cluster, &format!("keyspace create {line}")).await.ok();
+    }
+    Box::pin(admin.create_keyspace_from("library", KeyspaceSpec::default().into())).await.unwrap();
+
+    let file = cluster.root().join("cluster.yaml");
+    let text = "keyspaces:\n  filed: {}\n  filed-fixed: {split: off}\n  fixed: {}\n  manual: {}\n";
+    std::fs::write(&file, text).unwrap();
+    let apply = ["apply", "-f", file.to_str().unwrap()];
+    assert!(kvctl(&cluster, &apply).await.ok().out.ends_with("2 changes applied\n"));
+    assert_eq!(kvctl(&cluster, &apply).await.ok().out, "no changes\n");
+
+    let place = cluster.root().join("backups");
+    let place = place.to_str().unwrap();
+    for name in ["plain", "fixed"] {
+        run(&cluster, &format!("backup create {place}-{name} -k {name}")).await.ok();
+        run(&cluster, &format!("backup restore {place}-{name} -k {name} --as {name}-copy")).await.ok();
+    }
+
+    for (expected, names) in [
+        (SplitMode::Auto, &["default", "plain", "library", "filed", "plain-copy"][..]),
+        (SplitMode::Manual, &["manual"][..]),
+        (SplitMode::Off, &["fixed", "hashed", "loose", "filed-fixed", "fixed-copy"][..]),
+    ] {
+        for name in names {
+            assert_eq!(admin.placement(name).await.unwrap().split, expected, "{name}");
+        }
+    }
 }
 
 #[tokio::test]

@@ -156,10 +156,9 @@ pub fn is_refusal(error: &ClientError) -> bool {
     error.failure().is_some_and(|failure| failure.kind == FailureKind::Request)
 }
 
-/// Default leaders take `Restores/BeginPlaced`, but a Rego policy may allow only `Backup/BeginRestore`.
+/// The default modes take `Restores/BeginPlaced`, but a Rego policy may allow only `Backup/BeginRestore`.
 fn is_default_denied(placement: &Placement, error: &ClientError) -> bool {
-    *placement == Placement { leaders: Some("auto".to_owned()), ..Placement::default() }
-        && error.failure().is_some_and(|failure| failure.reason == "DENIED")
+    placement.has_only_default_modes() && error.failure().is_some_and(|failure| failure.reason == "DENIED")
 }
 
 fn regions_only(wanted: &Placement) -> Placement {

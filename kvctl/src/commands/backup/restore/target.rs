@@ -90,7 +90,7 @@ impl Target {
         let removed = [
             ("--read-level", spec.read_level != "linearizable"),
             ("--leases", spec.leases == Some(true)),
-            ("--split", placement.split.take().is_some()),
+            ("--split", placement.split.take().is_some_and(|mode| mode != "auto")),
             ("--leader-zone", placement.leader_zone.take().is_some()),
             ("--leaders", placement.leaders.take().is_some_and(|mode| mode != "auto")),
             ("--history", take(&mut backup.history_keep_ms) > 0),

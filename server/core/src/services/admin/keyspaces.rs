@@ -41,7 +41,7 @@ pub async fn create(
     request: proto::ChangeKeyspaceRequest,
 ) -> Result<proto::KeyspaceDescription, Error> {
     let spec = authorized_spec(call, &request, "Keyspaces/Create.placement").await?;
-    let spec = call.context.config.with_default_leaders(spec);
+    let spec = call.context.config.with_default_placement(spec);
     let create = MetadataCommand::CreateKeyspace { name: request.name.clone(), spec };
     change(call, Some(create), &request).await
 }

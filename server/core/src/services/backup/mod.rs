@@ -230,7 +230,7 @@ pub async fn begin_placed_restore(
 ) -> Result<proto::BackupKeyspace, Error> {
     let placement = request.placement;
     // A policy that denies the restore of a keyspace with default settings names the other call.
-    if placement == Some(proto::Placement { leaders: Some("auto".to_owned()), ..Default::default() }) {
+    if placement.as_ref().is_some_and(proto::Placement::has_only_default_modes) {
         call.caller.include_call("Backup/BeginRestore");
     }
     let request = request.restore.unwrap_or_default();
