@@ -62,6 +62,7 @@ pub mod collections;
 pub mod consumer;
 mod error;
 mod failure;
+#[cfg(feature = "internal")]
 #[doc(hidden)]
 pub mod forward;
 mod kv;

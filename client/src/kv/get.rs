@@ -6,11 +6,12 @@ use super::{
     session::SessionState,
     write::with_timeout,
 };
+#[cfg(feature = "internal")]
+use crate::forward::Header;
 use crate::{
     client::Inner,
     error::ClientError,
     failure::Failure,
-    forward::Header,
     options::finite,
     retry::{
         Attempt, Call, RetryPolicy,
@@ -141,6 +142,7 @@ pub(crate) enum Origin<'a> {
     /// A caller of this client.
     Own(&'a ReadContext),
     /// The caller of a node that cannot serve the read.
+    #[cfg(feature = "internal")]
     Forwarded(&'a Header),
 }
 
@@ -148,6 +150,7 @@ impl Origin<'_> {
     pub(crate) fn keyspace(&self) -> &Arc<str> {
         match self {
             Origin::Own(context) => &context.keyspace,
+            #[cfg(feature = "internal")]
             Origin::Forwarded(header) => &header.keyspace,
         }
     }
@@ -155,6 +158,7 @@ impl Origin<'_> {
     pub(crate) fn is_local_quorum(&self) -> bool {
         match self {
             Origin::Own(context) => context.is_local_quorum,
+            #[cfg(feature = "internal")]
             Origin::Forwarded(header) => header.is_local_quorum,
         }
     }
@@ -163,6 +167,7 @@ impl Origin<'_> {
     pub(crate) fn header(&self, attempt: &Attempt, own_token: Bytes) -> Option<proto::RequestHeader> {
         match self {
             Origin::Own(context) => Some(context.inner.header(&context.keyspace, attempt.epoch(), own_token)),
+            #[cfg(feature = "internal")]
             Origin::Forwarded(header) => header.to_proto(attempt, None),
         }
     }

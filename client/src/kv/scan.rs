@@ -569,6 +569,7 @@ impl Call for ShardScan<'_> {
     fn stays_in_zone(&self, defaults: LocalDefaults) -> bool {
         match self.origin {
             Origin::Own(context) => context.stays_in_zone(defaults),
+            #[cfg(feature = "internal")]
             Origin::Forwarded(header) => header.is_local_quorum,
         }
     }
@@ -592,11 +593,12 @@ impl Call for ShardScan<'_> {
     async fn send(&self, _inner: &Inner, attempt: &Attempt) -> Result<Self::Reply, Failure> {
         let level = match self.origin {
             Origin::Own(context) => context.level_sent(attempt.elapsed),
+            #[cfg(feature = "internal")]
             Origin::Forwarded(_) => self.level,
         };
         let token = match self.origin {
             Origin::Own(context) if self.request.at.is_none() => context.session_token(attempt),
-            Origin::Own(_) | Origin::Forwarded(_) => Bytes::new(),
+            _ => Bytes::new(),
         };
         let header = self.origin.header(attempt, token);
         let request = proto::ScanRequest { header, level: Some(level_to_proto(level)), ..self.request.clone() };

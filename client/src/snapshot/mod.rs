@@ -31,8 +31,10 @@ mod keeper;
 mod lifecycle;
 pub(crate) mod scope;
 
+#[cfg(feature = "internal")]
 pub(crate) use get::GetAtCall;
 pub use get::{GetAt, GetAtReply};
+#[cfg(feature = "internal")]
 pub(crate) use history::KeyHistoryCall;
 pub use history::{HistoryDescription, HistoryOptions, HistorySettings, KeyHistory, KeyVersion, KeyVersions};
 pub use keeper::SnapshotKeeper;

@@ -106,6 +106,7 @@ impl Breaker {
         observed.max(self.hint)
     }
 
+    #[cfg(feature = "internal")]
     pub(crate) fn set_hint(&mut self, hint: Health) {
         self.hint = hint;
     }

@@ -20,10 +20,7 @@ use super::{
 use crate::{
     failure::Failure,
     options::{Options, Transport},
-    routing::{
-        selector::{Health, NodeStats},
-        shard_map::Address,
-    },
+    routing::{selector::NodeStats, shard_map::Address},
     watch::connection::WatchConnection,
 };
 use kvorum_api::proto::{
@@ -241,7 +238,8 @@ impl Connection {
         self.stream.lock().take_if(|stream| was_channel_foreign || is_foreign(stream.runtime));
     }
 
-    pub(crate) fn set_hint(&self, hint: Health) {
+    #[cfg(feature = "internal")]
+    pub(crate) fn set_hint(&self, hint: crate::routing::selector::Health) {
         self.breaker.lock().set_hint(hint);
     }
 

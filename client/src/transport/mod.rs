@@ -7,6 +7,7 @@ pub(crate) mod connection;
 pub(crate) mod convert;
 pub(crate) mod lazy_channel;
 pub(crate) mod limiter;
+#[cfg(feature = "internal")]
 pub(crate) mod outcome;
 pub(crate) mod pool;
 pub(crate) mod progress;

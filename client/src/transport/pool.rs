@@ -199,6 +199,7 @@ impl ConnectionPool {
         self.known.lock().channels.summaries >= AcceptedSummaries::Collections
     }
 
+    #[cfg(feature = "internal")]
     pub(crate) fn prefer_zone(&self, zone: &str) {
         self.known.lock().zones.set_own(zone);
     }
@@ -232,6 +233,7 @@ impl ConnectionPool {
     }
 
     /// Replaces the endpoints, and has the shard maps fetched again if they differ.
+    #[cfg(feature = "internal")]
     pub(crate) fn set_endpoints(&self, endpoints: Arc<[Address]>) {
         let previous = std::mem::replace(&mut self.known.lock().endpoints, endpoints.clone());
         if previous != endpoints {
@@ -527,6 +529,7 @@ impl ConnectionPool {
     }
 
     /// Makes the listed nodes count as no healthier than stated, and removes earlier hints.
+    #[cfg(feature = "internal")]
     pub(crate) fn set_hints(&self, hints: &BTreeMap<&str, Health>) {
         for address in hints.keys() {
             // A node that was never contacted needs an entry to hold its hint. One with a bad address is never tried.

@@ -25,6 +25,7 @@ mod follower;
 mod initial;
 mod lineage;
 mod merger;
+#[cfg(feature = "internal")]
 pub(crate) mod relay;
 mod stream;
 mod transactions;
