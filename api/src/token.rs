@@ -6,7 +6,7 @@
 //!   version 2, AP, per shard: id (8) │ incarnation (4) │ vector
 //! ```
 //!
-//! Two ids that no shard has carry what splits need, in entries that older builds pass on and ignore:
+//! Two ids that no shard has carry what splits need:
 //!
 //! | id | term | index |
 //! |---|---|---|
@@ -376,7 +376,7 @@ mod tests {
         assert_eq!(part.highest_shard_for(ShardId(1)), Some(ShardId(6)));
         assert_eq!(part.highest_shard_for(ShardId(5)), None);
         assert_eq!(part.for_read_of(ShardId(1)), part, "forwarding loses nothing");
-        assert_eq!(whole.of_shard(ShardId(1)).highest_shard_for(ShardId(1)), None, "as a released client cuts it");
+        assert_eq!(whole.of_shard(ShardId(1)).highest_shard_for(ShardId(1)), None, "a plain part names none");
         whole.mark_whole();
         assert!(whole.merge(&token(&[(8, 1, 1, 1)])));
         assert_eq!(whole.highest_shard_for(ShardId(5)), Some(ShardId(8)));

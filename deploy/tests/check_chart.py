@@ -84,7 +84,7 @@ def check_values() -> None:
     )
     s3 = "backup.enabled=true,backup.destination=s3://a/b,backup.envSecret=e,backup.keySecret=f"
     plain = "tls.enabled=false,redis.enabled=true,replicas=1,initialNodes=1,readiness.mode=ap,clusterFile.content=a"
-    for values in [plain, f"{own_secrets},{s3},update.checkNodes=false,update.imageTag=v2", "update.enabled=false"]:
+    for values in [plain, f"{own_secrets},{s3},update.checkNodes=false", "update.enabled=false"]:
         manifests = run(["helm", "template", "other", *chart, "--set", values])
         done = attempt([*KUBECTL, "create", "--dry-run=server", "--warnings-as-errors", "-f", "-"], manifests)
         assert done.returncode == 0, done.stderr

@@ -301,10 +301,7 @@ impl Findings {
             };
             self.warn("clock_skew", message, CLOCK_FIX);
         }
-        let Some(resources) = &node.resources else {
-            let message = format!("node {id} runs an older build, so its disk, limits and settings are not checked");
-            return self.warn("upgrade", message, "install the new build on it, and restart it");
-        };
+        let Some(resources) = &node.resources else { return };
         let free = resources.disk_free_bytes;
         let total = resources.disk_total_bytes;
         let low_water = units::size(setting(node, "storage.low_water")).unwrap_or(0);

@@ -131,8 +131,8 @@ fn purge_limit(group: &Group) -> u64 {
     if group.shard().sealed().is_some() { 0 } else { before_last_entry(group) }
 }
 
-/// The last entry stays for a rollback: a leader of feature version 5 or below wakes without appending, and sends every
-/// follower a snapshot if it has no entry to probe them with.
+/// The last entry is never purged, because a leader that has no entry to probe its followers with sends each of them a
+/// snapshot.
 fn before_last_entry(group: &Group) -> u64 {
     let last = group.core.store.with_bounds(|bounds| bounds.last);
     last.map_or(0, |last| last.index.saturating_sub(1))

@@ -150,7 +150,8 @@ fn inherit(
     }
 }
 
-/// The members of an AP shard are those of the map. A node of an earlier release may not report its replica.
+/// The members of an AP shard are those of the map. A member that answers without reporting its replica counts as
+/// a survivor with an empty one.
 fn assess_ap_shard(
     map: &ClusterMap,
     shard: ShardId,

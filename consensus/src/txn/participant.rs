@@ -133,7 +133,8 @@ impl Participant {
                     TxnCommand::Reserve { id, footprint } => {
                         lock_wait::reserve(group, *id, footprint, wait.began, wait_until, deadline).await?
                     }
-                    // Only a reservation that a leader of an older release has logged needs an entry to end.
+                    // A leader keeps reservations in memory. Stored data may still have a logged one, which has a timer
+                    // and needs a log entry to end.
                     TxnCommand::Release { id } if !self.has_timer(shard, *id) => {
                         group.lock_queue.reservations.release(*id);
                         return Ok(done());

@@ -120,9 +120,9 @@ pub(crate) enum ShardError {
     Dropped,
     /// It was split into these two. The try that got this answer had no effect.
     Split(ShardId, ShardId),
-    /// A consumer refuses writes. Only a cluster at feature version 5 has consumers.
+    /// A consumer refuses writes.
     BacklogFull,
-    /// A conversion has closed it. This and the next occur only at feature version 6.
+    /// A conversion has closed it.
     Paused,
     ReadOnly,
 }

@@ -64,8 +64,6 @@ update:
   minReady: 15s
   # How long it waits for one pod before it gives up.
   waitMax: 10m
-  # By default image.tag. Set it if that image's kvctl lacks `cluster update-pods`.
-  imageTag: ""
   resources:
     requests: { cpu: 50m, memory: 64Mi }
 

@@ -48,7 +48,7 @@ impl Administrator {
         })
     }
 
-    /// Prefers the `kvctl` beside this program to that beside the nodes' `kvd`, which may be of an earlier release.
+    /// Prefers the `kvctl` beside this program to that beside the nodes' `kvd`, which a rolling upgrade replaces.
     #[must_use]
     pub fn with_own_kvctl(self) -> Self {
         let own = std::env::current_exe().ok().map(|program| program.with_file_name("kvctl"));

@@ -1,7 +1,7 @@
 //! Gives the escapes that Luau refuses the meaning that they have in Lua 5.1. Pure.
 
 /// Removes the backslash of a malformed `\x` or `\u` in quoted strings, where Lua 5.1 sees the letter. Well-formed ones
-/// stay escapes: a script for an earlier release may build its keys with them.
+/// stay escapes: scripts may have built stored keys with them.
 pub fn as_in_lua_51(mut source: &[u8]) -> Vec<u8> {
     let mut output = Vec::with_capacity(source.len());
     let mut open_quote = None;

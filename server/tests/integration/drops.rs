@@ -85,7 +85,7 @@ async fn reused_name_needs_a_fresh_one_and_purge_spares_the_live_keyspace() {
     assert_eq!(run(&cluster, "-k old get k").await.ok().out, "second\n");
     assert_eq!(run(&cluster, "-k orders get k").await.ok().out, "third\n");
 
-    // Released clients would go on routing by the newer keyspace, even once that is purged.
+    // A client with a cached map would go on routing by the newer keyspace, even once that is purged.
     run(&cluster, "keyspace drop orders --yes --now").await.ok();
     assert_eq!(run(&cluster, "keyspace drop orders --yes --now").await.code, 3, "the earlier one stays");
     run(&cluster, &format!("keyspace undrop orders --id {}", first["id"])).await.refused(&["--as NEW"]);

@@ -94,7 +94,7 @@ impl PlanBuilder<'_> {
             keyspace: parent.keyspace,
             range,
             epoch: parent.epoch + 1,
-            // Released watchers compare only the incarnation.
+            // Watch cursors and backups recognize the child of a split by its later incarnation.
             incarnation: parent.incarnation.saturating_add(1),
             stage: ShardStage::Pending,
             parent: Some(parent.shard),

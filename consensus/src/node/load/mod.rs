@@ -1,8 +1,7 @@
 //! Collects the nodes' request samples and split points, and runs the policy of automatic splits on the metadata
 //! leader.
 //!
-//! **Invariant.** No message is sent before feature version 5, and none periodically unless a keyspace has
-//! `--split auto` or `--leaders auto`.
+//! **Invariant.** No message is sent periodically unless a keyspace has `--split auto` or `--leaders auto`.
 
 mod sizes;
 

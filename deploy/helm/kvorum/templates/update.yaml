@@ -51,8 +51,7 @@ spec:
       restartPolicy: Never
       containers:
         - name: update
-          {{- $image := set (deepCopy .Values.image) "tag" ($update.imageTag | default .Values.image.tag) }}
-          {{- include "kvorum.container" (dict "Values" (dict "image" $image) "Chart" .Chart) | nindent 10 }}
+          {{- include "kvorum.container" . | nindent 10 }}
           command:
             - kvctl
             - cluster

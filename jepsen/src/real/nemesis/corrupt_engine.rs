@@ -1,7 +1,7 @@
 //! Engine corruption nemesis: flips bits in the SST files of a stopped node.
 //!
 //! The node is killed, or stopped gracefully if it has not flushed yet. After the restart it refuses to start, or
-//! serves and rebuilds the replicas with corrupt blocks. Older builds may become poisoned.
+//! serves and rebuilds the replicas with corrupt blocks.
 //!
 //! Bits are flipped in the first three quarters of a file, which hold the data blocks; filters and indexes follow. A
 //! block's checksum is verified only when it is read, so corruption may be found late or never.

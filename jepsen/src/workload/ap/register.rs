@@ -1,7 +1,7 @@
 //! The `ap-register` workload: single-writer LWW registers that are written, deleted and read at quorum.
 //!
-//! **Invariant.** A key has one writer and is retired after a failed write. Its quorum reads are then linearizable also
-//! beside nodes of a release that has no version round, and are recorded without a level.
+//! **Invariant.** A key has one writer and is retired after a failed write. Its quorum reads are then linearizable even
+//! without the version round, and are recorded without a level.
 
 use super::super::{
     Call, Caller, Workload,

@@ -69,7 +69,7 @@ fn put_with_id(id: u64) -> Call {
     call
 }
 
-/// A released client drops its id only if the first answer is this one.
+/// A client drops its id only if the first answer is this one.
 #[tokio::test(start_paused = true)]
 async fn first_answer_to_a_framed_write_with_an_id_is_that_it_has_expired() {
     for level in [FenceLevel::Closed, FenceLevel::Open] {

@@ -48,8 +48,8 @@ pub struct Token {
 struct Row {
     #[prost(oneof = "Kind", tags = "1, 2, 3, 4, 5, 6")]
     kind: Option<Kind>,
-    /// Whether a role has the monitor grant. An older build, into which a backup may be restored, skips this field;
-    /// among the role's grants it would take it for a right to see the bounds of all shards.
+    /// Whether a role has the monitor grant. Stored rows and backups have it in this field, and not among the role's
+    /// grants.
     #[prost(bool, tag = 7)]
     has_monitor: bool,
 }

@@ -30,7 +30,7 @@ use thiserror::Error;
 const FILE: &str = "identity";
 const LOCK: &str = "lock";
 const HEADER: &str = "kvorum identity 3";
-/// The reason is in the header because earlier builds quote that when they refuse it.
+/// The stored header of an encrypted data directory.
 const HEADER_ENCRYPTED: &str = "kvorum identity 4 (encrypted data)";
 const HEADER_WITHOUT_DIRECTORY: &str = "kvorum identity 2";
 const HEADER_WITHOUT_MEMBERS: &str = "kvorum identity 1";

@@ -267,7 +267,7 @@ async fn scan_and_restore_continue_within_a_collection_and_increments_are_small(
     redis.expect(&additions(0, 0..10_000)[0], ":10000");
 
     let (page, records) = read_page(&cluster, "jobs", bytes::Bytes::new()).await;
-    assert!(proto::backup_page::Kind::try_from(page.kind).is_err(), "an older kvctl must stop");
+    assert!(proto::backup_page::Kind::try_from(page.kind).is_err(), "the page has a flag");
     let last = records.last().unwrap();
     let (_, further) = read_page(&cluster, "jobs", page.cursor).await;
     assert!(last.kind() == Kind::Page && further[0].kind() == Kind::Page && further[0].page > last.page);

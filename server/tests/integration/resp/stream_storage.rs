@@ -52,7 +52,7 @@ async fn streams_survive_splits_backups_and_exports() {
     redis.expect("XGROUP CREATE unused mail $ MKSTREAM", "+OK");
     add_and_deliver(&mut redis, 1..1_500);
     let (page, _) = read_page(&cluster, "jobs", bytes::Bytes::new()).await;
-    assert!(proto::backup_page::Kind::try_from(page.kind & !16).is_err(), "a released kvctl stops");
+    assert!(proto::backup_page::Kind::try_from(page.kind & !16).is_err(), "the page has a flag");
     let place = destination(&cluster);
     let create = ["backup", "create", &place, "-k", "jobs", "--incremental"];
     let full = kvctl_json(&cluster, &create).await;

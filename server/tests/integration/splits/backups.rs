@@ -68,7 +68,6 @@ async fn chains_of_backups_cross_splits() {
     let mut pages = client_of(&cluster).backups().read(&cluster.nodes[0].address(), request).await.unwrap();
     let first = pages.next(crate::cluster::WAIT_TIMEOUT).await.unwrap();
     assert_eq!(first.kind, i32::from(BackupPageFlag::Split));
-    assert!(proto::backup_page::Kind::try_from(first.kind).is_err(), "an older kvctl stops at it");
     Box::pin(export_resumes_after_a_split(&cluster)).await;
 }
 

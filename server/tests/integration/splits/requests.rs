@@ -151,7 +151,7 @@ async fn scans_in_progress_and_of_retired_shards_are_whole(cluster: &Cluster) {
         }
         assert_eq!(rest_of(forward).await, all);
         assert!(rest_of(backward).await.iter().rev().eq(&all));
-        // As a released client reads: by the ids and epochs of its old map.
+        // A client may still read by the ids and epochs of its map from before the split.
         for node in &cluster.nodes {
             for reverse in [false, true] {
                 let mut shards = Vec::new();

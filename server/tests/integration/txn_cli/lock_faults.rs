@@ -28,8 +28,8 @@ async fn token_of_next_holder(cluster: &Cluster) -> u64 {
     kvctl(cluster, &lock).await.ok().out.trim().parse().unwrap()
 }
 
-/// Takes a ticket as clients do that know no claims: one more than `next`.
-async fn enqueue_by_released_recipe(client: &Client) -> (u64, LeaseId) {
+/// Takes the ticket after `next` without claiming the name, as a program that builds a lock from keys alone does.
+async fn enqueue_without_claim(client: &Client) -> (u64, LeaseId) {
     let data = client.keyspace("data");
     let lease = data.grant_lease(HOUR).await.unwrap().id;
     let ticket = data.increment("job/next", 1).await.unwrap().number as u64;
@@ -114,13 +114,13 @@ async fn client_that_is_slower_than_the_holders_gets_its_turn() {
 async fn clients_without_claims_and_with_them_share_one_queue() {
     let (_cluster, client) = start(1).await;
     let data = client.keyspace("data");
-    let (_, lease) = enqueue_by_released_recipe(&client).await;
+    let (_, lease) = enqueue_without_claim(&client).await;
     assert!(matches!(data.lock("job").wait(Duration::from_millis(200)).await, Err(TxnError::LockBusy)));
     data.revoke_lease(lease).await.unwrap();
 
     // Such a client waits for the tickets from `holder` up to its own.
     let lock = data.lock("job").await.unwrap();
-    assert_eq!(enqueue_by_released_recipe(&client).await.0, lock.token() + 1);
+    assert_eq!(enqueue_without_claim(&client).await.0, lock.token() + 1);
     assert_eq!(data.get("job/holder").await.unwrap().entry.unwrap().value, lock.token().to_string());
     assert!(data.get(queue_key(lock.token())).await.unwrap().entry.is_some());
 }

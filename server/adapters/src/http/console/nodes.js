@@ -125,7 +125,7 @@ function detailCards(details, keyspaces) {
   return [
     replicaCard(details.status.replicas, keyspaces),
     folded("Background tasks", table("Background tasks", workers, details.status.workers)),
-    folded("Settings", table("Settings", settings, Object.entries(details.settings), "An older build has none.")),
+    folded("Settings", table("Settings", settings, Object.entries(details.settings))),
   ];
 }
 

@@ -183,7 +183,7 @@ fn record_of(record: Record) -> BackupRecord {
     }
 }
 
-/// A row of the released `Load`, which has no collections.
+/// Converts a row of `Backup/Load`, the call with which a restore sends plain rows.
 pub fn record_of_row(row: proto::BackupRow) -> Result<BackupRecord, Refused> {
     let proto::BackupRow { kind, key, version, values, expires_ms } = row;
     if kind != Kind::Present as i32 {

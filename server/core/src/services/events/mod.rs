@@ -68,7 +68,7 @@ impl EventLog {
 #[derive(Default)]
 pub struct Collection {
     pub records: Vec<EventRecord>,
-    /// The nodes that gave no records: they did not answer, or run an older build.
+    /// The nodes that did not answer.
     pub unanswered: Vec<u64>,
 }
 

@@ -1,6 +1,6 @@
 //! A survey of the other nodes: whether they are ready, and how far their maps and replicas are.
 //!
-//! It reads their status, which every released build serves and which wakes no shard.
+//! The survey reads their status, which wakes no shard.
 
 use super::lag::{LogState, PeerLog};
 use crate::frontend::{Frontend, router::RoutingTable};
