@@ -22,6 +22,7 @@ use super::{
 use crate::workload::{Adapters, BOUNDED_CACHE, REDIS_SESSIONS};
 use anyhow::{Context, Result, bail};
 use kvorum_client::admin::{LeaderMode, PlacementOptions};
+use kvorum_launcher::config::{SMALL_CONFIG, member_section};
 use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
@@ -459,19 +460,13 @@ fn configurations(nodes: &[Node], key: &Path, features: &Features, leaders: &str
     // Unique among concurrent runs.
     let cluster = u128::from(std::process::id()) << 64 | u128::from(nodes[0].addresses.peer.port());
     let mut text = format!(
-        "[storage]\njournal_segment = \"34MiB\"\nballast = \"0B\"\nlow_water = \"1MiB\"\n\n[raft]\n\
-         hibernate_after = \"{hibernate_after_ms}ms\"\n\n[balance]\nreplace_after = \"20s\"\n\n\
-         [log]\nformat = \"text\"\n\n[cluster]\nid = \"{cluster:032x}\"\nkey_file = \"{}\"\n",
+        "{SMALL_CONFIG}\n[raft]\nhibernate_after = \"{hibernate_after_ms}ms\"\n\n[balance]\nreplace_after = \"20s\"\n\n\
+         [cluster]\nid = \"{cluster:032x}\"\nkey_file = \"{}\"\n",
         key.display()
     );
     let join_config = text.clone();
     for node in nodes.iter().filter(|_| !features.is_grown) {
-        let client = node.addresses.client;
-        let peer = node.addresses.peer;
-        text.push_str(&format!(
-            "\n[[cluster.nodes]]\nid = {}\nclient = \"{client}\"\npeer = \"{peer}\"\n",
-            node.number
-        ));
+        text.push_str(&member_section(node.number, node.addresses.client, node.addresses.peer));
     }
     text.push_str(&format!("\n[[keyspaces]]\nname = \"{ORDERED}\"\nleases = {has_leases}\n{leaders}"));
     text.push_str(&format!(

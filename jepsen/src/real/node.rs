@@ -13,14 +13,18 @@ use super::{
 };
 use anyhow::{Context, Result};
 use kvorum_api::proto::{NodeStatusReply, NodeStatusRequest, admin_client::AdminClient};
-use rustix::process::{Pid, Signal, kill_process};
+use kvorum_launcher::{
+    config::node_section,
+    process::{Process, read_log, without_overrides},
+};
+use rustix::process::{Pid, Signal};
 use std::{
     collections::BTreeSet,
-    fs::{self, File},
+    fs,
     net::SocketAddr,
     os::unix::process::ExitStatusExt as _,
     path::{Path, PathBuf},
-    process::{Child, ExitStatus, Stdio},
+    process::ExitStatus,
     time::Duration,
 };
 use tokio::{
@@ -111,7 +115,7 @@ pub struct Node {
     seeds: Vec<SocketAddr>,
     /// Whether its configuration names its id.
     has_fixed_id: bool,
-    child: Option<Child>,
+    child: Option<Process>,
     is_paused: bool,
     is_held_down: bool,
     fault_locks: FaultLocks,
@@ -259,17 +263,13 @@ impl Node {
     pub fn configure(&self, rest: &str) -> Result<()> {
         let Addresses { listen_client, listen_peer, listen_admin, client, peer, .. } = self.addresses;
         let is_loopback = [listen_client, listen_peer, listen_admin].iter().all(|listens| listens.ip().is_loopback());
-        let text = format!(
-            "[node]\n{}data = \"{}\"\nlisten_client = \"{listen_client}\"\nlisten_peer = \"{listen_peer}\"\n\
-             listen_admin = \"{listen_admin}\"\ninsecure = {}\n\n{rest}",
-            // A joining node is assigned its id and must advertise its addresses itself.
-            match self.has_fixed_id {
-                true => format!("id = {}\n", self.number),
-                false => format!("advertise_client = \"{client}\"\nadvertise_peer = \"{peer}\"\n"),
-            },
-            self.data().display(),
-            !is_loopback && !self.has_tls,
-        );
+        // A joining node is assigned its id and must advertise its addresses itself.
+        let identity = match self.has_fixed_id {
+            true => format!("id = {}\n", self.number),
+            false => format!("advertise_client = \"{client}\"\nadvertise_peer = \"{peer}\"\n"),
+        };
+        let node = node_section(&identity, &self.data(), [listen_client, listen_peer, listen_admin]);
+        let text = format!("{node}insecure = {}\n\n{rest}", !is_loopback && !self.has_tls);
         Ok(fs::write(self.directory.join("node.toml"), text)?)
     }
 
@@ -283,12 +283,8 @@ impl Node {
     /// Starts the process and returns its identity. `None` if it exited at once, which is recorded.
     pub fn start(&mut self, network: &dyn Network, kvd: &Path) -> Result<Option<ProcessIdentity>> {
         assert!(self.child.is_none(), "a node has one process");
-        let log = File::options().create(true).append(true).open(self.log())?;
-        self.log_bytes = usize::try_from(log.metadata()?.len())?;
-        let mut command = network.command(self.number, kvd);
-        for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("KV__")) {
-            command.env_remove(name);
-        }
+        self.log_bytes = fs::metadata(self.log()).map_or(0, |found| found.len() as usize);
+        let mut command = without_overrides(network.command(self.number, kvd));
         for setting in &self.settings {
             command.env(format!("KV__{}", setting.key.replace('.', "__").to_uppercase()), &setting.value);
         }
@@ -298,13 +294,13 @@ impl Node {
         orphans::mark(&mut command, self.directory.parent().unwrap_or(&self.directory));
         command.arg("--config").arg(self.directory.join("node.toml"));
         command.args(self.seeds.iter().flat_map(|seeds| ["--join".to_owned(), seeds.to_string()]));
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         if let Ok(shim) = &self.shim {
             shim.apply_to(&mut command)?;
         }
-        let child = command.spawn().with_context(|| format!("{} cannot be started", kvd.display()))?;
-        network.started(self.number, child.id());
-        let name = ProcessIdentity::of(child.id());
+        let child = Process::spawn(&mut command, &self.log());
+        let child = child.with_context(|| format!("{} cannot be started", kvd.display()))?;
+        network.started(self.number, child.0.id());
+        let name = ProcessIdentity::of(child.0.id());
         self.child = Some(child);
         self.is_paused = false;
         self.is_crash_recorded = false;
@@ -324,7 +320,7 @@ impl Node {
     pub fn send_kill(&mut self) -> Result<bool> {
         self.check_exit()?;
         let Some(child) = &mut self.child else { return Ok(false) };
-        child.kill()?;
+        child.0.kill()?;
         Ok(true)
     }
 
@@ -332,7 +328,7 @@ impl Node {
     pub fn reap(&mut self) -> Result<()> {
         let Some(mut child) = self.child.take() else { return Ok(()) };
         self.is_paused = false;
-        let status = child.wait()?;
+        let status = child.0.wait()?;
         if status.signal() != Some(Signal::KILL.as_raw()) {
             self.record_exit(status);
         } else if let Some(line) = self.find_log_line(POISONED)
@@ -348,10 +344,10 @@ impl Node {
     pub async fn stop_gracefully(&mut self, time_limit: Duration) -> Result<bool> {
         self.check_exit()?;
         let Some(child) = self.child.as_mut() else { return Ok(true) };
-        kill_process(Pid::from_child(child), Signal::TERM)?;
+        child.signal(Signal::TERM)?;
         let until = Instant::now() + time_limit;
         while Instant::now() < until {
-            if let Some(status) = child.try_wait()? {
+            if let Some(status) = child.0.try_wait()? {
                 self.child = None;
                 if !status.success() {
                     self.record_exit(status);
@@ -366,7 +362,7 @@ impl Node {
     /// Records a crash if the process has exited on its own.
     pub fn check_exit(&mut self) -> Result<()> {
         let Some(child) = &mut self.child else { return Ok(()) };
-        if let Some(status) = child.try_wait()? {
+        if let Some(status) = child.0.try_wait()? {
             self.child = None;
             self.is_paused = false;
             self.record_exit(status);
@@ -414,7 +410,7 @@ impl Node {
     /// Pauses or resumes the process. Returns false if it is not running.
     pub fn pause(&mut self, is_paused: bool) -> Result<bool> {
         let Some(child) = self.child.as_ref().filter(|_| self.is_running()) else { return Ok(false) };
-        kill_process(Pid::from_child(child), if is_paused { Signal::STOP } else { Signal::CONT })?;
+        child.signal(if is_paused { Signal::STOP } else { Signal::CONT })?;
         self.is_paused = is_paused;
         Ok(true)
     }
@@ -425,7 +421,7 @@ impl Node {
     /// Its threads cannot be listed.
     pub fn confine(&self, cpus: &rustix::thread::CpuSet) -> Result<()> {
         let Some(child) = &self.child else { return Ok(()) };
-        for thread in std::fs::read_dir(format!("/proc/{}/task", child.id()))? {
+        for thread in std::fs::read_dir(format!("/proc/{}/task", child.0.id()))? {
             let id = thread?.file_name().to_string_lossy().parse()?;
             match rustix::thread::sched_setaffinity(Pid::from_raw(id), cpus) {
                 // The thread may have ended meanwhile.
@@ -438,7 +434,7 @@ impl Node {
 
     #[must_use]
     pub fn is_running(&self) -> bool {
-        self.child.as_ref().is_some_and(|child| ProcessIdentity::of(child.id()).is_some())
+        self.child.as_ref().is_some_and(|child| ProcessIdentity::of(child.0.id()).is_some())
     }
 
     #[must_use]
@@ -510,8 +506,7 @@ impl Node {
     }
 
     fn log_since_start(&self) -> String {
-        let log = fs::read(self.log()).unwrap_or_default();
-        String::from_utf8_lossy(log.get(self.log_bytes..).unwrap_or_default()).into_owned()
+        read_log(&self.log(), self.log_bytes)
     }
 
     /// The first log line since the last start that contains `text`.
@@ -523,16 +518,7 @@ impl Node {
     /// The panic lines of the whole log.
     #[must_use]
     pub fn panics(&self) -> Vec<String> {
-        let log = fs::read(self.log()).unwrap_or_default();
-        let log = String::from_utf8_lossy(&log);
-        log.lines().filter(|line| line.contains("panicked at")).map(str::to_owned).collect()
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        // The process may have exited already.
-        let _ = self.kill();
+        read_log(&self.log(), 0).lines().filter(|line| line.contains("panicked at")).map(str::to_owned).collect()
     }
 }
 
@@ -569,9 +555,8 @@ mod tests {
         let addresses =
             Addresses { listen_client, listen_peer, listen_admin, listen_http, listen_redis, client, peer, watch };
         let mut node = Node::new(1, directory.to_owned(), addresses).unwrap();
-        let log = File::options().create(true).append(true).open(node.log()).unwrap();
-        node.log_bytes = usize::try_from(log.metadata().unwrap().len()).unwrap();
-        node.child = Some(Command::new("/bin/sh").arg("-c").arg(script).stdout(log).spawn().unwrap());
+        node.log_bytes = read_log(&node.log(), 0).len();
+        node.child = Some(Process::spawn(Command::new("/bin/sh").arg("-c").arg(script), &node.log()).unwrap());
         node
     }
 

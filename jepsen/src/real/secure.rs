@@ -26,18 +26,20 @@ use kvorum_client::{
     Client, Options, Security,
     auth::{Action, grant},
 };
+use kvorum_launcher::{
+    certificates::{Authority, issue, new_authority},
+    config::write_private,
+    process::read_log,
+};
 use kvorum_server_core::cluster_key::{self, ClusterKey, ClusterKeys};
 use parking_lot::Mutex;
 use rand::{TryRngCore as _, rngs::OsRng};
-use rcgen::{BasicConstraints, Certificate, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use rcgen::KeyPair;
 use serde::Serialize;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt,
-    fs::{self, File},
-    io::{self, Write as _},
+    fmt, fs, io,
     net::SocketAddr,
-    os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -92,11 +94,8 @@ pub struct Secure {
 impl Secure {
     /// Writes the certificates and the storage key into `directory`, which already holds the cluster key.
     pub fn create(directory: &Path, nodes: &[Node]) -> Result<Self> {
-        let mut params = CertificateParams::default();
-        params.distinguished_name.push(DnType::CommonName, "jepsen CA");
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let authority = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
-        let (certificate, key) = issue(&authority, "jepsen", Vec::new())?;
+        let authority = new_authority("jepsen CA", KeyPair::generate()?, |_| {})?;
+        let (certificate, key) = issue(&authority, "jepsen", Vec::new(), |_| {})?;
         let workload = Security::default().ca_pem(authority.pem());
         let admin = workload.clone().identity_pem(certificate.pem(), key.serialize_pem());
 
@@ -222,7 +221,7 @@ impl Secure {
         if let Some(ended) = self.tasks.try_join_next() {
             ended?.context("the rotation of certificates and keys failed")?;
         }
-        let logs: Vec<String> = self.rotation.lock().nodes.values().map(|node| node.log_from(0)).collect();
+        let logs: Vec<String> = self.rotation.lock().nodes.values().map(|node| read_log(&node.log, 0)).collect();
         Ok(Rotations::of(&logs))
     }
 }
@@ -243,21 +242,16 @@ struct NodeStart {
 }
 
 impl NodeStart {
-    fn log_from(&self, offset: usize) -> String {
-        let log = fs::read(&self.log).unwrap_or_default();
-        String::from_utf8_lossy(log.get(offset..).unwrap_or_default()).into_owned()
-    }
-
     /// Whether `value` is the last that this process has logged.
     fn has_loaded(&self, field: LogField, value: &str) -> bool {
-        logged(&self.log_from(self.log_bytes), field).last().is_some_and(|last| *last == value)
+        logged(&read_log(&self.log, self.log_bytes), field).last().is_some_and(|last| *last == value)
     }
 }
 
 /// The contents of the shared files, and the nodes that read them.
 struct Rotation {
     directory: PathBuf,
-    authority: CertifiedIssuer<'static, KeyPair>,
+    authority: Authority,
     /// Every address at which a client port is reached.
     hosts: BTreeSet<String>,
     /// The lines of the file.
@@ -297,7 +291,7 @@ impl Rotation {
     }
 
     fn renew_certificate(&self) -> Result<()> {
-        let (certificate, key) = issue(&self.authority, "node", self.hosts.iter().cloned().collect())?;
+        let (certificate, key) = issue(&self.authority, "node", self.hosts.iter().cloned().collect(), |_| {})?;
         self.replace("node.key", &key.serialize_pem())?;
         self.replace("node.pem", &certificate.pem())
     }
@@ -311,22 +305,8 @@ impl Rotation {
     fn replace(&self, name: &str, text: &str) -> Result<()> {
         let file = self.directory.join(name);
         let fresh = self.directory.join(format!("{name}.new"));
-        let opened = File::options().write(true).create(true).truncate(true).mode(0o600).open(&fresh);
-        let written = opened.and_then(|mut opened| opened.write_all(text.as_bytes()));
-        written.and_then(|()| fs::rename(&fresh, &file)).with_context(|| file.display().to_string())
+        write_private(&fresh, text).and_then(|()| fs::rename(&fresh, &file)).with_context(|| file.display().to_string())
     }
-}
-
-fn issue(
-    authority: &CertifiedIssuer<'static, KeyPair>,
-    name: &str,
-    hosts: Vec<String>,
-) -> Result<(Certificate, KeyPair)> {
-    let mut params = CertificateParams::new(hosts)?;
-    let key = KeyPair::generate()?;
-    params.distinguished_name.push(DnType::CommonName, name);
-    let certificate = params.signed_by(&key, authority)?;
-    Ok((certificate, key))
 }
 
 /// A line of a key file.

@@ -13,7 +13,6 @@
 mod dialler;
 mod gossip;
 mod links;
-mod ports;
 mod pump;
 
 use super::{
@@ -21,9 +20,9 @@ use super::{
     network::{Addresses, End, Link, LinkFaults, LinkStats, Network, NetworkStats},
 };
 use anyhow::{Context, Result};
+use kvorum_launcher::ports::{PORTS, PortRange};
 use links::{Links, State};
 use parking_lot::Mutex;
-use ports::PortRange;
 use std::{collections::BTreeMap, net::SocketAddr, path::Path, process::Command, sync::Arc};
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -48,7 +47,7 @@ pub struct LoopbackProxies {
 impl LoopbackProxies {
     /// Starts the proxies of nodes 1 to `nodes`.
     pub async fn start(nodes: u64, seed: u64) -> Result<Self> {
-        let mut ports = PortRange::default();
+        let mut ports = PortRange::new(PORTS);
         let links = Arc::new(Links::new(nodes, seed));
         let processes = Processes::default();
         let mut addresses = BTreeMap::new();

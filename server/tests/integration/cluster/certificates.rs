@@ -2,8 +2,9 @@
 
 use hyper_util::rt::TokioIo;
 use kvorum_api::NodeId;
+use kvorum_launcher::certificates::{Authority, issue, new_authority};
 use kvorum_server_core::{cluster_key::ClusterKeys, tls::PeerTls};
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, SanType, date_time_ymd};
+use rcgen::{CertificateParams, KeyPair, SanType, date_time_ymd};
 use rustls::{
     ClientConfig, NamedGroup, RootCertStore, SupportedProtocolVersion,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
@@ -21,12 +22,7 @@ use tonic::transport::{Channel, Endpoint};
 /// A certificate and its private key, in PEM.
 pub type Identity = (String, String);
 
-/// The default curve, P-384, makes a handshake many times slower. The tests of `kvctl cert` cover it.
-fn generate_key() -> KeyPair {
-    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()
-}
-
-pub struct TestCa(CertifiedIssuer<'static, KeyPair>);
+pub struct TestCa(Authority);
 
 impl TestCa {
     pub fn new() -> TestCa {
@@ -34,12 +30,10 @@ impl TestCa {
     }
 
     pub fn with(change: impl FnOnce(&mut CertificateParams)) -> TestCa {
-        let mut params = CertificateParams::default();
-        let key = generate_key();
-        params.distinguished_name.push(DnType::CommonName, format!("test CA {:02x?}", &key.public_key_raw()[1..5]));
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        change(&mut params);
-        TestCa(CertifiedIssuer::self_signed(params, key).unwrap())
+        // The default curve, P-384, makes a handshake many times slower. The tests of `kvctl cert` cover it.
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+        let name = format!("test CA {:02x?}", &key.public_key_raw()[1..5]);
+        TestCa(new_authority(&name, key, change).unwrap())
     }
 
     pub fn pem(&self) -> String {
@@ -65,12 +59,11 @@ impl TestCa {
     pub fn issue_with(&self, name: &str, hosts: &[&str], change: impl FnOnce(&mut CertificateParams)) -> Identity {
         let (uris, hosts): (Vec<_>, Vec<_>) =
             hosts.iter().map(|it| (*it).to_owned()).partition(|it| it.contains("://"));
-        let mut params = CertificateParams::new(hosts).unwrap();
-        let key = generate_key();
-        params.subject_alt_names.extend(uris.into_iter().map(|uri| SanType::URI(uri.try_into().unwrap())));
-        params.distinguished_name.push(DnType::CommonName, name);
-        change(&mut params);
-        (params.signed_by(&key, &self.0).unwrap().pem(), key.serialize_pem())
+        let issued = issue(&self.0, name, hosts, |params| {
+            params.subject_alt_names.extend(uris.into_iter().map(|uri| SanType::URI(uri.try_into().unwrap())));
+            change(params);
+        });
+        issued.map(|(certificate, key)| (certificate.pem(), key.serialize_pem())).unwrap()
     }
 
     /// Writes `ca.pem`, and `node.pem` and `node.key` for 127.0.0.1, and returns the `[tls]` section that names them.

@@ -18,13 +18,17 @@ pub mod program;
 pub mod proxy;
 
 use kvorum_api::proto::{self, admin_client::AdminClient, keyspaces_client::KeyspacesClient, kv_client::KvClient};
+use kvorum_launcher::{
+    config::{SMALL_CONFIG, member_section, node_section},
+    ports::{PORTS, PortRange},
+    process::{Process, read_log, without_overrides},
+};
 use std::{
-    fs::{self, File},
+    fs,
     io::{Read as _, Write as _},
-    net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket},
+    net::{Ipv4Addr, SocketAddr, TcpStream},
     path::{Path, PathBuf},
-    process::{Child, Command, ExitStatus, Stdio},
-    sync::atomic::{AtomicU16, Ordering},
+    process::{Command, ExitStatus},
     time::Duration,
 };
 use tempfile::TempDir;
@@ -62,27 +66,12 @@ impl Ports {
 }
 
 fn free_port() -> u16 {
-    const FIRST: u16 = 10_000;
-    const COUNT: u16 = 22_000;
     const SLOT_PORTS: u16 = 500;
-    static NEXT: AtomicU16 = AtomicU16::new(0);
     // Tests that nextest runs at once have different slots, so none takes the port of another's stopped node.
     let slot = std::env::var("NEXTEST_TEST_GLOBAL_SLOT").ok().and_then(|slot| slot.parse::<u16>().ok());
-    let (first, count) = match slot {
-        Some(slot) => (FIRST + slot % (COUNT / SLOT_PORTS) * SLOT_PORTS, SLOT_PORTS),
-        None => (FIRST, COUNT),
-    };
-    loop {
-        // Separate runs of the tests start at different offsets.
-        let begin = (std::process::id().wrapping_mul(7_919) % u32::from(count)) as u16;
-        let step = NEXT.fetch_add(1, Ordering::Relaxed) % count;
-        let port = first + (begin + step) % count;
-        // Gossip takes the peer port over UDP.
-        let loopback = (Ipv4Addr::LOCALHOST, port);
-        if TcpListener::bind(loopback).is_ok() && UdpSocket::bind(loopback).is_ok() {
-            return port;
-        }
-    }
+    let Some(slot) = slot else { return PortRange::new(PORTS).free().unwrap().port() };
+    let first = PORTS.start + slot % ((PORTS.end - PORTS.start) / SLOT_PORTS) * SLOT_PORTS;
+    PortRange::new(first..first + SLOT_PORTS).free().unwrap().port()
 }
 
 /// One node: its directory, its ports, and its process while it runs.
@@ -100,7 +89,7 @@ pub struct Kvd {
     pub shell_prefix: String,
     /// Another build of `kvd` to run.
     pub program: Option<PathBuf>,
-    child: Option<Child>,
+    child: Option<Process>,
 }
 
 impl Kvd {
@@ -129,18 +118,13 @@ impl Kvd {
         let Ports { client, peer, admin, .. } = self.ports;
         // A joining node is assigned its id.
         let joins = self.flags.iter().any(|flag| flag == "--join");
-        let id = if joins { String::new() } else { format!("id = {}", self.id) };
-        let node = format!(
-            "[node]\n{id}\ndata = \"{}\"\nlisten_client = \"127.0.0.1:{client}\"\n\
-             listen_peer = \"127.0.0.1:{peer}\"\nlisten_admin = \"127.0.0.1:{admin}\"\n\n{extra}",
-            self.data().display()
-        );
-        fs::write(self.directory.join("node.toml"), node).unwrap();
+        let id = if joins { String::new() } else { format!("id = {}\n", self.id) };
+        let node = node_section(&id, &self.data(), [client, peer, admin].map(|port| format!("127.0.0.1:{port}")));
+        fs::write(self.directory.join("node.toml"), format!("{node}\n{extra}")).unwrap();
     }
 
     pub fn start(&mut self) {
         assert!(self.child.is_none(), "node {} runs already", self.id);
-        let log = File::options().create(true).append(true).open(self.directory.join("kvd.log")).unwrap();
         let mut command = self.program.as_ref().map_or_else(kvd, Command::new);
         if !self.shell_prefix.is_empty() {
             command = Command::new("sh");
@@ -154,21 +138,16 @@ impl Kvd {
             command.env("KV__RAFT__HIBERNATE_AFTER", self.hibernate_after);
             command.env("KV__LEADERLESS__TOMBSTONE_RETENTION", self.tombstone_retention);
         }
-        command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
-        self.child = Some(command.spawn().unwrap());
+        self.child = Some(Process::spawn(&mut command, &self.directory.join("kvd.log")).unwrap());
     }
 
     /// Kills the process with SIGKILL.
     pub fn kill(&mut self) {
-        let mut child = self.child.take().expect("runs");
-        child.kill().unwrap();
-        child.wait().unwrap();
+        self.child.take().expect("runs").kill().unwrap();
     }
 
     pub fn signal(&self, signal: rustix::process::Signal) {
-        let child = self.child.as_ref().expect("runs");
-        let pid = rustix::process::Pid::from_child(child);
-        rustix::process::kill_process(pid, signal).unwrap();
+        self.child.as_ref().expect("runs").signal(signal).unwrap();
     }
 
     /// Copies the data directory as of one moment: a running node is paused meanwhile.
@@ -198,11 +177,11 @@ impl Kvd {
     }
 
     fn try_exit_status(&mut self) -> Option<ExitStatus> {
-        self.child.as_mut().expect("was started").try_wait().unwrap()
+        self.child.as_mut().expect("was started").0.try_wait().unwrap()
     }
 
     pub fn pid(&self) -> u32 {
-        self.child.as_ref().expect("runs").id()
+        self.child.as_ref().expect("runs").0.id()
     }
 
     pub fn is_running(&mut self) -> bool {
@@ -211,21 +190,19 @@ impl Kvd {
 
     /// Counts the log lines that contain `text`, over all runs.
     pub fn log_count(&self, text: &str) -> usize {
-        let log = fs::read(self.directory.join("kvd.log")).unwrap_or_default();
-        String::from_utf8_lossy(&log).lines().filter(|line| line.contains(text)).count()
+        read_log(&self.directory.join("kvd.log"), 0).lines().filter(|line| line.contains(text)).count()
     }
 
     /// The last 20 lines of the log.
     pub fn log_tail(&self) -> String {
-        let log = fs::read(self.directory.join("kvd.log")).unwrap_or_default();
-        let log = String::from_utf8_lossy(&log).into_owned();
+        let log = read_log(&self.directory.join("kvd.log"), 0);
         let lines: Vec<&str> = log.lines().collect();
         lines[lines.len().saturating_sub(20)..].join("\n")
     }
 
     /// The error line that the process exited with.
     pub fn exit_message(&self) -> String {
-        let log = fs::read_to_string(self.directory.join("kvd.log")).unwrap_or_default();
+        let log = read_log(&self.directory.join("kvd.log"), 0);
         let message = log.lines().rev().find(|line| line.starts_with("kvd: "));
         message.unwrap_or_else(|| panic!("node {} printed no exit message:\n{}", self.id, self.log_tail())).to_owned()
     }
@@ -307,11 +284,8 @@ impl Kvd {
 impl Drop for Kvd {
     #[expect(clippy::print_stderr, reason = "on the stream of a panic, its message comes before the logs")]
     fn drop(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            // It may have ended by itself.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        // The process is killed first, so that its log is complete.
+        self.child = None;
         if std::thread::panicking() {
             eprintln!("--- node {}, end of log:\n{}", self.id, self.log_tail());
         }
@@ -382,10 +356,7 @@ impl Cluster {
         let key = self.key_file().display().to_string();
         let mut text = format!("{}\n{extra}\n[cluster]\nid = \"{CLUSTER}\"\nkey_file = \"{key}\"\n", small_config());
         for node in &self.nodes {
-            text.push_str(&format!(
-                "\n[[cluster.nodes]]\nid = {}\nclient = \"127.0.0.1:{}\"\npeer = \"127.0.0.1:{}\"\n",
-                node.id, node.ports.client, node.ports.peer
-            ));
+            text.push_str(&member_section(node.id, node.address(), format!("127.0.0.1:{}", node.ports.peer)));
         }
         text + "\n[[keyspaces]]\nname = \"default\"\n"
     }
@@ -432,7 +403,7 @@ pub fn first_data_replica(status: &proto::NodeStatusReply) -> Option<&proto::Rep
 
 /// Configuration for many test nodes on one machine: small journal segments, no ballast.
 pub fn small_config() -> &'static str {
-    "[storage]\njournal_segment = \"34MiB\"\nballast = \"0B\"\nlow_water = \"1MiB\"\n[log]\nformat = \"text\"\n"
+    SMALL_CONFIG
 }
 
 /// The cluster key file under `root`, generated on first use.
@@ -446,11 +417,7 @@ pub fn key_file(root: &Path) -> PathBuf {
 
 /// A `kvd` command without inherited `KV__` variables.
 pub fn kvd() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kvd"));
-    for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("KV__")) {
-        command.env_remove(name);
-    }
-    command
+    without_overrides(Command::new(env!("CARGO_BIN_EXE_kvd")))
 }
 
 /// The path of a program that an ignored test needs, from the variable that `./dev` sets.

@@ -6,12 +6,8 @@
 use super::{Cluster, ClusterOptions, System, free_ports, local};
 use crate::{drivers::Driver, slow::DelayProxies};
 use anyhow::Result;
-use std::{
-    fmt::Write as _,
-    fs::{self, OpenOptions},
-    io::Write as _,
-    os::unix::fs::OpenOptionsExt as _,
-};
+use kvorum_launcher::config::{member_section, node_section, write_private};
+use std::{fmt::Write as _, fs};
 
 /// Configuration of the AP keyspace `load-ap` with `shards` shards. The Redis protocol cannot name a level, and its
 /// reads are compared with those of a single server, so the keyspace reads at `session`.
@@ -50,9 +46,7 @@ impl Cluster {
         let ports = setting.ports(3 * nodes)?;
         let address = |kind: usize, member: usize| local(ports[kind * nodes + member]);
         let key_file = cluster.directory.path().join("cluster.key");
-        // `kvd` rejects a key file that other users can read.
-        let mut key = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&key_file)?;
-        key.write_all(format!("{}\n", "5a".repeat(32)).as_bytes())?;
+        write_private(&key_file, &format!("{}\n", "5a".repeat(32)))?;
         let mut all = format!("[cluster]\nid = \"{}\"\nkey_file = \"{}\"\n\n", "c0".repeat(16), key_file.display());
         if let Some(tls) = &cluster.tls {
             writeln!(all, "[tls]\ncert_file = \"{}\"\nkey_file = \"{}\"\n", tls.certificate, tls.key)?;
@@ -66,7 +60,7 @@ impl Cluster {
                 peer = proxies.proxy(peer).await?;
                 proxy_address = Some(client.clone());
             }
-            writeln!(all, "[[cluster.nodes]]\nid = {}\nclient = \"{client}\"\npeer = \"{peer}\"\n", member + 1)?;
+            all.push_str(&member_section(member as u64 + 1, client, peer));
         }
         write!(all, "[[keyspaces]]\nname = \"load\"\nmode = \"cp\"\nshard_by = \"hash:{shards}\"\n\n{extra_config}")?;
         for member in 0..nodes {
@@ -111,13 +105,9 @@ impl Cluster {
         }
         let folder = self.directory.path();
         let name = format!("node{}", self.members.len() + 1);
-        let config = format!(
-            "[node]\n{id}data = \"{}\"\nlisten_client = \"{client}\"\nlisten_peer = \"{peer}\"\nlisten_admin = \
-             \"{admin}\"\n{adapters}\n{rest}",
-            folder.join(&name).display(),
-        );
+        let node = node_section(id, &folder.join(&name), [&client, &peer, &admin]);
         let file = folder.join(format!("{name}.toml"));
-        fs::write(&file, config)?;
+        fs::write(&file, format!("{node}{adapters}\n{rest}"))?;
         let file = file.to_string_lossy().into_owned();
         let arguments: Vec<&str> = ["--config", &file].into_iter().chain(arguments.iter().copied()).collect();
         self.start(setting, &arguments)?;

@@ -19,15 +19,18 @@ use crate::{
     process_stats::metric,
 };
 use anyhow::{Context as _, Result, bail};
-use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
+use kvorum_launcher::{
+    ports::{PORTS, PortRange},
+    process::Process,
+};
+use rustix::process::{Pid, Signal, WaitOptions, waitpid};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
     fs,
-    net::{Ipv4Addr, TcpListener, UdpSocket},
+    net::{Ipv4Addr, TcpListener},
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
-    sync::atomic::{AtomicU32, Ordering},
+    process::{Command, Stdio},
     time::Duration,
 };
 use tempfile::TempDir;
@@ -152,7 +155,8 @@ impl ClusterOptions {
 /// A running cluster.
 pub struct Cluster {
     system: System,
-    members: Vec<Child>,
+    /// The members precede `directory`, so that they are killed before it is removed.
+    members: Vec<Process>,
     /// What started each member.
     commands: Vec<Command>,
     tls: Option<TlsFiles>,
@@ -194,7 +198,7 @@ impl Cluster {
             endpoints: self.endpoints.clone(),
             adapters: self.adapters.clone(),
             keyspace: keyspace.to_owned(),
-            server_pids: self.members.iter().map(Child::id).collect(),
+            server_pids: self.members.iter().map(|member| member.0.id()).collect(),
             metrics: self.metrics.clone(),
         }
     }
@@ -205,24 +209,20 @@ impl Cluster {
         self.commands.remove(member);
         self.endpoints.remove(member);
         self.metrics.remove(member);
-        let killed = child.kill();
-        child.wait()?;
-        killed.context("the member ended before it was killed")
+        child.kill().context("the member ended before it was killed")
     }
 
     /// Stops a member with `SIGSTOP`, and waits until it has stopped. Its connections stay open.
     pub fn pause(&self, member: usize) -> Result<()> {
-        let pid = Pid::from_child(&self.members[member]);
-        kill_process(pid, Signal::STOP)?;
-        waitpid(Some(pid), WaitOptions::UNTRACED)?;
+        self.members[member].signal(Signal::STOP)?;
+        waitpid(Some(Pid::from_child(&self.members[member].0)), WaitOptions::UNTRACED)?;
         Ok(())
     }
 
     /// Kills a member and starts it again. Does not wait for it.
     pub fn restart(&mut self, member: usize) -> Result<()> {
         self.members[member].kill()?;
-        self.members[member].wait()?;
-        self.members[member] = self.commands[member].spawn()?;
+        self.members[member] = Process(self.commands[member].spawn()?);
         Ok(())
     }
 
@@ -247,7 +247,7 @@ impl Cluster {
     /// Fails if a member has exited.
     pub fn check(&mut self) -> Result<()> {
         for (number, member) in self.members.iter_mut().enumerate() {
-            if let Some(status) = member.try_wait()? {
+            if let Some(status) = member.0.try_wait()? {
                 let name = self.system.name();
                 let log_tail = last_log_lines(self.directory.path());
                 bail!("member {} of {name} exited ({status}); last log lines: {log_tail}", number + 1);
@@ -260,7 +260,6 @@ impl Cluster {
     fn start(&mut self, options: &ClusterOptions, arguments: &[&str]) -> Result<()> {
         let program = options.program.clone().unwrap_or_else(|| self.system.program());
         let log = self.directory.path().join(format!("m{}.log", self.members.len() + 1));
-        let output = fs::File::create(log)?;
         let mut command = match options.core {
             Some(core) => {
                 let mut command = Command::new("taskset");
@@ -269,23 +268,12 @@ impl Cluster {
             }
             None => Command::new(&program),
         };
-        command.args(arguments).stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
-        let member = command.spawn().with_context(|| {
+        let member = Process::spawn(command.args(arguments), &log).with_context(|| {
             format!("{} cannot be started; to install it: {}", program.display(), self.system.install_command())
         })?;
         self.members.push(member);
         self.commands.push(command);
         Ok(())
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for member in &mut self.members {
-            // The member may have exited already.
-            let _ = member.kill();
-            let _ = member.wait();
-        }
     }
 }
 
@@ -304,26 +292,10 @@ pub fn check_port_free(port: u16) -> Result<()> {
     })
 }
 
-/// Finds free loopback ports below the ephemeral range. A port within it could go to an outgoing connection while its
-/// member is down.
+/// Finds free loopback ports.
 fn free_ports(count: usize) -> Result<Vec<u16>> {
-    const FIRST: u32 = 10_000;
-    const COUNT: u32 = 22_000;
-    static TRIED: AtomicU32 = AtomicU32::new(0);
-    // Concurrent processes start at different ports.
-    let begin = std::process::id().wrapping_mul(7_919) % COUNT;
-    let mut ports = Vec::new();
-    for _ in 0..COUNT {
-        if ports.len() == count {
-            return Ok(ports);
-        }
-        let port = (FIRST + (begin + TRIED.fetch_add(1, Ordering::Relaxed)) % COUNT) as u16;
-        let address = (Ipv4Addr::LOCALHOST, port);
-        if TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok() {
-            ports.push(port);
-        }
-    }
-    bail!("fewer than {count} ports between {FIRST} and {} are free on loopback", FIRST + COUNT)
+    let mut ports = PortRange::new(PORTS);
+    (0..count).map(|_| Ok(ports.free()?.port())).collect()
 }
 
 /// The address of a port on this machine.

@@ -2,8 +2,12 @@
 
 use anyhow::Result;
 use kvorum_client::Security;
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
-use std::{fs::OpenOptions, io::Write as _, os::unix::fs::OpenOptionsExt as _, path::Path};
+use kvorum_launcher::{
+    certificates::{issue, new_authority},
+    config::write_private,
+};
+use rcgen::KeyPair;
+use std::path::Path;
 
 /// The paths of a CA certificate, and of a certificate for loopback with its key.
 #[derive(Clone)]
@@ -16,15 +20,11 @@ pub struct TlsFiles {
 
 impl TlsFiles {
     pub fn create(directory: &Path) -> Result<Self> {
-        let mut params = CertificateParams::default();
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.distinguished_name.push(DnType::CommonName, "kvload CA");
-        let ca = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
-        let key = KeyPair::generate()?;
-        let certificate = CertificateParams::new(["127.0.0.1".to_owned()])?.signed_by(&key, &ca)?;
+        let ca = new_authority("kvload CA", KeyPair::generate()?, |_| {})?;
+        let (certificate, key) = issue(&ca, "member", vec!["127.0.0.1".to_owned()], |_| {})?;
         let write = |name: &str, pem: String| -> Result<String> {
             let path = directory.join(name);
-            OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?.write_all(pem.as_bytes())?;
+            write_private(&path, &pem)?;
             Ok(path.to_string_lossy().into_owned())
         };
         Ok(TlsFiles {

@@ -1,0 +1,6 @@
+//! Configures, starts and stops `kvd` processes for the integration tests, `jepsen` and `kvload`.
+
+pub mod certificates;
+pub mod config;
+pub mod ports;
+pub mod process;
