@@ -96,7 +96,7 @@ pub async fn run(mut arguments: LargeArguments) -> Result<()> {
         let splits =
             (1..SHARDS).map(|shard| format!("{:?}", String::from_utf8_lossy(&key(shard * arguments.keys / SHARDS))));
         let splits = splits.collect::<Vec<_>>().join(", ");
-        let config = format!("[[keyspaces]]\nname = \"{KEYSPACE}\"\nmode = \"cp\"\nsplit_at = [{splits}]\n");
+        let config = format!("[[keyspaces]]\nname = \"{KEYSPACE}\"\nsplit = \"off\"\nsplit_at = [{splits}]\n");
         let mut cluster =
             Cluster::kvorum(&ClusterOptions::three(arguments.kvd.clone(), core, &root), 1, &config).await?;
         let target = Target { keyspace: KEYSPACE.to_owned(), ..cluster.target(Driver::Stream) };
