@@ -163,7 +163,8 @@ impl Admin {
 
     /// Fails unless the cluster has `feature`. During a rolling upgrade, a node that does not know a field would ignore
     /// it instead of refusing it.
-    async fn require(&self, feature: Feature) -> Result<(), ClientError> {
+    #[doc(hidden)]
+    pub async fn require(&self, feature: Feature) -> Result<(), ClientError> {
         let feature_version = self.list_nodes().await?.feature_version;
         feature.require(feature_version).map_err(|refusal| {
             let failure = Failure::not_sent("INVALID", refusal.to_string(), None);

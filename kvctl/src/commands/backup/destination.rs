@@ -155,9 +155,13 @@ impl Destination {
 
     /// Writes a file whole or not at all. Its content is the parts, one after the other.
     pub async fn put(&self, path: &str, parts: Vec<Bytes>) -> anyhow::Result<FileSummary> {
+        self.put_as(path, envelope::FORMAT, parts).await
+    }
+
+    async fn put_as(&self, path: &str, format: u8, parts: Vec<Bytes>) -> anyhow::Result<FileSummary> {
         let envelope = self.envelope.clone();
         let name = path.to_owned();
-        let file = spawn_blocking(move || envelope.pack(&name, &parts)).await??;
+        let file = spawn_blocking(move || envelope.pack(&name, format, &parts)).await??;
         let bytes = file.len() as u64;
         let checksum = envelope::checksum(&file);
         let tag = self.put_stored(path, file.into()).await?;
@@ -205,7 +209,9 @@ impl Destination {
     }
 
     pub async fn put_manifest(&self, path: &str, manifest: &Manifest) -> anyhow::Result<()> {
-        self.put(path, vec![serde_json::to_vec(manifest)?.into()]).await.map(drop)
+        let has_options = manifest.keyspaces.iter().any(|keyspace| !keyspace.options.is_empty());
+        let format = if has_options { envelope::FORMAT_OPTIONS } else { envelope::FORMAT };
+        self.put_as(path, format, vec![serde_json::to_vec(manifest)?.into()]).await.map(drop)
     }
 
     pub async fn get_manifest(&self, path: &str) -> anyhow::Result<Option<Manifest>> {

@@ -31,14 +31,17 @@ pub const FILE_BYTES_MAX: usize = 512 << 20;
 
 /// The format that is written. Format 1 has only rows, 2 may have collections and splits, and 3 may have streams. Each
 /// contains the one before, so one reader opens them all.
-const FORMAT: u8 = 3;
+pub const FORMAT: u8 = 3;
+
+/// The format of a manifest that stores options by name. A kvctl that knows only format 3 would ignore them.
+pub const FORMAT_OPTIONS: u8 = 4;
 
 /// Why a file cannot be opened. Reads as the end of a sentence about it.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum EnvelopeError {
     #[error("is damaged: its checksum does not match")]
     Damaged,
-    #[error("has format {0}, and this kvctl knows formats 1 to 3: use a newer kvctl")]
+    #[error("has format {0}, and this kvctl knows formats 1 to 4: use a newer kvctl")]
     Format(u8),
     #[error("is encrypted: pass its key with --backup-key-file")]
     NoKey,
@@ -70,10 +73,10 @@ impl Envelope {
     }
 
     /// The content is the parts, one after the other.
-    pub fn pack(&self, path: &str, parts: &[Bytes]) -> anyhow::Result<Vec<u8>> {
+    pub fn pack(&self, path: &str, format: u8, parts: &[Bytes]) -> anyhow::Result<Vec<u8>> {
         let content_bytes: usize = parts.iter().map(Bytes::len).sum();
         let mut file = Vec::with_capacity(zstd::zstd_safe::compress_bound(content_bytes) + 64);
-        file.extend(MAGIC.iter().chain(&[FORMAT, self.0.is_some().into()]));
+        file.extend(MAGIC.iter().chain(&[format, self.0.is_some().into()]));
         let mut nonce = XNonce::default();
         if self.0.is_some() {
             rand::rngs::OsRng.try_fill_bytes(&mut nonce)?;
@@ -98,17 +101,17 @@ impl Envelope {
     pub fn open(&self, path: &str, file: &[u8]) -> Result<Vec<u8>, EnvelopeError> {
         let mut decrypted;
         let body = match (checked(file).ok_or(EnvelopeError::Damaged)?, &self.0) {
-            ([1..=FORMAT, 0, body @ ..], None) => body,
-            ([1..=FORMAT, 0, ..], Some(_)) => return Err(EnvelopeError::NotEncrypted),
-            ([1..=FORMAT, 1, ..], None) => return Err(EnvelopeError::NoKey),
-            ([1..=FORMAT, 1, rest @ ..], Some(cipher)) => {
+            ([1..=FORMAT_OPTIONS, 0, body @ ..], None) => body,
+            ([1..=FORMAT_OPTIONS, 0, ..], Some(_)) => return Err(EnvelopeError::NotEncrypted),
+            ([1..=FORMAT_OPTIONS, 1, ..], None) => return Err(EnvelopeError::NoKey),
+            ([1..=FORMAT_OPTIONS, 1, rest @ ..], Some(cipher)) => {
                 let (nonce, body) = rest.split_first_chunk::<NONCE_BYTES>().ok_or(EnvelopeError::Damaged)?;
                 decrypted = body.to_vec();
                 let opened = cipher.decrypt_in_place(&XNonce::from(*nonce), path.as_bytes(), &mut decrypted);
                 opened.map_err(|_| EnvelopeError::WrongKey)?;
                 &decrypted[..]
             }
-            ([] | [1..=FORMAT, ..], _) => return Err(EnvelopeError::Damaged),
+            ([] | [1..=FORMAT_OPTIONS, ..], _) => return Err(EnvelopeError::Damaged),
             ([format, ..], _) => return Err(EnvelopeError::Format(*format)),
         };
         let size = zstd::zstd_safe::get_frame_content_size(body).ok().flatten();
@@ -140,7 +143,7 @@ mod tests {
     #[test]
     fn every_flipped_byte_and_every_truncation_is_damage() {
         for envelope in [Envelope::default(), keyed(1)] {
-            let file = envelope.pack("a/1-0.rows", &["some ".into(), "rows".into()]).unwrap();
+            let file = envelope.pack("a/1-0.rows", FORMAT, &["some ".into(), "rows".into()]).unwrap();
             assert_eq!(envelope.open("a/1-0.rows", &file).unwrap(), b"some rows");
             for at in 0..file.len() {
                 let mut flipped = file.clone();
@@ -154,34 +157,34 @@ mod tests {
     #[test]
     fn every_earlier_format_opens_and_a_later_one_is_named() {
         let open_as = |format: u8| {
-            let mut file = Envelope::default().pack("a", &["some rows".into()]).unwrap();
+            let mut file = Envelope::default().pack("a", FORMAT, &["some rows".into()]).unwrap();
             file.truncate(file.len() - CHECKSUM_BYTES);
             file[MAGIC.len()] = format;
             file.extend(xxh3_128(&file).to_be_bytes());
             Envelope::default().open("a", &file)
         };
-        for format in 1..=FORMAT {
+        for format in 1..=FORMAT_OPTIONS {
             assert_eq!(open_as(format).unwrap(), b"some rows");
         }
-        assert_eq!(open_as(FORMAT + 1), Err(EnvelopeError::Format(FORMAT + 1)));
+        assert_eq!(open_as(FORMAT_OPTIONS + 1), Err(EnvelopeError::Format(FORMAT_OPTIONS + 1)));
     }
 
     #[test]
     fn empty_and_large_contents_come_back() {
         let large: Vec<Bytes> = (0..9).map(|byte| vec![byte; 300_000].into()).collect();
         for parts in [Vec::new(), large] {
-            let file = keyed(1).pack("a", &parts).unwrap();
+            let file = keyed(1).pack("a", FORMAT, &parts).unwrap();
             assert!(keyed(1).open("a", &file).unwrap() == parts.concat());
         }
     }
 
     #[test]
     fn encrypted_file_needs_its_key_and_its_path() {
-        let file = keyed(1).pack("a", &["some rows".into()]).unwrap();
+        let file = keyed(1).pack("a", FORMAT, &["some rows".into()]).unwrap();
         assert_eq!(keyed(2).open("a", &file), Err(EnvelopeError::WrongKey));
         assert_eq!(keyed(1).open("b", &file), Err(EnvelopeError::WrongKey));
         assert_eq!(Envelope::default().open("a", &file), Err(EnvelopeError::NoKey));
-        let plain = Envelope::default().pack("a", &[]).unwrap();
+        let plain = Envelope::default().pack("a", FORMAT, &[]).unwrap();
         assert_eq!(keyed(1).open("a", &plain), Err(EnvelopeError::NotEncrypted));
     }
 }

@@ -82,6 +82,9 @@ pub struct KeyspaceBackup {
     /// Whether its one replica was not chosen. Before feature version 7, the cluster could not tell.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub has_default_replicas: Option<bool>,
+    /// Its other options by name, unless they have their defaults. A restore creates the keyspace with them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub options: BTreeMap<String, String>,
     /// The settings of its history, whose versions are not in the backup. 0 is the default.
     #[serde(default)]
     pub history_keep_ms: u64,

@@ -20,6 +20,7 @@ mod lineage;
 mod loader;
 mod lock;
 mod manifest;
+mod options;
 mod pages;
 mod progress;
 mod prune;

@@ -312,8 +312,9 @@ impl Run {
             kept.dropped_ms = None;
             kept.name = name;
             let mut settings = settings.unwrap_or_default();
+            kept.options = settings.options.as_ref().map(super::options::stored).unwrap_or_default();
             // The other options have members of their own in the manifest, because a restore sets them only after the
-            // rows are loaded, or only if its cluster can honour them.
+            // rows are loaded, or only if it knows them and its cluster can honour them.
             settings.options = settings.options.map(|options| proto::KeyspaceOptions {
                 columnar: options.columnar,
                 schema: options.schema,

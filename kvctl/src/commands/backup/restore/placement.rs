@@ -5,7 +5,7 @@
 use super::{choice::Choice, temporary};
 use crate::{
     args::{RestoreBackup, parse::LOCAL_QUORUM},
-    commands::backup::{Cluster, manifest::KeyspaceBackup},
+    commands::backup::{Cluster, manifest::KeyspaceBackup, options::parsed},
     exit::{Usage, print_stderr},
     output::escaped,
 };
@@ -47,6 +47,11 @@ pub async fn options(
     spec: &mut proto::KeyspaceSpec,
 ) -> anyhow::Result<proto::KeyspaceOptions> {
     let mut options = proto::BackupSettings::decode(backup.settings.0.clone())?.options.unwrap_or_default();
+    let named = parsed(backup)?;
+    if let Some(feature) = named.required_feature() {
+        Box::pin(cluster.client.admin().require(feature)).await?;
+    }
+    options.merge(proto::KeyspaceOptions::from(named).encode_to_vec().as_slice())?;
     if backup.has_strict_regions && !args.without_regions {
         options.strict_regions = Some(true);
     }

@@ -6,7 +6,10 @@
 use super::{choice::Choice, placement};
 use crate::{
     args::RestoreBackup,
-    commands::{backup::manifest::KeyspaceBackup, keyspace::spec},
+    commands::{
+        backup::{manifest::KeyspaceBackup, options},
+        keyspace::spec,
+    },
     exit::Usage,
     output::escaped,
 };
@@ -64,6 +67,8 @@ fn fits_counts(spec: &KeyspaceSpec, counts: &str) -> bool {
 
 impl Target {
     pub fn of(backup: &KeyspaceBackup, args: &RestoreBackup) -> anyhow::Result<Self> {
+        // An unknown option is refused here, because `check` runs before the restore has changed anything.
+        options::parsed(backup)?;
         let mut target = Target {
             backup: backup.clone(),
             spec: BackupSettings::decode(backup.settings.0.clone())?.spec.unwrap_or_default(),
@@ -77,6 +82,7 @@ impl Target {
             Some(_) => target.change_to_cp()?,
             None => {}
         }
+        target.left_out.extend(options::remove_unfit(&mut target.backup, &target.spec));
         if is_resharded(args) {
             target.reshard(args)?;
         } else {
