@@ -25,6 +25,7 @@ pub async fn versions(request: &Request<'_>) -> Result<Response, Problem> {
         before: request.parse("continuation", read_continuation)?.unwrap_or(0),
     };
     let reply = point_read::versions(request.frontend(), &request.caller, page).await?;
+    summaries.check_entries(reply.versions.iter().filter_map(|version| version.entry.as_ref()))?;
     let mut versions = ArrayText::default();
     for version in &reply.versions {
         let entry = version.entry.as_ref().map(|entry| json::of_entry(entry, true, summaries));

@@ -125,6 +125,9 @@ async fn try_page(request: &Request<'_>) -> Result<Option<Response>, Problem> {
             if count == limit || entries.bytes() > PAGE_BYTES {
                 break 'replies true;
             }
+            if !scan.keys_only {
+                summaries.check_entries([&entry])?;
+            }
             entries.push(&json::of_entry(&entry, !scan.keys_only, summaries));
             count += 1;
             last = entry.key;

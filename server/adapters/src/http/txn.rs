@@ -200,6 +200,10 @@ pub async fn transact(request: &Request<'_>) -> Result<Response, Problem> {
             request.txn_call()?.transact_at(transaction, &at).await?
         }
     };
+    // A transaction that writes has committed, so its results leave the summary out instead.
+    if !operations.iter().any(|it| matches!(it.step, Step::Write { .. })) {
+        summaries.check_entries(reply.results.iter().flat_map(|result| result.entry.iter().chain(&result.entries)))?;
+    }
     let scope = reply.scope.take();
     let mut sessions = Map::new();
     for (keyspace, token) in &reply.session_tokens {

@@ -63,7 +63,8 @@ impl Rego {
     }
 }
 
-#[cfg(all(test, feature = "rego"))]
+#[cfg(test)]
+#[cfg(feature = "rego")]
 mod tests {
     use super::*;
 

@@ -215,6 +215,10 @@ fn filter_of(scan: proto::ScanRequest) -> Vec<u8> {
     proto::FilterRowsRequest { filter, ..Default::default() }.encode_to_vec()
 }
 
+fn protect(name: String) -> proto::ChangeKeyspaceRequest {
+    proto::ChangeKeyspaceRequest { name, protect: Some(true), ..Default::default() }
+}
+
 /// A request that reads or changes `KEY`, its keyspace or the cluster. A new method gets the empty message.
 fn request(method: &str) -> Vec<u8> {
     let header = header_of(SHOP);
@@ -290,9 +294,7 @@ fn request(method: &str) -> Vec<u8> {
         "Keyspaces/Create.placement" | "Keyspaces/Alter.placement" => [field(1, SHOP), field(4, "")].concat(),
         "Keyspaces/Alter.history" => [field(1, SHOP), field(5, "")].concat(),
         "Keyspaces/Alter.bound" => [field(1, SHOP), field(6, "")].concat(),
-        "Keyspaces/Alter.protect" => {
-            proto::ChangeKeyspaceRequest { name: keyspace, protect: Some(true), ..Default::default() }.encode_to_vec()
-        }
+        "Keyspaces/Alter.protect" => protect(keyspace).encode_to_vec(),
         "Keyspaces/Drop.now" => proto::DropWithRequest { name: keyspace, now: true, force: false }.encode_to_vec(),
         "Keyspaces/Drop.force" => proto::DropWithRequest { name: keyspace, now: false, force: true }.encode_to_vec(),
         "Snapshots/KeyHistory" => proto::KeyHistoryRequest { header, key, ..Default::default() }.encode_to_vec(),

@@ -28,10 +28,9 @@ async fn collections_have_their_type() {
     let list = curl.get(&format!("{KEYS}/d-list"));
     assert_eq!(list.header("kvorum-collection"), "type=list, count=2, summary=?0");
     assert_eq!(list.json(), json!(["x", "y"]));
-    let page = curl.get(KEYS).json();
+    let page = curl.get(&format!("{KEYS}?end=e")).json();
     let small = json!({ "type": "list", "count": 2, "summary": false });
     assert!(page["entries"][3]["collection"] == small && page["entries"][3]["value"] == r#"["x","y"]"#, "{page}");
-    assert!(page["entries"][4]["collection"]["summary"] == true && page["entries"][4]["value"].is_null(), "{page}");
 
     let watch = "/v1/keyspaces/default/watch?key=d-list&initial=true";
     assert_eq!(curl.watch(watch).next().unwrap().data["collection"], small);
@@ -58,15 +57,20 @@ async fn summary_is_a_value_only_with_the_parameter() {
     assert_eq!(curl.get(&format!("{KEYS}/e-wide?collections=true")).json()["$collection"], "hash");
 
     let get = json!({ "operations": [{ "op": "get", "key": "e-wide" }] });
-    for is_asked in [false, true] {
-        let flag = format!("collections={is_asked}");
-        let page = curl.get(&format!("{KEYS}?prefix=e&{flag}")).json();
-        let versions = curl.get(&format!("/v1/keyspaces/default/versions?key=e-wide&{flag}")).json();
-        let read = curl.json("POST", &format!("/v1/transactions?{flag}"), &get).json();
-        let change = curl.watch(&format!("/v1/keyspaces/default/watch?key=e-wide&initial=true&{flag}")).next().unwrap();
-        for entry in [&page["entries"][0], &versions["versions"][0]["entry"], &read["results"][0], &change.data] {
-            assert!(entry["collection"]["summary"] == true && entry["value"].is_string() == is_asked, "{entry}");
-        }
+    let versions = "/v1/keyspaces/default/versions?key=e-wide";
+    let watch = "/v1/keyspaces/default/watch?key=e-wide&initial=true";
+    curl.get(&format!("{KEYS}?prefix=e")).fails(409, "WRONG_TYPE");
+    curl.get(versions).fails(409, "WRONG_TYPE");
+    curl.json("POST", "/v1/transactions", &get).fails(409, "WRONG_TYPE");
+    let change = curl.watch(watch).next().unwrap().data;
+    assert!(change["collection"]["summary"] == true && change["value"].is_null(), "{change}");
+
+    let page = curl.get(&format!("{KEYS}?prefix=e&collections=true")).json();
+    let versions = curl.get(&format!("{versions}&collections=true")).json();
+    let read = curl.json("POST", "/v1/transactions?collections=true", &get).json();
+    let change = curl.watch(&format!("{watch}&collections=true")).next().unwrap();
+    for entry in [&page["entries"][0], &versions["versions"][0]["entry"], &read["results"][0], &change.data] {
+        assert!(entry["collection"]["summary"] == true && entry["value"].is_string(), "{entry}");
     }
 }
 

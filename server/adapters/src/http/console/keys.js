@@ -13,6 +13,7 @@ const collectionText = ({ type, count, summary }) =>
   `${type} of ${plural(count, "element")}${summary && type !== "stream" ? ", too large to show" : ""}`;
 
 function preview({ collection, value, values }) {
+  if (collection?.summary) return `(${collectionText(collection)})`;
   if (collection) return `(${collectionText(collection)}) ${shown(value ?? "")}`.trimEnd();
   if (!values) return shown(value ?? "");
   return values
@@ -90,7 +91,7 @@ async function readKey(keyspace, key, level, signal) {
 // Nothing if the keyspace keeps no history, or the key is not text.
 async function readVersions({ name, history }, key, signal) {
   if (!history?.keep_ms || typeof key !== "string") return null;
-  const parameters = { key, limit: PAGE_KEYS };
+  const parameters = { key, limit: PAGE_KEYS, streams: true };
   const { versions } = await get(`${keyspacePath(name)}/versions`, { parameters, signal });
   const columns = [
     ["Since", (it) => (it.from_ms ? time(it.from_ms) : "before the history")],
@@ -225,7 +226,7 @@ class Browser {
     const signal = this.begin("scan");
     const full_scan = prefix !== "" && spec.shard_by === "hash";
     const level = this.level.value;
-    const parameters = { prefix, full_scan, limit: PAGE_KEYS, level, continuation: pages.at(-1) };
+    const parameters = { prefix, full_scan, limit: PAGE_KEYS, level, streams: true, continuation: pages.at(-1) };
     const page = await get(`${keyspacePath(name)}/keys`, { parameters, signal }).catch((problem) => ({ problem }));
     if (signal.aborted) return;
     [this.pages, this.more] = [pages, page.continuation];
