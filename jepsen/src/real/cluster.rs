@@ -21,7 +21,7 @@ use super::{
 };
 use crate::workload::{Adapters, BOUNDED_CACHE, REDIS_SESSIONS};
 use anyhow::{Context, Result, bail};
-use kvorum_client::admin::{LeaderMode, PlacementOptions};
+use kvorum_client::admin::{LeaderMode, PlacementOptions, SplitMode};
 use kvorum_launcher::config::{SMALL_CONFIG, member_section};
 use std::{
     net::SocketAddr,
@@ -248,10 +248,11 @@ impl Cluster {
         there.map(|node| node.addresses.client.to_string()).collect()
     }
 
-    /// The placement with which workloads and faults create keyspaces.
+    /// The placement with which workloads and faults create keyspaces. Only faults split them, because some workloads
+    /// depend on where the boundaries lie.
     #[must_use]
     pub fn placement(&self) -> PlacementOptions {
-        let placement = PlacementOptions::default();
+        let placement = PlacementOptions::default().split(SplitMode::Off);
         if self.features.has_spread_leaders { placement.leaders(LeaderMode::Spread) } else { placement }
     }
 
