@@ -13,8 +13,7 @@ pub(crate) fn finite(time: Duration) -> Duration {
 /// How requests are sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Transport {
-    /// One stream per node: requests that queue while a frame is in flight are batched into the next. Falls back to
-    /// unary calls if the node does not support streaming.
+    /// One stream per node: requests that queue while a frame is in flight are batched into the next.
     #[default]
     Stream,
     /// One gRPC call per request.

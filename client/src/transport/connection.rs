@@ -84,7 +84,7 @@ pub(crate) struct Connection {
     breaker: Mutex<Breaker>,
     opening_stream: SingleFlight<(), Result<Option<Arc<Stream>>, Failure>>,
     stream: Mutex<Option<Arc<Stream>>>,
-    is_unary: AtomicBool,
+    is_unary: bool,
     opening_watches: SingleFlight<(), Result<Arc<WatchConnection>, Failure>>,
     watches: Mutex<Option<Arc<WatchConnection>>>,
 }
@@ -110,7 +110,7 @@ impl Connection {
             stream: Mutex::default(),
             opening_watches: SingleFlight::new(),
             watches: Mutex::default(),
-            is_unary: AtomicBool::new(options.transport == Transport::Unary),
+            is_unary: options.transport == Transport::Unary,
         }
     }
 
@@ -285,7 +285,7 @@ impl Connection {
         }
     }
 
-    /// The node's stream, opened on demand; `None` if streaming is unsupported or disabled.
+    /// The node's stream, opened on demand; `None` if unary calls are used.
     ///
     /// # Errors
     /// The stream could not be opened within `time_limit`; nothing was sent.
@@ -322,18 +322,13 @@ impl Connection {
                 tasks.spawn(pump.run());
                 Ok(Some(stream))
             }
-            Err(status) if status.code() == tonic::Code::Unimplemented => {
-                tracing::info!(node = &*self.address, "node does not support streaming; using unary calls");
-                self.is_unary.store(true, Ordering::Release);
-                Ok(None)
-            }
             Err(status) => Err(Failure::from_status(&status, &self.address).before_request()),
         }
     }
 
     /// `None` if the stream must be opened; `Some(None)` if unary calls are used.
     pub(crate) fn ready_stream(&self) -> Option<Option<Arc<Stream>>> {
-        if self.is_unary.load(Ordering::Acquire) {
+        if self.is_unary {
             return Some(None);
         }
         self.stream.lock().clone().filter(|stream| !stream.is_closed()).map(Some)

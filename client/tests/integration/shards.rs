@@ -213,16 +213,6 @@ async fn broken_stream_reports_unknown_effect() {
 }
 
 #[tokio::test]
-async fn falls_back_to_unary_calls_without_stream() {
-    let fake = eight_shards();
-    fake.world.lock().offers_stream = false;
-    let orders = orders_of(&fake, long_timeouts()).await;
-    assert!(orders.put_many(keys(30).iter().map(|key| (key, "v"))).await.iter().all(Result::is_ok));
-    assert!(orders.get_many(keys(30)).await.into_iter().all(|reply| reply.unwrap().entry.is_some()));
-    assert!(fake.world.lock().frames.is_empty());
-}
-
-#[tokio::test]
 async fn unary_transport_sends_no_frames() {
     let fake = eight_shards();
     let orders = orders_of(&fake, long_timeouts().transport(Transport::Unary)).await;

@@ -123,8 +123,6 @@ pub struct FakeState {
     pub revision: u64,
     /// The id of every keyspace.
     pub keyspace: u32,
-    /// Whether nodes support the streaming service.
-    pub offers_stream: bool,
     /// The node and the number of calls of each frame received.
     pub frames: Vec<(usize, usize)>,
     /// How far these nodes' clocks are ahead, milliseconds.
@@ -222,7 +220,6 @@ impl Fake {
             holders: (0..nodes).collect(),
             revision: 1,
             keyspace: 1,
-            offers_stream: true,
             frames: Vec::new(),
             ahead_ms: BTreeMap::new(),
             lagging: BTreeSet::new(),

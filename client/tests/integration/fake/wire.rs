@@ -20,9 +20,6 @@ impl KvStream for FakeNode {
     type ExchangeStream = Frames;
 
     async fn exchange(&self, request: Request<Streaming<StreamFrame>>) -> Result<Response<Frames>, Status> {
-        if !self.world.lock().offers_stream {
-            return Err(Status::unimplemented("no stream by the script"));
-        }
         let (responses, outgoing) = mpsc::channel(1_024);
         let node = self.clone();
         let mut tasks = JoinSet::new();
