@@ -133,6 +133,20 @@ async fn policy_against_restores_covers_one_with_default_leaders() {
     }
 }
 
+#[cfg(feature = "rego")]
+#[tokio::test]
+async fn policy_that_names_a_retired_call_is_refused_at_the_start() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), "package kvorum\ndeny if input.call == \"Admin/DropKeyspace\"\n").unwrap();
+    let mut cluster = crate::cluster::Cluster::prepare(tempfile::tempdir().unwrap(), 1);
+    let text = cluster.configuration(&format!("[auth]\npolicy_file = {:?}", file.path()));
+    let node = cluster.node(1);
+    node.configure(&text);
+    node.start();
+    assert!(!node.exit().await.success());
+    assert!(node.log_count("Keyspaces/Drop") > 0, "{}", node.log_tail());
+}
+
 #[tokio::test]
 async fn change_before_the_cluster_has_formed_says_so() {
     let mut cluster = crate::cluster::Cluster::prepare(tempfile::tempdir().unwrap(), 3);

@@ -87,7 +87,7 @@ async fn shards_split_on_request_and_stay_split_after_a_kill() {
 }
 
 async fn range_splits_at_a_key_and_in_the_middle(cluster: &Cluster) {
-    let created = run(cluster, "keyspace create ranges").await.ok();
+    let created = run(cluster, "keyspace create ranges --split off").await.ok();
     assert!(!created.err.contains("--split auto") && !created.out.contains("split"), "{created:?}");
     fill(cluster, "ranges").await;
     let parent = shards_of(cluster, "ranges").await[0].id;
@@ -167,7 +167,7 @@ async fn prefixes_stay_together(cluster: &Cluster) {
 
 async fn bad_splits_change_nothing(cluster: &Cluster) {
     run(cluster, "keyspace create leaderless --mode ap").await.ok();
-    run(cluster, "keyspace create empty --max-bytes 64KiB").await.ok();
+    run(cluster, "keyspace create empty --split off --max-bytes 64KiB").await.ok();
     let leaderless = shards_of(cluster, "leaderless").await[0].id;
     let empty = shards_of(cluster, "empty").await[0].id;
     let second = shards_of(cluster, "ranges").await[1].id;
@@ -196,7 +196,7 @@ async fn bad_options_create_nothing(cluster: &Cluster) {
         ("--mode ap --split auto", "do not split"),
         ("--mode ap --leader-zone a", "no leaders"),
         ("--mode ap --leaders together", "no leaders"),
-        ("--split-size 1GiB", "--split auto"),
+        ("--split manual --split-size 1GiB", "--split auto"),
         ("--split auto --split-size 1KiB", "64KiB"),
         ("--shard-by hash:2 --keep-together /", "range"),
         ("--keep-together / --split-at t1/5", "kept together"),

@@ -19,7 +19,7 @@ pub fn ap_keyspace_config(shards: u32) -> String {
 
 /// Configuration of the range-sharded keyspace `load-range`, for scans.
 pub fn range_keyspace_config() -> &'static str {
-    "[[keyspaces]]\nname = \"load-range\"\nmode = \"cp\"\n\n"
+    "[[keyspaces]]\nname = \"load-range\"\nsplit = \"off\"\n\n"
 }
 
 /// Nodes with this in their configuration also get HTTP and Redis listeners.
