@@ -218,16 +218,13 @@ async fn run_ap_repair(node: Arc<Node>) -> StepResult {
     if node.context.health.is_poisoned() {
         return Ok(());
     }
-    let may_collect = !node.map().is_below_minimum_version();
     let replicas = node.replicas.held_ap_replicas();
     for replica in &replicas {
         if replica.is_departed() {
             replica.hand_over(&node.metadata);
         } else {
             replica.run_repair_round(&node.metadata);
-            if may_collect {
-                replica.advance_gc_watermark();
-            }
+            replica.advance_gc_watermark();
         }
     }
     let failures: Vec<String> = replicas.iter().flat_map(|replica| replica.repair_errors()).collect();

@@ -300,8 +300,6 @@ async fn missed_crdt_watermark_arrives_with_the_next_first_pass() {
 #[tokio::test(start_paused = true)]
 async fn values_deleted_below_the_minimum_version_are_collected_after_the_raise() {
     let cluster = ApCluster::with_short_gc_grace(MergeRule::Set).await;
-    // Only a map that is bootstrapped can be below the minimum version.
-    cluster.change(|map| map.counters.serial += 1).await;
     cluster.change(|map| map.feature_version = ClusterVersion(4)).await;
     cluster.write(1, put("s", "a", None), WriteAck::All).await.unwrap();
     cluster.write(2, remove("s", "a"), WriteAck::All).await.unwrap();

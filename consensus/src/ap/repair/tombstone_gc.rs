@@ -35,7 +35,7 @@ use crate::{
     shared::durability::poison_if_fatal,
 };
 use bytes::Bytes;
-use kvorum_api::{MergeRule, NodeId, Stamp, StartCount, VersionVector};
+use kvorum_api::{MergeRule, NodeId, Stamp, StartCount, VersionVector, feature::FEATURE_VERSION_MIN};
 use kvorum_storage::{
     ap_shard::{ApRecord, DurableMarks, NEVER},
     crdt::FIRST_CRDT_WATERMARK,
@@ -118,7 +118,8 @@ impl TombstoneGc {
     /// Spawns one GC step: sweeps if the watermark has passed a collectable entry, and otherwise tries to raise it if
     /// this replica has the lowest id.
     pub(crate) fn start_step(self: &Arc<Self>) {
-        if !self.is_due() {
+        // Below the minimum version a node of an older release may still run, which could not read a CRDT watermark.
+        if self.core.config().settings.feature_version < FEATURE_VERSION_MIN || !self.is_due() {
             return;
         }
         let me = self.clone();
