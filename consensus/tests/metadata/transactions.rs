@@ -148,7 +148,7 @@ async fn caller_without_a_deadline_gets_the_outcome_of_a_late_commit() {
             Box::pin(transactions.transact(request, Duration::from_millis(350))).await
         };
         let recovery = async {
-            sleep(Duration::from_millis(560)).await;
+            sleep(Duration::from_millis(540)).await;
             delay_all(Duration::ZERO);
         };
         let (earlier, result, ()) = tokio::join!(Box::pin(transactions.transact(earlier, TIMEOUT)), late, recovery);
