@@ -6,7 +6,7 @@ compat() {
   prepare
   local kvd="$CARGO_TARGET_DIR/released-$LAST_RELEASE/bin/kvd"
   [[ -x "$kvd" ]] || build_last_release "$CARGO_TARGET_DIR/released-$LAST_RELEASE"
-  cargo build --locked -q "${BUILD[@]}" --bins
+  build_programs kvd kvctl jepsen
   say "a rolling upgrade from release $LAST_RELEASE under load, with a rollback and this build's kvctl"
   "$CARGO_TARGET_DIR/debug/jepsen" run rolling-upgrade --kvd "$kvd"
 }
