@@ -24,7 +24,11 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{Stamp, proto};
 use parking_lot::Mutex;
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{
+    RngExt as _, SeedableRng as _,
+    rand_core::UnwrapErr,
+    rngs::{SmallRng, SysRng},
+};
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -200,7 +204,7 @@ impl Inner {
     pub(crate) fn new(endpoints: &[String], options: Options, security: &Security) -> Result<Self, ClientError> {
         let options = options.with_finite_times();
         let channels = ChannelFactory::new(security, options.connect_timeout)?;
-        let mut seed = SmallRng::from_os_rng();
+        let mut seed = SmallRng::from_rng(&mut UnwrapErr(SysRng));
         let client: [u8; CLIENT_BYTES] = seed.random();
         let inflight = InflightWrites::new();
         Ok(Inner {

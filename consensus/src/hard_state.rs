@@ -158,7 +158,7 @@ fn decode_boots(bytes: &[u8]) -> Option<(BootHistory, &[u8])> {
     let [high, low, rest @ ..] = bytes else { return None };
     let (rows, rest) = rest.split_at_checked(usize::from(u16::from_be_bytes([*high, *low])) * BOOT_BYTES)?;
     let word = |row: &[u8], at: usize| u64::from_be_bytes(row[at..at + 8].try_into().expect("eight bytes"));
-    let boots = rows.chunks_exact(BOOT_BYTES).map(|row| PastBoot {
+    let boots = rows.as_chunks::<BOOT_BYTES>().0.iter().map(|row| PastBoot {
         start: StartCount(word(row, 0)),
         boot_nonce: word(row, 8),
         recovered_batch: BatchNumber(word(row, 16)),

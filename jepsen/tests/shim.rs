@@ -29,9 +29,7 @@ impl Fixture {
     /// Returns `None` if the shim is unavailable.
     fn new() -> Option<Self> {
         let shell = Path::new("/bin/sh");
-        let jepsen = Path::new(env!("CARGO_BIN_EXE_jepsen"));
-        let library = jepsen.parent().unwrap().join("deps/libkvorum_jepsen_shim.so");
-        let path = match Preload::find(Some(&library), shell, true) {
+        let path = match Preload::find(None, shell, true) {
             Preload::Library { path, .. } => path,
             Preload::Missing(why) => {
                 println!("SKIPPED: {why}");

@@ -12,7 +12,11 @@ use opentelemetry_sdk::{
     Resource,
     trace::{SpanData, SpanEvents, SpanExporter as _, SpanLinks},
 };
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{
+    RngExt as _, SeedableRng as _,
+    rand_core::UnwrapErr,
+    rngs::{SmallRng, SysRng},
+};
 use std::{
     io::Write as _,
     process::ExitCode,
@@ -68,7 +72,7 @@ fn start(matches: &ArgMatches) -> Option<SpanData> {
     if is_disabled || parent.as_ref().is_some_and(|parent| !parent.is_sampled()) {
         return None;
     }
-    let mut rng = SmallRng::from_os_rng();
+    let mut rng = SmallRng::from_rng(&mut UnwrapErr(SysRng));
     let trace_id = parent.as_ref().map_or_else(|| rng.random_range(1..=u128::MAX).into(), SpanContext::trace_id);
     let span_id = SpanId::from(rng.random_range(1..=u64::MAX));
     CONTEXT.get_or_init(|| format!("00-{trace_id}-{span_id}-01"));

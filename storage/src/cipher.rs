@@ -11,7 +11,7 @@
 //! about the counter is stored, so a crash, a restore or a clone of the directory cannot set it back.
 
 use crate::{engine::ColumnFamily, error::StorageError};
-use aes_gcm::{AeadInPlace as _, Aes256Gcm, KeyInit as _};
+use aes_gcm::{AeadInOut as _, Aes256Gcm, KeyInit as _};
 use bytes::{BufMut as _, Bytes};
 use std::sync::{
     OnceLock,
@@ -91,7 +91,8 @@ impl Cipher {
         let (nonce, associated) = place.bind(counter.to_be_bytes());
         let start = stored.len();
         stored.put_slice(value);
-        let tag = self.keys[number].aead().encrypt_in_place_detached(&nonce.into(), associated, &mut stored[start..]);
+        let plain = &mut stored[start..];
+        let tag = self.keys[number].aead().encrypt_inout_detached(&nonce.into(), associated, plain.into());
         stored.put_slice(&tag.expect("a value is shorter than the 64 GiB that GCM allows"));
         stored.put_u32(number as u32);
         stored.put_u64(counter);
@@ -122,7 +123,7 @@ impl Cipher {
         let (value, tag) = rest.split_last_chunk_mut::<TAG_BYTES>()?;
         let key = self.keys.get(u32::from_be_bytes(*number) as usize)?;
         let (nonce, associated) = place.bind(*counter);
-        key.aead().decrypt_in_place_detached(&nonce.into(), associated, value, &(*tag).into()).ok()?;
+        key.aead().decrypt_inout_detached(&nonce.into(), associated, value.into(), &(*tag).into()).ok()?;
         Some(value.len())
     }
 }

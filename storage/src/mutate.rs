@@ -16,7 +16,7 @@ use bytes::Bytes;
 #[must_use]
 pub fn mutate(valid: &[u8], script: &[u8]) -> Vec<u8> {
     let mut bytes = valid.to_vec();
-    for op in script.chunks_exact(4) {
+    for op in script.as_chunks::<4>().0 {
         let offset = usize::from(u16::from_be_bytes([op[0], op[1]]));
         let value = op[3];
         if op[2] % 8 == 7 {

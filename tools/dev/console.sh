@@ -1,10 +1,10 @@
 # The browser test of the web console, for `./dev`, which sources this file.
 
-readonly PLAYWRIGHT_VERSION=1.64.1
+readonly PLAYWRIGHT_VERSION=1.66.1
 
 # [DIRECTORY]: where the screenshots go.
 test_console() {
-  have npm || die "this needs Node.js 20 or later, with npm"
+  have npm || die "this needs Node.js 26 or later, with npm"
   local chromium=${KVORUM_TEST_CHROMIUM:-$(command -v chromium chromium-browser google-chrome | head -n 1 || true)}
   [[ -n "$chromium" ]] || die "this needs Chromium: apt-get install chromium, or set KVORUM_TEST_CHROMIUM"
   prepare

@@ -39,7 +39,7 @@ install_clients() {
 # SOURCE DIRECTORY: installs the dependencies of SOURCE/package.json in DIRECTORY/node_modules.
 install_node_modules() {
   local directory=$2
-  have npm || die "npm is missing: install Node.js 20 or later"
+  have npm || die "npm is missing: install Node.js 26 or later"
   say "installing the Node.js modules of $1"
   mkdir -p "$directory"
   cp "$1"/package{,-lock}.json "$directory"

@@ -201,7 +201,7 @@ impl<'a> Reader<'a> {
     fn words(&mut self) -> Result<Vec<u64>, DecodeError> {
         let count = self.u32()? as usize;
         let bytes = self.take(count.checked_mul(8).ok_or(DecodeError::Truncated("a column"))?)?;
-        Ok(bytes.chunks_exact(8).map(|word| u64::from_le_bytes(word.try_into().expect("eight bytes"))).collect())
+        Ok(bytes.as_chunks::<8>().0.iter().copied().map(u64::from_le_bytes).collect())
     }
 
     fn selection(&mut self, rows: usize) -> Result<Option<Selection>, DecodeError> {
@@ -548,7 +548,7 @@ mod tests {
             let _result = read_chunks(input);
             // Corrupt a valid chunk and recompute its checksum, so that field validation is exercised.
             let mut corrupted = valid[..valid.len() - 4].to_vec();
-            for triple in input.chunks_exact(3) {
+            for triple in input.as_chunks::<3>().0 {
                 let at = usize::from(u16::from_be_bytes([triple[0], triple[1]])) % corrupted.len();
                 corrupted[at] = triple[2];
             }

@@ -11,7 +11,8 @@ use crate::{schema::KEY_COLUMN, text::quoted, timestamp};
 use sqlparser::{
     ast::{
         AccessExpr, Array, BinaryOperator, CastKind, DataType, Expr as Syntax, FunctionArg, FunctionArgExpr,
-        FunctionArgumentClause, FunctionArguments, Interval, Subscript, TimezoneInfo, TypedString, Value as Literal,
+        FunctionArgumentClause, FunctionArguments, InTarget, Interval, Subscript, TimezoneInfo, TypedString,
+        Value as Literal,
     },
     keywords::Keyword,
     tokenizer::{Span, Token, TokenWithSpan},
@@ -96,21 +97,19 @@ impl<'a> Binder<'a> {
                     *syntax = literal(self.value(name, part, value.span)?, value.span)?;
                 }
             }
-            Syntax::InList { list, .. } => {
+            Syntax::In { target: InTarget::List(list), .. } => {
                 if let [Syntax::Array(array)] = &mut list[..] {
                     *list = std::mem::take(&mut array.elem);
                 }
             }
             Syntax::AnyOp { left, compare_op: BinaryOperator::Eq, right, .. } => {
                 if let Syntax::Array(array) = &mut **right {
-                    *syntax =
-                        Syntax::InList { expr: left.clone(), list: std::mem::take(&mut array.elem), negated: false };
+                    *syntax = in_list(left, array, false);
                 }
             }
             Syntax::AllOp { left, compare_op: BinaryOperator::NotEq, right } => {
                 if let Syntax::Array(array) = &mut **right {
-                    *syntax =
-                        Syntax::InList { expr: left.clone(), list: std::mem::take(&mut array.elem), negated: true };
+                    *syntax = in_list(left, array, true);
                 }
             }
             Syntax::CompoundIdentifier(parts) => {
@@ -201,6 +200,12 @@ fn literal(parameter: &Parameter, span: Span) -> Result<Syntax, QueryError> {
     })
 }
 
+/// The test whether `tested` is among the elements of `array`, which it takes.
+fn in_list(tested: &Syntax, array: &mut Array, negated: bool) -> Syntax {
+    let target = InTarget::List(std::mem::take(&mut array.elem));
+    Syntax::In { expr: Box::new(tested.clone()), target, negated, global: false }
+}
+
 /// As [`super::syntax::operands`].
 #[inline(never)]
 fn operands_mut(syntax: &mut Syntax) -> Vec<&mut Syntax> {
@@ -227,7 +232,7 @@ fn operands_mut(syntax: &mut Syntax) -> Vec<&mut Syntax> {
         | Syntax::Like { expr: left, pattern: right, .. }
         | Syntax::ILike { expr: left, pattern: right, .. } => vec![left, right],
         Syntax::Between { expr, low, high, .. } => vec![expr, low, high],
-        Syntax::InList { expr, list, .. } => [&mut **expr].into_iter().chain(list).collect(),
+        Syntax::In { expr, target: InTarget::List(list), .. } => [&mut **expr].into_iter().chain(list).collect(),
         Syntax::Array(array) => array.elem.iter_mut().collect(),
         Syntax::Interval(interval) => vec![&mut interval.value],
         Syntax::Substring { expr, substring_from, substring_for, .. } => {

@@ -12,7 +12,7 @@ use crate::{
     timestamp::{self, DAY_MICROS},
     value::Value,
 };
-use sqlparser::ast::{BinaryOperator, DataType, Expr as Syntax, UnaryOperator, Value as Literal};
+use sqlparser::ast::{BinaryOperator, DataType, Expr as Syntax, InTarget, UnaryOperator, Value as Literal};
 
 /// An upper bound that is longer than this limits nothing.
 const BOUND_BYTES_MAX: usize = 1_024;
@@ -87,7 +87,7 @@ fn is_expressed(syntax: &Syntax, admits_bounds: bool) -> bool {
             let is_short = literal(high).is_some_and(|text| text.len() < BOUND_BYTES_MAX);
             admits_bounds && is_plain(low) && is_plain(high) && is_short && is_bounded()
         }
-        Syntax::InList { list, .. } => list.iter().all(is_plain) && is_bounded(),
+        Syntax::In { target: InTarget::List(list), .. } => list.iter().all(is_plain) && is_bounded(),
         Syntax::Like { negated: false, pattern, .. } => {
             let is_prefix = literal(pattern).is_some_and(|text| !text.trim_end_matches('%').contains(['%', '_']));
             is_prefix && is_plain(pattern) && is_bounded()
@@ -129,7 +129,9 @@ fn of_test(syntax: &Syntax, is_negated: bool) -> Ranges {
         Syntax::Between { expr, low, high, .. } if is_key(expr) => {
             union([compared(Comparison::Less, low), compared(Comparison::Greater, high)])
         }
-        Syntax::InList { expr, list, negated } if is_key(expr) && *negated == is_negated => {
+        Syntax::In { expr, target: InTarget::List(list), negated, global: false }
+            if is_key(expr) && *negated == is_negated =>
+        {
             union(list.iter().map(|item| compared(Comparison::Equal, item)))
         }
         Syntax::Like { negated, any: false, expr, pattern, escape_char: None } if is_key(expr) => {
@@ -244,7 +246,7 @@ impl Statement {
             Syntax::BinaryOp { left, op: BinaryOperator::Eq, right } => {
                 equality(left, std::slice::from_ref(right)).or_else(|| equality(right, std::slice::from_ref(left)))
             }
-            Syntax::InList { expr, list, negated: false } => equality(expr, list),
+            Syntax::In { expr, target: InTarget::List(list), negated: false, global: false } => equality(expr, list),
             _ => None,
         };
         self.conjuncts().into_iter().filter_map(of_conjunct).collect()

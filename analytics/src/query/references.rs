@@ -10,7 +10,7 @@ use super::{
     translate::nearest,
 };
 use crate::{text::escaped, value::ValueType};
-use sqlparser::ast::{BinaryOperator, Expr as Syntax, UnaryOperator, Value as Literal};
+use sqlparser::ast::{BinaryOperator, Expr as Syntax, InTarget, UnaryOperator, Value as Literal};
 
 /// What a query does with a column, from the least to the most demanding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -216,7 +216,7 @@ fn computed_operands(syntax: &Syntax, operands: &[&Syntax], is_computed: bool) -
         Syntax::BinaryOp { op: Plus | Minus | Multiply | Divide | Modulo, .. } => true,
         Syntax::BinaryOp { op: Eq | NotEq | Lt | LtEq | Gt | GtEq, .. }
         | Syntax::Between { .. }
-        | Syntax::InList { .. } => numbers + 1 >= operands.len(),
+        | Syntax::In { target: InTarget::List(_), .. } => numbers + 1 >= operands.len(),
         _ => return usize::from(call_of(syntax).is_some_and(|(name, _)| COMPUTING.contains(&name.as_str()))),
     };
     if are_all_computed { operands.len() } else { 0 }
@@ -234,7 +234,7 @@ fn contexts(syntax: &Syntax, operands: &[&Syntax], outer: Context) -> Vec<Contex
         Syntax::BinaryOp { op: StringConcat, .. } => ANY,
         Syntax::BinaryOp { op: Eq | NotEq | Lt | LtEq | Gt | GtEq, .. }
         | Syntax::Between { .. }
-        | Syntax::InList { .. }
+        | Syntax::In { target: InTarget::List(_), .. }
         | Syntax::IsDistinctFrom(..)
         | Syntax::IsNotDistinctFrom(..) => {
             let are_columns = operands.iter().all(|operand| column_name(operand).is_some());

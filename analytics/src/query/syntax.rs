@@ -3,7 +3,8 @@
 use super::Comparison;
 use sqlparser::ast::{
     AccessExpr, BinaryOperator, CeilFloorKind, DateTimeField, Expr as Syntax, FunctionArg, FunctionArgExpr,
-    FunctionArgumentClause, FunctionArguments, Ident, OrderByExpr, Subscript, TrimWhereField, Value as Literal,
+    FunctionArgumentClause, FunctionArguments, Ident, InTarget, OrderByExpr, Subscript, TrimWhereField,
+    Value as Literal,
 };
 
 /// The lower-case name and the arguments of a call, also of one with its own syntax such as `extract(year from at)`.
@@ -61,7 +62,7 @@ pub fn operands(syntax: &Syntax) -> Vec<&Syntax> {
         | Syntax::Like { expr: left, pattern: right, .. }
         | Syntax::ILike { expr: left, pattern: right, .. } => vec![left, right],
         Syntax::Between { expr, low, high, .. } => vec![expr, low, high],
-        Syntax::InList { expr, list, .. } => [&**expr].into_iter().chain(list).collect(),
+        Syntax::In { expr, target: InTarget::List(list), .. } => [&**expr].into_iter().chain(list).collect(),
         Syntax::Array(array) => array.elem.iter().collect(),
         Syntax::CompoundFieldAccess { root, access_chain } => {
             let mut operands = vec![&**root];
@@ -107,7 +108,9 @@ pub fn find<'a, T>(syntax: &'a Syntax, test: &impl Fn(&'a Syntax) -> Option<T>) 
 /// The plural name of an SQL feature that is out of scope, if this node is one.
 pub fn unsupported(syntax: &Syntax) -> Option<&'static str> {
     match syntax {
-        Syntax::Subquery(_) | Syntax::InSubquery { .. } | Syntax::Exists { .. } => Some("subqueries"),
+        Syntax::Subquery(_) | Syntax::In { target: InTarget::Subquery(_), .. } | Syntax::Exists { .. } => {
+            Some("subqueries")
+        }
         Syntax::Function(call) if matches!(call.args, FunctionArguments::Subquery(_)) => Some("subqueries"),
         Syntax::Function(call) if call.over.is_some() => Some("window functions"),
         Syntax::Function(call) if call.name.to_string().eq_ignore_ascii_case("unnest") => Some("calls of unnest"),

@@ -29,7 +29,9 @@ use crate::{
 };
 use regex::Regex;
 use sqlparser::{
-    ast::{BinaryOperator, Expr as Syntax, Ident, Spanned as _, TypedString, UnaryOperator, Value as Literal},
+    ast::{
+        BinaryOperator, Expr as Syntax, Ident, InTarget, Spanned as _, TypedString, UnaryOperator, Value as Literal,
+    },
     tokenizer::Location,
 };
 use std::{
@@ -228,7 +230,9 @@ impl Translator<'_> {
             Syntax::IsNotFalse(inner) => (true, self.is(inner, false, syntax)),
             Syntax::IsDistinctFrom(left, right) => (true, self.is_same(left, right, syntax)),
             Syntax::IsNotDistinctFrom(left, right) => (false, self.is_same(left, right, syntax)),
-            Syntax::InList { expr, list, negated } => (*negated, compare::in_list(self, expr, list, syntax)),
+            Syntax::In { expr, target: InTarget::List(list), negated, global: false } => {
+                (*negated, compare::in_list(self, expr, list, syntax))
+            }
             Syntax::Between { expr, negated, low, high } => {
                 let above = compare(self, Comparison::GreaterOrEqual, expr, low, syntax)?;
                 let below = compare(self, Comparison::LessOrEqual, expr, high, syntax)?;

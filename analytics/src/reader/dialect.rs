@@ -9,7 +9,7 @@ use super::{
 use crate::{number::Number, text::quoted, timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
-const DELIMITERS: [u8; 4] = [b',', b'\t', b';', b'|'];
+const DELIMITERS: [u8; 4] = *b",\t;|";
 
 /// Rows that detection looks at.
 const SAMPLE_ROWS: usize = 50;

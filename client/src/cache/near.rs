@@ -16,7 +16,7 @@ use crate::{
 use bytes::Bytes;
 use futures::StreamExt as _;
 use kvorum_api::{Effect, Mode, ReadLevel, Refused, Retry};
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::{future::ready, time::Duration};
 
 /// A cache in this process in front of a keyspace. From [`Keyspace::near_cache`].

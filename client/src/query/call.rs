@@ -21,7 +21,7 @@ use kvorum_api::{
     proto::{self, sql_client::SqlClient},
 };
 use parking_lot::Mutex;
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::{Request, Response, Status, Streaming};

@@ -68,7 +68,7 @@ impl RetryBudget {
     /// Counts a successful call. While the bucket is full, that is one load.
     #[inline]
     pub(super) fn earn(&self) {
-        let _ = self.debit.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |debit| debit.checked_sub(1));
+        let _ = self.debit.try_update(Ordering::Relaxed, Ordering::Relaxed, |debit| debit.checked_sub(1));
     }
 
     pub(super) fn try_spend(&self, now: Instant) -> bool {
@@ -78,7 +78,7 @@ impl RetryBudget {
         let spend = |debit: u32| {
             Some(debit.saturating_sub(earned) + CALLS_PER_RETRY).filter(|debit| *debit <= RETRIES_MAX * CALLS_PER_RETRY)
         };
-        let is_spent = self.debit.fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend).is_ok();
+        let is_spent = self.debit.try_update(Ordering::Relaxed, Ordering::Relaxed, spend).is_ok();
         if is_spent && earned > 0 {
             *refilled_at = Some(now);
         }

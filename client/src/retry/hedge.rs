@@ -42,7 +42,7 @@ pub(crate) struct HedgeBudget(AtomicU32);
 impl HedgeBudget {
     fn earn(&self) {
         let more = |credit: u32| if credit < CREDIT_MAX { Some(credit + 1) } else { None };
-        let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more);
+        let _ = self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, more);
     }
 
     pub(super) fn clear(&self) {
@@ -50,7 +50,7 @@ impl HedgeBudget {
     }
 
     fn try_spend(&self) -> bool {
-        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |credit| credit.checked_sub(READS_PER_HEDGE)).is_ok()
+        self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, |credit| credit.checked_sub(READS_PER_HEDGE)).is_ok()
     }
 }
 

@@ -13,7 +13,7 @@ use crate::{
     transport::pool::ConnectionPool,
 };
 use kvorum_api::{Effect, Retry};
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::{
     collections::{BTreeSet, VecDeque},
     time::Duration,

@@ -24,7 +24,7 @@ use crate::{
 };
 use kvorum_api::{Effect, ReadLevel, Retry, SessionToken, Stamp, proto};
 use parking_lot::Mutex;
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::{fmt, sync::Arc, time::Duration};
 use tokio::time::Instant;
 

@@ -24,8 +24,8 @@ use bytes::Bytes;
 use kvorum_api::{ReadLevel, Refused, limits, proto};
 use parking_lot::Mutex;
 use prost::Message as _;
-use rand::Rng as _;
-use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration};
+use rand::RngExt as _;
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
 /// A quarter of the time for which a reservation lasts.
@@ -123,7 +123,7 @@ impl Client {
             let outcome = tokio::select! {
                 biased;
                 outcome = body(txn.clone()) => outcome,
-                never = txn.renew_reservation() => match never {},
+                never = txn.renew_reservation() => never,
             };
             contention.attempts += 1;
             let attempts = contention.attempts;
@@ -349,8 +349,8 @@ impl Txn {
         Transaction { reservation, ..self.0.client.transaction() }
     }
 
-    async fn renew_reservation(&self) -> Infallible {
-        let Some(reservation) = &self.0.reservation else { return std::future::pending().await };
+    async fn renew_reservation(&self) -> ! {
+        let Some(reservation) = &self.0.reservation else { std::future::pending::<!>().await };
         let mut next = Instant::now();
         loop {
             tokio::time::sleep_until(next + RENEW_INTERVAL).await;

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_admission::Priority;
 use kvorum_api::{Refused, Stamp, Version};
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::{collections::BTreeSet, future::pending, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 

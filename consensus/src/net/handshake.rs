@@ -149,10 +149,10 @@ impl Handshake {
             return Err(HandshakeError::Length { groups: count, bytes: rows.len() });
         };
         let word = |row: &[u8], at: usize| u64::from_be_bytes(row[at..at + 8].try_into().expect("eight bytes"));
-        let groups = rows.chunks_exact(GROUP_BYTES).map(|row| {
+        let groups = rows.as_chunks::<GROUP_BYTES>().0.iter().map(|row| {
             (GroupId(word(row, 0)), HeldReplica { replica: ReplicaId(word(row, 8)), is_pristine: row[16] & 1 == 1 })
         });
-        let past_boots = boots.chunks_exact(BOOT_BYTES).map(|row| PastBoot {
+        let past_boots = boots.as_chunks::<BOOT_BYTES>().0.iter().map(|row| PastBoot {
             start: StartCount(word(row, 0)),
             boot_nonce: word(row, 8),
             recovered_batch: BatchNumber(word(row, 16)),

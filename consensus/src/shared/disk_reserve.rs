@@ -19,12 +19,12 @@ impl DiskReserve {
     /// Sets the reserve from a new measurement of the disk.
     pub(crate) fn set(&self, bytes: u64) {
         let renew = |left: u64| Some(bytes.max(left.min(RESERVE_BYTES_MIN)));
-        let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, renew);
+        let _ = self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, renew);
     }
 
     /// Takes `bytes` from the reserve. Returns false, and takes nothing, if it has less.
     pub(crate) fn take(&self, bytes: u64) -> bool {
-        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(bytes)).is_ok()
+        self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(bytes)).is_ok()
     }
 }
 

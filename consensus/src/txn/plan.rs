@@ -212,8 +212,11 @@ impl<'a> Shards<'a> {
     /// A fingerprint that names a retired shard is expected of each descendant in the range. That holds if one of them
     /// has all of the range and is unchanged, and is a conflict otherwise. One from before a conversion is a conflict.
     fn range_check_steps(&self, check: &RangeCheck) -> Result<Vec<(ShardId, Step)>, Refused> {
-        let entry = |mut bytes: &[u8]| (ShardId(bytes.get_u64()), bytes.get_u128());
-        let mut seen: BTreeMap<_, _> = check.fingerprint.chunks_exact(FINGERPRINT_BYTES).map(entry).collect();
+        let entry = |row: &[u8; FINGERPRINT_BYTES]| {
+            let mut bytes = row.as_slice();
+            (ShardId(bytes.get_u64()), bytes.get_u128())
+        };
+        let mut seen: BTreeMap<_, _> = check.fingerprint.as_chunks::<FINGERPRINT_BYTES>().0.iter().map(entry).collect();
         if seen.keys().any(|shard| self.was_converted_from(*shard)) {
             let failing = |(shard, span)| (shard, Step::CheckSpan(span, NO_FINGERPRINT));
             return Ok(self.spanned(&check.range).map(failing).collect());

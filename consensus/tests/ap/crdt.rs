@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kvorum_api::{MergeRule, NodeId, ReadLevel, VersionVector, WriteAck, WriteError, limits::SIBLINGS_MAX};
 use kvorum_consensus::{Replicator as _, metadata::ClusterVersion, net::peers::MessageKind, node::Timing};
 use kvorum_storage::{Condition, Entry, Operation, Outcome, WriteCommand, crdt::CrdtState};
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use std::time::Duration;
 use tokio::time::sleep;
 

@@ -8,7 +8,7 @@ use crate::support::put;
 use bytes::Bytes;
 use kvorum_api::{Version, WriteAck};
 use kvorum_consensus::net::peers::MessageKind;
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::sleep;
 

@@ -317,7 +317,7 @@ impl GroupCluster {
         if self.has_background_tasks {
             let group = group.clone();
             tasks.spawn(async move {
-                for round in 0_u64.. {
+                for round in 0..u64::MAX {
                     tokio::time::sleep(Duration::from_millis(250)).await;
                     group.expire_due().await;
                     if round % 4 == 3 {

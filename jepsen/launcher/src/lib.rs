@@ -2,5 +2,6 @@
 
 pub mod certificates;
 pub mod config;
+pub mod library;
 pub mod ports;
 pub mod process;

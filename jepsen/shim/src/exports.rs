@@ -1,8 +1,5 @@
 //! The exported symbols that override libc's.
 //!
-//! `open` and its relatives are variadic. On the supported platforms an omitted third argument is just an unused
-//! register.
-//!
 //! **Invariant.** Every function has libc's signature and only delegates to the shim's implementation.
 
 use crate::{clock, files, layout::Unmodelled, names, state::state, system};
@@ -24,15 +21,28 @@ macro_rules! exported {
     )*};
 }
 
+/// Defines the variadic functions that open a file, whose caller passes a mode only if the file may be created.
+macro_rules! exported_open {
+    ($(fn $name:ident($($argument:ident: $kind:ty)?) in $directory:expr;)*) => {$(
+        #[unsafe(no_mangle)]
+        pub unsafe extern "C" fn $name(
+            $($argument: $kind,)? path: *const c_char, flags: c_int, mut rest: ...
+        ) -> c_int {
+            let has_mode = flags & libc::O_CREAT != 0 || flags & libc::O_TMPFILE == libc::O_TMPFILE;
+            // SAFETY: the caller upholds the contract of the libc function of this name.
+            unsafe { files::open($directory, path, flags, if has_mode { rest.next_arg::<mode_t>() } else { 0 }) }
+        }
+    )*};
+}
+
+exported_open! {
+    fn open() in AT_FDCWD;
+    fn open64() in AT_FDCWD;
+    fn openat(directory: c_int) in directory;
+    fn openat64(directory: c_int) in directory;
+}
+
 exported! {
-    fn open(path: *const c_char, flags: c_int, mode: mode_t) -> c_int { files::open(AT_FDCWD, path, flags, mode) }
-    fn open64(path: *const c_char, flags: c_int, mode: mode_t) -> c_int { files::open(AT_FDCWD, path, flags, mode) }
-    fn openat(directory: c_int, path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
-        files::open(directory, path, flags, mode)
-    }
-    fn openat64(directory: c_int, path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
-        files::open(directory, path, flags, mode)
-    }
     fn creat(path: *const c_char, mode: mode_t) -> c_int {
         files::open(AT_FDCWD, path, libc::O_CREAT | libc::O_WRONLY | libc::O_TRUNC, mode)
     }

@@ -190,7 +190,7 @@ impl State {
             FOR_EVER => Some(FOR_EVER),
             left => Some(left - 1),
         };
-        let counted = self.word(first + REMAINING).fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_less);
+        let counted = self.word(first + REMAINING).try_update(Ordering::Relaxed, Ordering::Relaxed, one_less);
         counted.is_ok().then_some(parameter)
     }
 

@@ -24,7 +24,7 @@ use crate::{
     },
 };
 use anyhow::{Context, Result, bail};
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, rand_core::UnwrapErr, rngs::SysRng};
 use std::{
     fmt::Write as _,
     fs,
@@ -82,7 +82,7 @@ pub async fn run_experiment(args: &RunArgs) -> Result<RunSummary> {
     if let Err(refused) = clean_up_namespaces() {
         progress::line(&format!("{refused:#}"));
     }
-    let seed = args.seed.unwrap_or_else(|| u64::from(SmallRng::from_os_rng().random::<u32>()));
+    let seed = args.seed.unwrap_or_else(|| u64::from(UnwrapErr(SysRng).random::<u32>()));
     experiment.draw_workloads(seed);
     let directory = match &args.out {
         Some(out) => RunDirectory::claim(out)?,

@@ -27,7 +27,7 @@ use crate::{
     workload::{Caller, CallerConfig, Recorder, Sample, Workload},
 };
 use anyhow::{Context, Result};
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use std::{
     collections::BTreeMap,
     fs::File,

@@ -10,7 +10,7 @@ use super::{
     record::{Process, Record, RecordKind},
     value::Value,
 };
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
 /// The parameters of a generated history.
 #[derive(Clone, Copy, Debug)]

@@ -7,7 +7,7 @@
 //! chosen from the cluster's state when a fault starts.
 
 use super::nemesis::FaultPlan;
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng, seq::SliceRandom as _};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::SliceRandom as _};
 use std::{ops::RangeInclusive, time::Duration};
 
 /// Minimum gap between faults that must not overlap.
@@ -138,7 +138,7 @@ mod tests {
         for seed in 0..20 {
             let events = shuffle(seed, &faults(), Duration::from_secs(60));
             assert!(events.len() >= 7 && events.windows(2).all(|pair| pair[0].begin + pair[0].hold < pair[1].begin));
-            assert!(events.chunks_exact(2).all(|round| round[0].fault != round[1].fault));
+            assert!(events.as_chunks::<2>().0.iter().all(|round| round[0].fault != round[1].fault));
         }
         assert!(shuffle(1, &[], Duration::from_secs(60)).is_empty());
     }

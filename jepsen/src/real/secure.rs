@@ -33,7 +33,7 @@ use kvorum_launcher::{
 };
 use kvorum_server_core::cluster_key::{self, ClusterKey, ClusterKeys};
 use parking_lot::Mutex;
-use rand::{TryRngCore as _, rngs::OsRng};
+use rand::{TryRng as _, rngs::SysRng};
 use rcgen::KeyPair;
 use serde::Serialize;
 use std::{
@@ -312,7 +312,7 @@ impl Rotation {
 /// A line of a key file.
 fn new_key() -> Result<String> {
     let mut key = [0_u8; 32];
-    OsRng.try_fill_bytes(&mut key)?;
+    SysRng.try_fill_bytes(&mut key)?;
     Ok(key.map(|byte| format!("{byte:02x}")).concat() + "\n")
 }
 

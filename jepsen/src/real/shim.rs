@@ -15,6 +15,7 @@ use super::{
     power::{self, LossStats},
 };
 use anyhow::{Context, Result};
+use kvorum_launcher::library::built_library;
 use layout::{
     CONTROL, Counter, DATA_VARIABLE, FOR_EVER, Fault, HELD, HOME_VARIABLE, MAGIC, PAGE_BYTES, PARAMETER, PARTS, Part,
     REMAINING, Unmodelled, Word,
@@ -47,20 +48,20 @@ pub enum Preload {
 }
 
 impl Preload {
-    /// Locates the library: at the given path, or next to this executable.
+    /// Locates the library: at the given path, or else where Cargo built it, or next to this executable.
     #[must_use]
     pub fn find(explicit: Option<&Path>, kvd: &Path, is_recording: bool) -> Self {
         let here = std::env::current_exe().and_then(|here| here.canonicalize()).unwrap_or_default();
         let beside = here.parent().unwrap_or(Path::new("."));
-        let places = match explicit {
-            Some(path) => vec![path.to_owned()],
-            // Prefer `deps/`, where Cargo builds it with this program; a copy next to the executable may be stale.
-            None => vec![beside.join("deps").join(LIBRARY), beside.join(LIBRARY)],
+        let path = match explicit {
+            Some(path) => path.to_owned(),
+            // A copy next to the executable may be stale.
+            None => built_library("kvorum-jepsen-shim").unwrap_or_else(|| beside.join(LIBRARY)),
         };
-        let Some(path) = places.iter().find(|path| path.is_file()) else {
+        if !path.is_file() {
             let how = "build it with `cargo build -p kvorum-jepsen-shim`, or name it with --shim";
-            return Preload::Missing(format!("there is no shim at {}: {how}", places[0].display()));
-        };
+            return Preload::Missing(format!("there is no shim at {}: {how}", path.display()));
+        }
         match is_dynamic(kvd) {
             Ok(true) => {
                 let path = path.canonicalize().unwrap_or_else(|_| path.clone());

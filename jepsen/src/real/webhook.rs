@@ -100,7 +100,7 @@ impl Webhook {
 async fn accept(listener: TcpListener, received: Arc<Mutex<Received>>) {
     let began = Instant::now();
     let mut connections = JoinSet::new();
-    for number in 0.. {
+    for number in 0..u64::MAX {
         let Ok((stream, _)) = listener.accept().await else { continue };
         while connections.try_join_next().is_some() {}
         let is_up = began.elapsed().as_secs() % PERIOD_SECONDS < PERIOD_SECONDS - DOWN_SECONDS;

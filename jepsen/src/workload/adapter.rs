@@ -16,7 +16,7 @@ use anyhow::{Result, ensure};
 use futures::future::BoxFuture;
 use kvorum_client::{Effect, Io, admin::PlacementOptions};
 use parking_lot::Mutex;
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufStream},

@@ -8,7 +8,7 @@ use crate::real::cluster::ORDERED;
 use anyhow::Result;
 use futures::future::BoxFuture;
 use kvorum_client::ReadLevel;
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::time::Duration;
 
 /// Keys all clients share.

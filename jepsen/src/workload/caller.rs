@@ -11,7 +11,7 @@ use kvorum_client::{
     Admin, Client, ClientError, Cp, Effect, Keyspace, Options, ReadLevel, Security,
     admin::{KeyspaceSettings, KeyspaceSpec},
 };
-use rand::{Rng as _, rngs::SmallRng};
+use rand::{RngExt as _, rngs::SmallRng};
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 

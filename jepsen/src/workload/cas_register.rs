@@ -9,7 +9,7 @@ use crate::{history::Value, real::cluster::SPREAD};
 use anyhow::Result;
 use futures::future::BoxFuture;
 use kvorum_client::{ClientError, Put, Write};
-use rand::Rng as _;
+use rand::RngExt as _;
 
 /// Number of distinct values.
 const VALUES: i64 = 5;

@@ -17,7 +17,7 @@ use futures::future::BoxFuture;
 use kvorum_api::Mode;
 use kvorum_client::{Cp, Effect, Keyspace, ReadLevel, WriteAck};
 use parking_lot::Mutex;
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::{
     collections::BTreeSet,
     sync::atomic::{AtomicBool, Ordering},

@@ -12,7 +12,7 @@ use crate::history::Value;
 use anyhow::Result;
 use futures::{FutureExt as _, future::BoxFuture};
 use kvorum_client::{Cp, Keyspace, Put, ReadLevel, Write, WriteAck};
-use rand::{Rng as _, seq::IndexedRandom as _};
+use rand::{RngExt as _, seq::IndexedRandom as _};
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 

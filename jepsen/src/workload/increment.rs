@@ -9,7 +9,7 @@ use crate::{history::Value, real::cluster::SPREAD};
 use anyhow::Result;
 use futures::future::BoxFuture;
 use kvorum_client::{Increment, Write};
-use rand::Rng as _;
+use rand::RngExt as _;
 
 pub struct Increments {
     keys: KeyRing,

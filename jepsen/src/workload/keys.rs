@@ -2,7 +2,7 @@
 
 use crate::history::Value;
 use parking_lot::Mutex;
-use rand::{Rng as _, rngs::SmallRng};
+use rand::{RngExt as _, rngs::SmallRng};
 
 /// Unknown outcomes allowed per key: each doubles the search space.
 const UNKNOWN_MAX: u32 = 4;

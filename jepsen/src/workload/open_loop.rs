@@ -13,7 +13,11 @@ use super::{
 use anyhow::Result;
 use kvorum_client::{Client, Effect, Options, Security, txn::TxnError};
 use parking_lot::Mutex;
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{
+    RngExt as _, SeedableRng as _,
+    rand_core::UnwrapErr,
+    rngs::{SmallRng, SysRng},
+};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::{sync::Arc, time::Duration};
 use tokio::{
@@ -135,7 +139,7 @@ async fn generate(programs: Arc<Programs>, paces: watch::Receiver<Pace>, tally: 
     let mut ticks = interval(Duration::from_millis(2));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut requests = JoinSet::new();
-    let mut rng = SmallRng::from_os_rng();
+    let mut rng = SmallRng::from_rng(&mut UnwrapErr(SysRng));
     let mut last = Instant::now();
     let mut due = 0.0;
     while paces.has_changed().is_ok() {

@@ -14,7 +14,7 @@ use kvorum_client::{
     watch::{Event, WatchStream},
 };
 use parking_lot::Mutex;
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::{sleep, timeout};
 

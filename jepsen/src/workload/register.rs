@@ -8,7 +8,7 @@ use super::{
 use crate::real::cluster::ORDERED;
 use anyhow::Result;
 use futures::future::BoxFuture;
-use rand::Rng as _;
+use rand::RngExt as _;
 
 pub struct Register {
     keys: KeyRing,

@@ -8,7 +8,7 @@ use crate::{history::Value, real::cluster::ORDERED};
 use anyhow::Result;
 use futures::future::BoxFuture;
 use kvorum_client::{ClientError, Increment, Write};
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 

@@ -7,7 +7,7 @@ use super::{Call, Caller, Workload, caller::run_write, set::run_scan};
 use crate::real::cluster::SPREAD;
 use anyhow::{Result, bail};
 use futures::future::BoxFuture;
-use rand::Rng as _;
+use rand::RngExt as _;
 
 /// Number of initial elements.
 const KNOWN: i64 = 200;

@@ -16,7 +16,7 @@ use futures::future::BoxFuture;
 use kvorum_api::proto::KeyspaceSpec;
 use kvorum_client::{ClientError, Cp, Effect, ReadLevel, Session};
 use parking_lot::Mutex;
-use rand::Rng as _;
+use rand::RngExt as _;
 use serde_json::json;
 use std::{collections::BTreeMap, time::Duration};
 

@@ -9,7 +9,7 @@ use crate::{history::Value, real::cluster::ORDERED};
 use anyhow::Result;
 use futures::future::BoxFuture;
 use kvorum_client::Scan;
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Approximate size at which a new set is started.

@@ -6,7 +6,7 @@ use kvorum_jepsen::{
     check::{Method, Options, Report, Verdict, register},
     history::{History, HistorySpec, Record, RecordKind, Value, generate},
 };
-use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 use std::collections::BTreeMap;
 
 fn run_check(records: &[Record], method: Method, explaining_tries_max: u64) -> Report {

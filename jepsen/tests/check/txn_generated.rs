@@ -4,7 +4,7 @@ use kvorum_jepsen::{
     check::{Forbidden, Options, Report, Verdict, find},
     history::{Function, History, Operation, Outcome, Process, Record, RecordKind, Step, Value},
 };
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use std::collections::BTreeMap;
 
 type Store = BTreeMap<Value, Value>;

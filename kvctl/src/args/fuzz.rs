@@ -12,7 +12,7 @@ pub fn texts(pieces: &[&str], input: &[u8]) -> [String; 2] {
 /// Mutates a line. Every three input bytes give one edit: its position, kind and byte.
 pub fn mutate(line: &str, input: &[u8]) -> Vec<u8> {
     let mut bytes = line.as_bytes().to_vec();
-    for edit in input.chunks_exact(3) {
+    for edit in input.as_chunks::<3>().0 {
         let at = usize::from(edit[0]) % (bytes.len() + 1);
         match edit[1] % 4 {
             0 => bytes.insert(at, edit[2]),

@@ -14,7 +14,7 @@
 
 use crate::datadir::atomic_file;
 use arc_swap::ArcSwap;
-use hmac::{Hmac, Mac as _};
+use hmac::{Hmac, KeyInit as _, Mac as _};
 use rustix::process::{getegid, getgroups};
 use sha2::Sha256;
 use std::{

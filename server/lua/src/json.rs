@@ -300,7 +300,7 @@ const UNICODE_ESCAPE_BYTES: usize = 6;
 
 /// The character of the `\uXXXX`, or of the surrogate pair, that `text` starts with.
 fn unicode_escape(text: &[u8]) -> Option<char> {
-    let units = text.chunks_exact(UNICODE_ESCAPE_BYTES).map_while(|escape| {
+    let units = text.as_chunks::<UNICODE_ESCAPE_BYTES>().0.iter().map_while(|escape| {
         let digits = escape.strip_prefix(b"\\u").filter(|digits| digits.iter().all(u8::is_ascii_hexdigit))?;
         u16::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()
     });

@@ -18,7 +18,7 @@ pub fn digest(bytes: &[u8]) -> Digest {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     let mut text = [0; 40];
     let sum = ring::digest::digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes);
-    for (pair, byte) in text.chunks_exact_mut(2).zip(sum.as_ref()) {
+    for (pair, byte) in text.as_chunks_mut::<2>().0.iter_mut().zip(sum.as_ref()) {
         pair[0] = DIGITS[usize::from(byte >> 4)];
         pair[1] = DIGITS[usize::from(byte & 15)];
     }

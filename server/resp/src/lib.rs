@@ -54,7 +54,11 @@ use kvorum_server_core::{
     tls::ClientConnection,
 };
 use parking_lot::Mutex;
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{
+    RngExt as _, SeedableRng as _,
+    rand_core::UnwrapErr,
+    rngs::{SmallRng, SysRng},
+};
 use reply::Code;
 use statistics::{Lookups, Statistics};
 use std::{
@@ -205,7 +209,7 @@ pub async fn serve(
         pages: PageCache::default(),
         large_reads: Arc::new(Semaphore::new(pages::LARGE_READS_MAX)),
         request_ids: Arc::default(),
-        rng: Mutex::new(SmallRng::from_os_rng()),
+        rng: Mutex::new(SmallRng::from_rng(&mut UnwrapErr(SysRng))),
         commands: metrics::counter!("kv_server_redis_commands_total"),
         statistics: Statistics::default(),
         key_counts: KeyCounts::default(),

@@ -4,7 +4,7 @@
 //! Instance metadata is asked only at the address in `metadata_endpoint`.
 
 use crate::{
-    Delivery, Report, S3Target, Sink, SinkConfig, SinkError,
+    Delivery, Report, S3Target, Sink, SinkConfig, SinkError, content_id,
     http::{self, BoundedClient},
     json,
 };
@@ -13,7 +13,6 @@ use object_store::{
     ObjectStore, ObjectStoreExt as _, RetryConfig, aws::AmazonS3Builder, local::LocalFileSystem, path::Path,
     prefix::PrefixStore,
 };
-use sha2::{Digest as _, Sha256};
 use std::{path::PathBuf, sync::Arc};
 use tokio::{runtime::Handle, sync::Semaphore, task::spawn_blocking};
 
@@ -139,7 +138,7 @@ fn file_name(delivery: Delivery<'_>, lines: &[u8]) -> String {
     let directory = format!("{}/{}/{}", delivery.source.consumer, first.run, first.shard);
     match (first.seq, last.seq) {
         (Some(first), Some(last)) => format!("{directory}/{first:020}-{last:020}.jsonl"),
-        _ => format!("{directory}/initial-{:.32x}.jsonl", Sha256::digest(lines)),
+        _ => format!("{directory}/initial-{}.jsonl", content_id(lines)),
     }
 }
 

@@ -26,6 +26,7 @@ pub use table::{Comparison, CurrentRow, RowReader, Table, TablePage, TableRow};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::consumer::Event;
+use sha2::{Digest as _, Sha256};
 use std::time::Duration;
 
 /// The run of a consumer that events belong to.
@@ -93,4 +94,9 @@ pub fn open(config: &SinkConfig) -> Result<Box<dyn Sink>, SinkError> {
         Target::Amqp(target) => Box::new(broker::BrokerSink::new(amqp::AmqpProducer::new(config, target)?)),
         Target::Postgres(target) => Box::new(postgres::PostgresSink::new(config, target)?),
     })
+}
+
+/// The first half of the content's SHA-256 in hexadecimal, so that a repeated delivery gets the same name.
+fn content_id(content: &[u8]) -> String {
+    format!("{:x}", Bytes::copy_from_slice(&Sha256::digest(content)[..16]))
 }

@@ -1,12 +1,12 @@
 //! The webhook sink: one POST for each batch, signed as the Standard Webhooks specification describes.
 
-use crate::{Delivery, Outcome, Report, Sink, SinkConfig, SinkError, http, json};
+use crate::{Delivery, Outcome, Report, Sink, SinkConfig, SinkError, content_id, http, json};
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use chrono::DateTime;
 use futures::future::BoxFuture;
-use hmac::{Hmac, Mac as _};
+use hmac::{Hmac, KeyInit as _, Mac as _};
 use reqwest::{Client, Response, StatusCode, Url};
-use sha2::{Digest as _, Sha256};
+use sha2::Sha256;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -47,7 +47,7 @@ impl WebhookSink {
 
     async fn post(&self, delivery: Delivery<'_>) -> Result<Report, SinkError> {
         let body = body(delivery);
-        let id = format!("msg_{:.32x}", Sha256::digest(&body));
+        let id = format!("msg_{}", content_id(&body));
         let timestamp = delivery.now_ms / 1000;
         let request = self
             .client

@@ -5,7 +5,7 @@ use crate::cluster::{
     program::{self, kvctl},
     wait_until,
 };
-use rand::{RngCore as _, SeedableRng as _, rngs::SmallRng};
+use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use std::{
     fs::{self, File},
     io::Write as _,

@@ -296,9 +296,9 @@ async fn keyspace_dropped_under_load_fails_writers_and_leaves_nothing() {
         writer.unwrap();
     }
     let dropped: BTreeSet<u64> = created.shards.iter().map(|shard| shard.id).collect();
-    for node in 0..3 {
+    for node in &cluster.nodes[..3] {
         wait_until("the replicas to go", || async {
-            let status = cluster.nodes[node].try_status().await?;
+            let status = node.try_status().await?;
             status.replicas.iter().all(|replica| !dropped.contains(&replica.shard)).then_some(())
         })
         .await;

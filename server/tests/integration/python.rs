@@ -5,6 +5,7 @@ use crate::cluster::{
     certificates::{TestCa, write_identity},
     program::program,
 };
+use kvorum_launcher::library::built_library;
 use std::{
     env, fs,
     os::unix::fs::symlink,
@@ -25,9 +26,7 @@ pub fn install(directory: &Path) {
             symlink(&file, package.join(file.file_name().unwrap())).unwrap();
         }
     }
-    let name = format!("{}kvorum_python{}", env::consts::DLL_PREFIX, env::consts::DLL_SUFFIX);
-    let library = env::current_exe().unwrap().with_file_name(name);
-    assert!(library.exists(), "{} is missing: run the tests with --workspace", library.display());
+    let library = built_library("kvorum-python").expect("the native module is missing: run the tests with --workspace");
     symlink(library, package.join("_native.abi3.so")).unwrap();
 }
 

@@ -405,7 +405,7 @@ fn audit_verify_follows_rotated_files_and_names_the_first_bad_line() {
     let mut lines = Vec::new();
     for seq in 1..=5 {
         let start = format!(r#"{{"seq":{seq},"user":"alice","prev":"{}""#, hashes[seq - 1]);
-        hashes.push(format!("{:x}", Sha256::digest(&start)));
+        hashes.push(format!("{:x}", bytes::Bytes::from(Sha256::digest(&start).to_vec())));
         lines.push(format!("{start},\"hash\":\"{}\"}}\n", hashes[seq]));
     }
     home.write("log.2", &lines[0]);

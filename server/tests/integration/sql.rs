@@ -8,7 +8,7 @@ use crate::cluster::{
     program::{Run, kvctl, program},
 };
 use kvorum_client::{Client, Options};
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
 use serde_json::{Value as Json, json};
 use std::{fs, path::Path, process::Command};
 

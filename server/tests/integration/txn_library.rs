@@ -14,7 +14,7 @@ use kvorum_client::{
     txn::{KeyRange, TransactOptions, Txn, TxnError},
     watch::Event,
 };
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use std::{
     fmt::Debug,
     sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},

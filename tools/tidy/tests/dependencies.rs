@@ -120,7 +120,11 @@ pub const CRATE_RULES: &[CrateRule] = &[
     },
     CrateRule { name: "jepsen/launcher", may_import: &[], forbidden: &[] },
     CrateRule { name: "jepsen/plot", may_import: &[], forbidden: &[] },
-    CrateRule { name: "python", may_import: &["api", "client"], forbidden: &["openraft", "rocksdb", "librocksdb-sys"] },
+    CrateRule {
+        name: "python",
+        may_import: &["api", "client", "launcher"],
+        forbidden: &["openraft", "rocksdb", "librocksdb-sys"],
+    },
     CrateRule { name: "tools/tidy", may_import: &[], forbidden: &[] },
 ];
 

@@ -43,8 +43,7 @@ impl Columns {
         let mut values = Vec::new();
         for (name, kind) in NAMES {
             let bytes = std::fs::read(directory.join(format!("{name}.bin")))?;
-            let patterns: Vec<u64> =
-                bytes.chunks_exact(8).map(|word| u64::from_le_bytes(word.try_into().expect("eight bytes"))).collect();
+            let patterns: Vec<u64> = bytes.as_chunks::<8>().0.iter().copied().map(u64::from_le_bytes).collect();
             match name {
                 "k" => keys = patterns.iter().map(|pattern| *pattern as i32).collect(),
                 "v" => values = patterns.iter().map(|pattern| f64::from_bits(*pattern)).collect(),
@@ -86,7 +85,7 @@ impl Columns {
     /// Baseline for the 50 % filter: a plain loop over arrays.
     pub fn plain_loop(&self, below: i32) -> f64 {
         let mut lanes = [0.0_f64; 16];
-        for (keys, values) in self.keys.chunks_exact(16).zip(self.values.chunks_exact(16)) {
+        for (keys, values) in self.keys.as_chunks::<16>().0.iter().zip(self.values.as_chunks::<16>().0.iter()) {
             for lane in 0..16 {
                 lanes[lane] += if keys[lane] < below { values[lane] } else { 0.0 };
             }
@@ -97,7 +96,7 @@ impl Columns {
 
 fn sum_bits(values: &[f64]) -> u64 {
     let mut lanes = [0_u64; 32];
-    for block in values.chunks_exact(32) {
+    for block in values.as_chunks::<32>().0 {
         for lane in 0..32 {
             lanes[lane] = lanes[lane].wrapping_add(block[lane].to_bits());
         }

@@ -174,7 +174,7 @@ fn test_results(test: &Expr, chunk: &Chunk) -> Vec<u64> {
 /// Two codes a word.
 fn pairs(mut codes: Vec<u32>) -> Vec<u64> {
     codes.resize(codes.len().next_multiple_of(2), 0);
-    codes.chunks_exact(2).map(|pair| u64::from(pair[0]) | u64::from(pair[1]) << 32).collect()
+    codes.as_chunks::<2>().0.iter().map(|pair| u64::from(pair[0]) | u64::from(pair[1]) << 32).collect()
 }
 
 const _: () = assert!(CHUNK_ROWS == 32 * 2_048, "a chunk has KV_SLICES tiles of KV_SLICE rows");

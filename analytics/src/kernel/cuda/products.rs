@@ -47,7 +47,7 @@ pub(super) fn products(engine: &mut Engine, columns: &[Vec<f64>]) -> Result<Vec<
 fn square(sums: &[u64], columns: usize, tiles: usize) -> Vec<f64> {
     let mut out = vec![0.0; columns * columns];
     let pairs = (0..tiles).flat_map(|one| (one..tiles).map(move |other| (one, other)));
-    for ((one, other), tile) in pairs.zip(sums.chunks_exact(TILE * TILE)) {
+    for ((one, other), tile) in pairs.zip(sums.as_chunks::<{ TILE * TILE }>().0.iter()) {
         for (index, bits) in tile.iter().enumerate() {
             let left = one * TILE + index / TILE;
             let right = other * TILE + index % TILE;

@@ -19,7 +19,7 @@ use database::Database;
 use error::PostgresError;
 use futures::StreamExt as _;
 use kvorum_api::Effect;
-use rand::Rng as _;
+use rand::RngExt as _;
 use shared_tier::{SharedTier, Slot};
 use std::{fmt, sync::Arc, time::Duration};
 

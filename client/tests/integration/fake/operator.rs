@@ -216,7 +216,7 @@ impl Admin for FakeNode {
         self.apply_fault()?;
         let request = request.into_inner();
         let node = proto::NodeDescription { id: request.node, state: request.state.clone(), ..Default::default() };
-        let node = Some(node).filter(|_| request.state != "forgotten" && !request.dry_run);
+        let node = (request.state != "forgotten" && !request.dry_run).then_some(node);
         Ok(Response::new(proto::ChangeReply { node, ..proto::ChangeReply::default() }))
     }
 }

@@ -50,9 +50,9 @@ impl RequestGate {
 
     /// Enters unless the gate is shut.
     pub(crate) fn try_enter(&self) -> Option<GatePermit<'_>> {
-        let entered = self.in_flight.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |in_flight| {
-            (in_flight & SHUT == 0).then(|| in_flight + 1)
-        });
+        let entered = self
+            .in_flight
+            .try_update(Ordering::SeqCst, Ordering::SeqCst, |in_flight| (in_flight & SHUT == 0).then(|| in_flight + 1));
         entered.is_ok().then(|| GatePermit(self))
     }
 

@@ -57,7 +57,7 @@ impl Hlc {
             // A physical clock that jumped past the ceiling is followed once the bound has been extended.
             if next <= ceiling { next } else { last.saturating_add(1).min(ceiling).max(last) }
         };
-        let issued = self.last.fetch_update(Ordering::AcqRel, Ordering::Acquire, |last| Some(step(last)));
+        let issued = self.last.try_update(Ordering::AcqRel, Ordering::Acquire, |last| Some(step(last)));
         Stamp(step(issued.unwrap_or_else(|last| last)))
     }
 

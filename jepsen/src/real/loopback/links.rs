@@ -7,7 +7,7 @@ use crate::real::{
     network::{End, Link, LinkFaults, LinkStats, NetworkStats},
 };
 use parking_lot::Mutex;
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use std::{collections::BTreeMap, time::Duration};
 use tokio::{
     sync::watch,

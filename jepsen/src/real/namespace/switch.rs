@@ -10,7 +10,7 @@ use super::{
     subnets::{Plane, Subnets},
 };
 use crate::real::network::{End, Link, LinkFaults, LinkStats, NetworkStats};
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BinaryHeap},

@@ -11,7 +11,7 @@ use crate::{
 };
 use anyhow::{Context, Result};
 use futures::future::BoxFuture;
-use rand::{Rng as _, rngs::SmallRng};
+use rand::{RngExt as _, rngs::SmallRng};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 

@@ -10,7 +10,7 @@ use crate::{
 };
 use anyhow::{Context, Result, bail};
 use futures::future::BoxFuture;
-use rand::{Rng as _, rngs::SmallRng, seq::SliceRandom as _};
+use rand::{RngExt as _, rngs::SmallRng, seq::SliceRandom as _};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 

@@ -16,7 +16,7 @@ use crate::{
 use anyhow::{Context, Result, bail};
 use futures::future::BoxFuture;
 use kvorum_client::admin::ConversionStatus;
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 

@@ -17,7 +17,7 @@ use crate::{
 };
 use anyhow::Result;
 use futures::future::BoxFuture;
-use rand::{Rng as _, rngs::SmallRng, seq::IndexedRandom as _};
+use rand::{RngExt as _, rngs::SmallRng, seq::IndexedRandom as _};
 use std::{
     fs::{self, File},
     io,
@@ -80,7 +80,7 @@ impl CorruptEngine {
     }
 
     fn flip(&mut self, files: &[PathBuf]) -> Result<()> {
-        let hit: Vec<PathBuf> = files.choose_multiple(&mut self.rng, FILES).cloned().collect();
+        let hit: Vec<PathBuf> = files.sample(&mut self.rng, FILES).cloned().collect();
         for file in hit {
             let found = fs::metadata(&file)?;
             let start = self.rng.random_range(0..found.len() / 4 * 3);

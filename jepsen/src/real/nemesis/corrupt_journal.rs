@@ -10,7 +10,7 @@ use super::{Cluster, Nemesis, Observation, Outcome, count, details, pick_targets
 use crate::{history::Value, real::node::Readiness};
 use anyhow::{Context, Result};
 use futures::future::BoxFuture;
-use rand::{Rng as _, rngs::SmallRng, seq::IndexedRandom as _};
+use rand::{RngExt as _, rngs::SmallRng, seq::IndexedRandom as _};
 use std::{
     fs::{self, File, OpenOptions},
     os::unix::fs::FileExt as _,

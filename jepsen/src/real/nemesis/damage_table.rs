@@ -16,7 +16,7 @@ use crate::{
 };
 use anyhow::{Result, ensure};
 use futures::future::BoxFuture;
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
 use std::{
     fs,
     path::{Path, PathBuf},

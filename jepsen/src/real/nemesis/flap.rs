@@ -7,7 +7,7 @@ use super::{Cluster, Nemesis, Observation, Outcome, count, details, members::led
 use crate::history::Value;
 use anyhow::Result;
 use futures::future::BoxFuture;
-use rand::{Rng as _, rngs::SmallRng};
+use rand::{RngExt as _, rngs::SmallRng};
 use std::time::Duration;
 use tokio::time::sleep;
 

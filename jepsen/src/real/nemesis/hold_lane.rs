@@ -14,7 +14,7 @@ use crate::{
 };
 use anyhow::Result;
 use futures::future::BoxFuture;
-use rand::{Rng as _, rngs::SmallRng, seq::IteratorRandom as _};
+use rand::{RngExt as _, rngs::SmallRng, seq::IteratorRandom as _};
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::sleep;
 

@@ -8,7 +8,7 @@ use crate::real::administrator::Administrator;
 use anyhow::{Result, ensure};
 use futures::future::BoxFuture;
 use kvorum_client::{Client, Entry};
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use std::{
     sync::{
         Arc,

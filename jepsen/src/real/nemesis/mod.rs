@@ -568,7 +568,7 @@ fn pick_targets(target: &str, cluster: &Cluster, rng: &mut SmallRng) -> Result<V
             None => Err(FaultError::NoLeader),
         },
         "one" => candidates.choose(rng).map(|node| vec![*node]).ok_or(FaultError::NoNodeUp),
-        "minority" => Ok(candidates.choose_multiple(rng, minority).copied().collect()),
+        "minority" => Ok(candidates.sample(rng, minority).copied().collect()),
         _ => Ok(candidates),
     }
 }

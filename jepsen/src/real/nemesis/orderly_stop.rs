@@ -9,7 +9,7 @@ use super::{Cluster, Nemesis, Observation, Outcome, details};
 use crate::real::{administrator::Administrator, cluster::NODE_TIMEOUT, node::Readiness};
 use anyhow::{Result, ensure};
 use futures::future::BoxFuture;
-use rand::{Rng as _, rngs::SmallRng, seq::SliceRandom as _};
+use rand::{RngExt as _, rngs::SmallRng, seq::SliceRandom as _};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 

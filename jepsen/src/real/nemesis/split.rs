@@ -23,7 +23,7 @@ use futures::future::BoxFuture;
 use kvorum_api::{ShardId, proto::KeyspaceDescription};
 use kvorum_client::admin::SplitOptions;
 use rand::{
-    Rng as _,
+    RngExt as _,
     rngs::SmallRng,
     seq::{IndexedRandom as _, SliceRandom as _},
 };

@@ -3,7 +3,7 @@
 use super::{Cluster, Nemesis, Observation, Outcome, count, details};
 use anyhow::Result;
 use futures::future::BoxFuture;
-use rand::{Rng as _, rngs::SmallRng, seq::SliceRandom as _};
+use rand::{RngExt as _, rngs::SmallRng, seq::SliceRandom as _};
 use std::time::Duration;
 use tokio::time::sleep;
 

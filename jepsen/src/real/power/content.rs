@@ -10,7 +10,7 @@
 //! sector ends with a value that it really had.
 
 use super::super::shim::record::{Inode, Record};
-use rand::{Rng as _, rngs::SmallRng};
+use rand::{RngExt as _, rngs::SmallRng};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The unit of atomic writes.

@@ -11,7 +11,7 @@
 //! neither. A deleted directory's records never affect a later one with its inode.
 
 use super::super::shim::record::{Inode, Record};
-use rand::{Rng as _, rngs::SmallRng};
+use rand::{RngExt as _, rngs::SmallRng};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Synthetic inode numbers start here, above any real one.

@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** Streams are independent: an extra client request does not change which node crashes next.
 
-use rand::{Rng, SeedableRng, rngs::SmallRng, seq::SliceRandom as _};
+use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::SliceRandom as _};
 use std::{ops::Range, time::Duration};
 
 /// One random stream.

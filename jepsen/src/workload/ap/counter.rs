@@ -6,7 +6,7 @@ use crate::{history::Value, real::cluster::LIKES};
 use anyhow::Result;
 use futures::future::BoxFuture;
 use kvorum_client::{Get, Increment, ReadLevel, Write, WriteAck};
-use rand::Rng as _;
+use rand::RngExt as _;
 
 pub struct ApCounters {
     keys: KeyRing,

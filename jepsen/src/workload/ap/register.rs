@@ -12,7 +12,7 @@ use anyhow::Result;
 use futures::future::BoxFuture;
 use kvorum_client::{Ap, Keyspace, ReadLevel, WriteAck};
 use parking_lot::Mutex;
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::collections::BTreeMap;
 
 /// Writes per key, to keep the linearizability search small.

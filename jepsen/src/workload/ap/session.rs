@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_client::{Ap, ClientError, ReadLevel, Session, WriteAck};
 use parking_lot::Mutex;
-use rand::{Rng as _, seq::IndexedRandom as _};
+use rand::{RngExt as _, seq::IndexedRandom as _};
 use std::collections::BTreeMap;
 
 /// Keys all sessions share.

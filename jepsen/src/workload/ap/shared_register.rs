@@ -14,7 +14,7 @@ use crate::real::cluster::CARTS;
 use anyhow::Result;
 use futures::future::BoxFuture;
 use kvorum_client::{ReadLevel, WriteAck};
-use rand::Rng as _;
+use rand::RngExt as _;
 
 /// Registers with concurrent writers.
 pub struct ApSharedRegisters {

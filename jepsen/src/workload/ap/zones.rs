@@ -14,7 +14,7 @@ use anyhow::{Context, Result, ensure};
 use futures::future::BoxFuture;
 use kvorum_client::{Ap, Keyspace, WriteAck};
 use parking_lot::Mutex;
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,

@@ -7,7 +7,7 @@ use crate::{
 };
 use anyhow::Result;
 use futures::future::BoxFuture;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::time::Instant;
 
 /// What the query computes.

@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use kvorum_api::{ReadLevel, Version};
 use kvorum_client::cache::{Cache, CacheError, CacheOptions, Lookup, Record, Reply, Strategy, WriteBehind};
 use parking_lot::Mutex;
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::sleep;
 

@@ -14,7 +14,7 @@ use kvorum_api::consumer::{
     BacklogPolicy, Batch, BatchToken, ConsumerSpec, ConsumerState, ConsumerStatus, Event, FetchOptions, Image, Start,
 };
 use parking_lot::Mutex;
-use rand::{Rng as _, seq::IndexedRandom as _};
+use rand::{RngExt as _, seq::IndexedRandom as _};
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::{Instant, sleep};
 

@@ -12,7 +12,7 @@ use anyhow::Result;
 use futures::future::BoxFuture;
 use kvorum_api::ReadLevel;
 use kvorum_client::{admin::KeyspaceSpec, query};
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::{
     sync::atomic::{AtomicU64, Ordering},
     time::Duration,

@@ -24,7 +24,7 @@ use anyhow::{Result, bail};
 use bytes::Bytes;
 use kvorum_api::{Mode, Receipt, Version};
 use kvorum_client::cache::{Backend, Cache, CacheOptions};
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::{Instant, sleep};
 

@@ -8,7 +8,7 @@ use crate::{
 use anyhow::Result;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::{Instant, sleep, timeout_at};
 

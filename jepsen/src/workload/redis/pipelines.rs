@@ -20,7 +20,7 @@ use anyhow::{Result, bail};
 use futures::future::BoxFuture;
 use kvorum_client::Effect;
 use parking_lot::Mutex;
-use rand::{Rng as _, seq::IndexedRandom as _};
+use rand::{RngExt as _, seq::IndexedRandom as _};
 use std::{
     io,
     sync::atomic::{AtomicU64, Ordering},

@@ -11,7 +11,7 @@ use crate::{
 };
 use anyhow::Result;
 use futures::future::BoxFuture;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::time::Instant;
 
 /// Elements are padded to this, so that a backlog is several times what one row holds.

@@ -12,7 +12,7 @@ use crate::{
 use anyhow::Result;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::time::Instant;
 
 const KEY: &str = "redis-stream/events";

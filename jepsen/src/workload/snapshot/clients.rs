@@ -16,7 +16,7 @@ use anyhow::Result;
 use futures::future::BoxFuture;
 use kvorum_api::{ReadAt, Sharding, SnapshotId, Stamp};
 use parking_lot::Mutex;
-use rand::{Rng as _, rngs::SmallRng};
+use rand::{RngExt as _, rngs::SmallRng};
 use std::{ops::Range, time::Duration};
 use tokio::time::Instant;
 
@@ -219,7 +219,8 @@ impl<S: Store> Snapshots<S> {
             ("value", value.map_or(Value::Nil, Value::Int)),
             ("ttl_ms", ttl.map_or(Value::Nil, millis)),
         ]);
-        let get = Some(pick(&read.keys(), &mut caller.rng).clone()).filter(|_| read.name != group.name);
+        let key = pick(&read.keys(), &mut caller.rng).clone();
+        let get = (read.name != group.name).then_some(key);
         let write =
             if group.is_batch { Write::Batch { keys, value, ttl } } else { Write::Transaction { keys, value, get } };
         self.write(caller, Call::write("write", group.name, argument), write).await;

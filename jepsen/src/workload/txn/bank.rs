@@ -14,7 +14,7 @@ use crate::{
 };
 use anyhow::Result;
 use futures::future::BoxFuture;
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::time::Instant;
 

@@ -20,7 +20,7 @@ use kvorum_client::{
     txn::{Committed, LeaseId, TransactOptions, Transaction, Txn, TxnError, TxnResult},
 };
 use parking_lot::Mutex;
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 

@@ -12,7 +12,7 @@ use crate::{
 };
 use anyhow::Result;
 use futures::future::BoxFuture;
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::time::Instant;
 

@@ -15,7 +15,7 @@ use kvorum_api::{
 };
 use kvorum_client::Condition;
 use kvorum_server_core::error::{Error, Reason};
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Response, Status, transport::Channel};

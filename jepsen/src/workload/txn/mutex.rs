@@ -13,7 +13,7 @@ use crate::{
 };
 use anyhow::Result;
 use futures::future::BoxFuture;
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 

@@ -4,7 +4,7 @@
 
 use super::{Client, Key, Op, Outcome, Range, Rows};
 use kvorum_api::Sharding;
-use rand::{Rng as _, rngs::SmallRng};
+use rand::{RngExt as _, rngs::SmallRng};
 use std::collections::BTreeMap;
 
 /// One step of a transaction.

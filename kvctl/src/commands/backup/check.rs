@@ -16,7 +16,7 @@ use crate::output::Output;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::ObjectMeta;
 use parking_lot::Mutex;
-use rand::{SeedableRng as _, rngs::SmallRng, seq::SliceRandom as _};
+use rand::{rand_core::UnwrapErr, rngs::SysRng, seq::SliceRandom as _};
 use std::collections::{BTreeMap, VecDeque};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -102,7 +102,7 @@ fn add(digest: &mut ChainDigest, file: &DataFile, tag: &str) {
 }
 
 fn keep_sample(files: &mut Vec<&DataFile>, bytes_max: u64) {
-    files.shuffle(&mut SmallRng::from_os_rng());
+    files.shuffle(&mut UnwrapErr(SysRng));
     let mut bytes = 0;
     files.retain(|file| {
         let is_kept = bytes < bytes_max;

@@ -22,7 +22,7 @@ use kvorum_api::{
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _, local::LocalFileSystem, path::Path};
 use parking_lot::Mutex;
 use prost::Message as _;
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, rand_core::UnwrapErr, rngs::SysRng};
 use std::{fs, os::unix::fs::DirBuilderExt as _, path::PathBuf, sync::Arc, time::Duration};
 use thiserror::Error;
 use tokio::{
@@ -135,7 +135,7 @@ impl Destination {
             if began.elapsed() >= WARN_AFTER {
                 self.warn(&error);
             }
-            let jitter: f64 = SmallRng::from_os_rng().random_range(0.5..1.0);
+            let jitter: f64 = UnwrapErr(SysRng).random_range(0.5..1.0);
             sleep(backoff.next_delay().mul_f64(jitter)).await;
         }
     }

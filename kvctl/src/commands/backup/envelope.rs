@@ -9,8 +9,8 @@
 use crate::exit::Usage;
 use anyhow::Context as _;
 use bytes::Bytes;
-use chacha20poly1305::{KeyInit as _, XChaCha20Poly1305, XNonce, aead::AeadInPlace as _};
-use rand::TryRngCore as _;
+use chacha20poly1305::{KeyInit as _, XChaCha20Poly1305, XNonce, aead::AeadInOut as _};
+use rand::TryRng as _;
 use sha2::{Digest as _, Sha256};
 use std::{
     fs::File,
@@ -79,7 +79,7 @@ impl Envelope {
         file.extend(MAGIC.iter().chain(&[format, self.0.is_some().into()]));
         let mut nonce = XNonce::default();
         if self.0.is_some() {
-            rand::rngs::OsRng.try_fill_bytes(&mut nonce)?;
+            rand::rngs::SysRng.try_fill_bytes(&mut nonce)?;
             file.extend_from_slice(&nonce);
         }
         let body_start = file.len();
@@ -91,7 +91,7 @@ impl Envelope {
         }
         let mut file = encoder.finish()?;
         if let Some(cipher) = &self.0 {
-            let tag = cipher.encrypt_in_place_detached(&nonce, path.as_bytes(), &mut file[body_start..]);
+            let tag = cipher.encrypt_inout_detached(&nonce, path.as_bytes(), (&mut file[body_start..]).into());
             file.extend_from_slice(&tag.ok().context("cannot encrypt")?);
         }
         file.extend(xxh3_128(&file).to_be_bytes());

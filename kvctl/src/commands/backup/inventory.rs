@@ -6,7 +6,7 @@ use super::{
 };
 use crate::exit::NotFound;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, rand_core::UnwrapErr, rngs::SysRng};
 use std::collections::{BTreeMap, BTreeSet};
 
 const ID_TIME_FORMAT: &str = "%Y%m%dT%H%M%S%.3fZ";
@@ -24,7 +24,7 @@ pub struct Inventory(pub BTreeMap<String, State>);
 
 pub fn new_id(time_ms: u64) -> String {
     let time = chrono::DateTime::from_timestamp_millis(time_ms as i64).unwrap_or_default();
-    format!("{}-{:04x}", time.format(ID_TIME_FORMAT), SmallRng::from_os_rng().random::<u16>())
+    format!("{}-{:04x}", time.format(ID_TIME_FORMAT), UnwrapErr(SysRng).random::<u16>())
 }
 
 /// An id just above this one.

@@ -23,7 +23,7 @@ use crate::{
 };
 use futures::{FutureExt as _, future::BoxFuture};
 use indicatif::HumanCount;
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, rand_core::UnwrapErr, rngs::SysRng};
 use std::{cell::Cell, process::ExitCode, sync::Arc, time::Duration};
 use tokio::{
     sync::{Semaphore, watch},
@@ -272,7 +272,7 @@ impl Schedule<'_> {
             is_continuous: self.args.continuous,
             has_many_shards: shards > FEW_SHARDS_MAX,
             needed_ms: watch::Sender::new(0),
-            token: SmallRng::from_os_rng().random(),
+            token: UnwrapErr(SysRng).random(),
         };
         Run::start(shared, manifest, catalog).await
     }

@@ -17,7 +17,7 @@ use crate::{
 use anyhow::Context as _;
 use authority::{Authority, first_certificate};
 use nodes::Node;
-use rand::{TryRngCore as _, rngs::OsRng};
+use rand::{TryRng as _, rngs::SysRng};
 use serde_json::json;
 use std::{
     fs::{self, File},
@@ -197,6 +197,6 @@ fn create_all(files: &[(PathBuf, String)], fix: &str) -> anyhow::Result<()> {
 
 fn random_hex<const BYTES: usize>() -> anyhow::Result<String> {
     let mut bytes = [0; BYTES];
-    OsRng.try_fill_bytes(&mut bytes).context("the system gives no random bytes")?;
+    SysRng.try_fill_bytes(&mut bytes).context("the system gives no random bytes")?;
     Ok(hex(&bytes))
 }

@@ -45,7 +45,7 @@ pub fn parse(text: &str) -> Result<Option<Node>, Problems> {
     let mut document = None;
     loop {
         let (event, line) = reader.next_event()?;
-        if event == Event::StreamEnd {
+        if matches!(event, Event::StreamEnd { .. }) {
             return Ok(document);
         }
         let node = reader.node(event, line, 0)?;
@@ -70,9 +70,9 @@ impl<'a> Reader<'a> {
     fn next_event(&mut self) -> Result<(Event<'a>, usize), Problems> {
         loop {
             match self.parser.next_event() {
-                None => return Ok((Event::StreamEnd, 0)),
+                None => return Err(Problems::one(self.text.lines().count(), "the file ends too early")),
                 Some(Err(error)) => return Err(explain(&error, self.text)),
-                Some(Ok((Event::StreamStart | Event::DocumentStart(..) | Event::DocumentEnd, _))) => {}
+                Some(Ok((Event::StreamStart { .. } | Event::DocumentStart { .. } | Event::DocumentEnd { .. }, _))) => {}
                 Some(Ok((event, span))) => return Ok((event, span.start.line())),
             }
         }
@@ -98,13 +98,13 @@ impl<'a> Reader<'a> {
         let bytes_before = self.tree_bytes;
         self.count(NODE_BYTES, line)?;
         let content = match event {
-            Event::Scalar(text, style, _, tag) => {
+            Event::Scalar { value: text, style, tag, .. } => {
                 self.count(text.len(), line)?;
-                scalar(&text, style == ScalarStyle::Plain && tag.is_none(), line)?
+                scalar(&text, matches!(style, ScalarStyle::Plain { .. }) && tag.is_none(), line)?
             }
-            Event::SequenceStart(..) => self.list(depth + 1)?,
-            Event::MappingStart(..) => self.map(depth + 1)?,
-            Event::Alias(id) => {
+            Event::SequenceStart { .. } => self.list(depth + 1)?,
+            Event::MappingStart { .. } => self.map(depth + 1)?,
+            Event::Alias { anchor_id: id, .. } => {
                 let Some((content, bytes)) = self.anchors.get(&id).cloned() else {
                     return Err(Problems::one(line, "this alias is inside its own anchor"));
                 };
@@ -125,7 +125,7 @@ impl<'a> Reader<'a> {
         let mut items = Vec::new();
         loop {
             match self.next_event()? {
-                (Event::SequenceEnd, _) => return Ok(Content::List(items)),
+                (Event::SequenceEnd { .. }, _) => return Ok(Content::List(items)),
                 (event, line) => items.push(self.node(event, line, depth)?),
             }
         }
@@ -136,8 +136,10 @@ impl<'a> Reader<'a> {
         let mut merged = Vec::new();
         loop {
             let (key, is_plain, line) = match self.next_event()? {
-                (Event::MappingEnd, _) => break,
-                (Event::Scalar(key, style, ..), line) => (key.into_owned(), style == ScalarStyle::Plain, line),
+                (Event::MappingEnd { .. }, _) => break,
+                (Event::Scalar { value: key, style, .. }, line) => {
+                    (key.into_owned(), matches!(style, ScalarStyle::Plain { .. }), line)
+                }
                 (_, line) => return Err(Problems::one(line, "a key is a name: write it without brackets or *")),
             };
             if is_plain {

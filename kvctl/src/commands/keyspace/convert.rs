@@ -83,7 +83,8 @@ pub async fn run(globals: &Globals, output: &Output, args: ConvertKeyspace) -> a
         return print_status(output, name, &status);
     }
     if output.format == OutputFormat::Json {
-        print_status(output, name, &status)?;
+        // The error below decides the exit code.
+        let _ = print_status(output, name, &status)?;
     }
     Err(RolledBack(format!("{name} is unchanged, because its conversion was cancelled: {}", status.detail)).into())
 }

@@ -6,10 +6,7 @@
 //! **Invariant.** A connection learns whether a password is right only within the budget of failed attempts.
 
 use super::{change::invalid, error::Denial, quota::RateLimiter, rows::digest_id, token::random};
-use argon2::{
-    Argon2, PasswordHasher as _, PasswordVerifier as _,
-    password_hash::{PasswordHash, SaltString},
-};
+use argon2::{Argon2, PasswordHasher as _, PasswordVerifier as _, password_hash::phc::PasswordHash};
 use kvorum_api::AdminError;
 use parking_lot::Mutex;
 use std::{
@@ -65,8 +62,9 @@ impl Passwords {
         if !BYTES.contains(&password.len()) {
             return Err(invalid("password", format!("write {} to {} bytes", BYTES.start(), BYTES.end())));
         }
-        let salt = SaltString::encode_b64(&random::<16>()?).expect("16 bytes are a valid salt");
-        let hash = move || Some(Argon2::default().hash_password(password.as_bytes(), &salt).ok()?.to_string());
+        let salt = random::<16>()?;
+        let hash =
+            move || Some(Argon2::default().hash_password_with_salt(password.as_bytes(), &salt).ok()?.to_string());
         self.run(hash).await.flatten().ok_or_else(|| invalid("password", "could not be hashed: try again"))
     }
 

@@ -8,7 +8,7 @@
 use crate::cluster_key::ClusterKey;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD as BASE64};
 use kvorum_api::AdminError;
-use rand::{TryRngCore as _, rngs::OsRng};
+use rand::{TryRng as _, rngs::SysRng};
 use sha2::{Digest as _, Sha256};
 
 /// How long a token from the cluster key is valid.
@@ -26,7 +26,7 @@ pub(super) fn hex(bytes: &[u8]) -> String {
 
 pub(super) fn random<const N: usize>() -> Result<[u8; N], AdminError> {
     let mut bytes = [0; N];
-    OsRng.try_fill_bytes(&mut bytes).map_err(|error| AdminError::Unavailable {
+    SysRng.try_fill_bytes(&mut bytes).map_err(|error| AdminError::Unavailable {
         why: format!("the OS random number source failed: {error}"),
         effect: kvorum_api::Effect::None,
     })?;

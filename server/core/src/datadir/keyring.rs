@@ -16,7 +16,7 @@ use chacha20poly1305::{
     aead::{Aead as _, Payload},
 };
 use kvorum_storage::cipher::{Cipher, DataKey};
-use rand::{TryRngCore as _, rngs::OsRng};
+use rand::{TryRng as _, rngs::SysRng};
 use std::{
     fs, io,
     path::{Path, PathBuf},
@@ -99,7 +99,7 @@ fn split(bytes: &[u8]) -> Option<(&[u8; NONCE_BYTES], &[u8])> {
 
 fn random<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
-    OsRng.try_fill_bytes(&mut bytes).map_err(|why| io::Error::other(why.to_string()))?;
+    SysRng.try_fill_bytes(&mut bytes).map_err(|why| io::Error::other(why.to_string()))?;
     Ok(bytes)
 }
 

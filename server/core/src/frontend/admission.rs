@@ -95,7 +95,7 @@ impl Admission {
     fn acquire(&self, resource: Resource, amount: u64) -> Result<(), Refused> {
         let (limit, max) = self.limits[resource as usize];
         let fits = |used: u64| used.checked_add(amount).filter(|sum| *sum <= max);
-        match self.used[resource as usize].fetch_update(Ordering::AcqRel, Ordering::Acquire, fits) {
+        match self.used[resource as usize].try_update(Ordering::AcqRel, Ordering::Acquire, fits) {
             Ok(_) => Ok(()),
             Err(_) => Err(Refused::Overloaded { limit, max }),
         }

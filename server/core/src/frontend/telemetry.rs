@@ -290,7 +290,6 @@ impl Drop for Observation<'_> {
 }
 
 /// Makes `trace` the context of the messages that `work` sends to other nodes.
-#[must_use]
 pub fn within<'a, T: 'a>(trace: &str, work: BoxFuture<'a, T>) -> BoxFuture<'a, T> {
     if trace.is_empty() { work } else { Box::pin(TRACE.scope(trace.to_owned().into(), work)) }
 }

@@ -15,7 +15,7 @@ use chacha20poly1305::{
     aead::{Aead as _, KeyInit as _, Payload},
 };
 use kvorum_api::ClusterId;
-use rand::{TryRngCore as _, rngs::OsRng};
+use rand::{TryRng as _, rngs::SysRng};
 
 const FORMAT: u8 = 1;
 const NONCE_BYTES: usize = 24;
@@ -47,9 +47,9 @@ impl GossipCipher {
     #[must_use]
     pub fn encrypt(&self, message: &[u8]) -> Option<Vec<u8>> {
         let mut nonce = [0; NONCE_BYTES];
-        OsRng.try_fill_bytes(&mut nonce).ok()?;
+        SysRng.try_fill_bytes(&mut nonce).ok()?;
         let payload = Payload { msg: message, aad: &self.associated_data };
-        let encrypted = cipher_of(&self.keys.current()).encrypt(XNonce::from_slice(&nonce), payload).ok()?;
+        let encrypted = cipher_of(&self.keys.current()).encrypt(&XNonce::from(nonce), payload).ok()?;
         Some([&[FORMAT], nonce.as_slice(), &encrypted].concat())
     }
 
@@ -57,9 +57,9 @@ impl GossipCipher {
     #[must_use]
     pub fn decrypt(&self, datagram: &[u8]) -> Option<Vec<u8>> {
         let (format, rest) = datagram.split_first()?;
-        let (nonce, encrypted) = rest.split_at_checked(NONCE_BYTES).filter(|_| *format == FORMAT)?;
+        let (nonce, encrypted) = rest.split_first_chunk::<NONCE_BYTES>().filter(|_| *format == FORMAT)?;
         let payload = || Payload { msg: encrypted, aad: &self.associated_data };
-        self.keys.accepted().iter().find_map(|key| cipher_of(key).decrypt(XNonce::from_slice(nonce), payload()).ok())
+        self.keys.accepted().iter().find_map(|key| cipher_of(key).decrypt(nonce.into(), payload()).ok())
     }
 }
 

@@ -151,7 +151,7 @@ impl Drop for ChitchatGuard {
 
 impl<T: Transport> Supervisor<T> {
     async fn run(self) {
-        for restart in 0.. {
+        for restart in 0..u64::MAX {
             match chitchat::spawn_chitchat(self.settings(restart), Vec::new(), &self.transport).await {
                 Ok(handle) => {
                     let why = self.supervise(ChitchatGuard(handle)).await;

@@ -16,7 +16,11 @@ use opentelemetry_sdk::{
     Resource,
     trace::{SpanData, SpanEvents, SpanExporter as _, SpanLinks},
 };
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{
+    RngExt as _, SeedableRng as _,
+    rand_core::UnwrapErr,
+    rngs::{SmallRng, SysRng},
+};
 use std::{
     cell::RefCell,
     time::{Duration, SystemTime},
@@ -58,7 +62,7 @@ impl Recorder for Queue {
 
 /// Not 0, which is no valid id.
 pub(crate) fn random_id() -> u64 {
-    thread_local!(static RNG: RefCell<SmallRng> = RefCell::new(SmallRng::from_os_rng()));
+    thread_local!(static RNG: RefCell<SmallRng> = RefCell::new(SmallRng::from_rng(&mut UnwrapErr(SysRng))));
     RNG.with_borrow_mut(|rng| rng.random_range(1..=u64::MAX))
 }
 

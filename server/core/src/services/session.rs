@@ -18,7 +18,7 @@ use kvorum_api::{
     proto,
 };
 use parking_lot::Mutex;
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, rand_core::UnwrapErr, rngs::SysRng};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -36,7 +36,7 @@ impl RequestIds {
         let idle = self.0.lock().pop();
         let (client, sequence) = match idle {
             Some(last) => (last.client, last.sequence + 1),
-            None => (SmallRng::from_os_rng().random(), 1),
+            None => (UnwrapErr(SysRng).random(), 1),
         };
         Ok(RequestId { client, sequence, first_sent: frontend.node.stamp(), lowest_unanswered: sequence })
     }

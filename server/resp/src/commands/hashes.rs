@@ -33,7 +33,7 @@ pub fn hset(view: &mut View<'_>, args: &[Bytes]) -> Result {
     if !args.len().is_multiple_of(2) {
         return Err(Error::arity(&keyword(&args[0])));
     }
-    let fields: Vec<_> = args[2..].chunks_exact(2).map(|pair| (pair[0].clone(), pair[1].clone())).collect();
+    let fields: Vec<_> = args[2..].as_chunks::<2>().0.iter().map(|pair| (pair[0].clone(), pair[1].clone())).collect();
     let added = view.edit(&args[1], |hash: &mut Hash, pages| Ok(hash.insert(pages, &fields)?))?;
     Ok(added.into())
 }

@@ -10,7 +10,7 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_collections::{Hash, Set, SortedSet};
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng, seq::index};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::index};
 
 /// The arguments after the key.
 struct Sample {

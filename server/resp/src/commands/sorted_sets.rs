@@ -127,7 +127,7 @@ pub fn zincrby(view: &mut View<'_>, args: &[Bytes]) -> Result {
 fn add(view: &mut View<'_>, args: &[Bytes], is_increment: bool) -> Result {
     let (options, pairs) = AddOptions::parse(args, is_increment)?;
     let mut given = Vec::with_capacity(pairs.len() / 2);
-    for pair in pairs.chunks_exact(2) {
+    for pair in pairs.as_chunks::<2>().0 {
         given.push((pair[1].clone(), doubles::parse(&pair[0]).ok_or(NOT_A_FLOAT)?));
     }
     view.edit(&args[1], |set: &mut SortedSet, pages| {

@@ -105,7 +105,7 @@ fn store_all(
         holds &= condition.holds(view, key)?;
     }
     if holds {
-        for pair in pairs.chunks_exact(2) {
+        for pair in pairs.as_chunks::<2>().0 {
             store(view, &pair[0], &pair[1], expiry);
         }
     }

@@ -24,7 +24,7 @@ use kvorum_api::{
     limits::{KEY_BYTES_MAX, TXN_BYTES_MAX},
 };
 use kvorum_collections::{Collection, Pages};
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use std::{
     borrow::Cow,
     collections::{BTreeMap, BTreeSet},

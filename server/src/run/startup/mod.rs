@@ -31,7 +31,7 @@ use kvorum_server_core::{
     },
     tls::{ClientTls, NodeTls, PeerTls},
 };
-use rand::{TryRngCore as _, rngs::OsRng};
+use rand::{TryRng as _, rngs::SysRng};
 use std::{
     collections::BTreeSet,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
@@ -388,7 +388,7 @@ fn keys(
 /// The OS random source failed.
 pub fn new_key() -> Result<ClusterKey, Fatal> {
     let mut bytes = [0; cluster_key::KEY_BYTES];
-    OsRng.try_fill_bytes(&mut bytes).map_err(rng_error)?;
+    SysRng.try_fill_bytes(&mut bytes).map_err(rng_error)?;
     Ok(ClusterKey::new(bytes))
 }
 
@@ -398,7 +398,7 @@ pub fn new_key() -> Result<ClusterKey, Fatal> {
 /// The OS random source failed.
 pub fn random_number() -> Result<u128, Fatal> {
     let mut bytes = [0; 16];
-    OsRng.try_fill_bytes(&mut bytes).map_err(rng_error)?;
+    SysRng.try_fill_bytes(&mut bytes).map_err(rng_error)?;
     Ok(u128::from_be_bytes(bytes))
 }
 

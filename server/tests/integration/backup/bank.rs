@@ -3,7 +3,7 @@
 use super::*;
 use futures::future::join_all;
 use parking_lot::Mutex;
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 const ACCOUNTS: u32 = 16;

@@ -89,7 +89,7 @@ async fn serve(State(bucket): State<Arc<Mutex<Bucket>>>, request: Request) -> Re
 }
 
 fn tag(object: &[u8]) -> String {
-    format!("\"{:x}\"", <sha2::Sha256 as sha2::Digest>::digest(object))
+    format!("\"{:x}\"", bytes::Bytes::from(<sha2::Sha256 as sha2::Digest>::digest(object).to_vec()))
 }
 
 impl Bucket {

@@ -20,7 +20,11 @@ use crate::cluster::{
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kvorum_client::{Client, Entry, Options, ReadLevel, admin::KeyspaceSpec};
-use rand::{RngCore as _, SeedableRng as _, rngs::SmallRng};
+use rand::{
+    Rng as _, SeedableRng as _,
+    rand_core::UnwrapErr,
+    rngs::{SmallRng, SysRng},
+};
 use serde_json::Value;
 use std::{
     fs,
@@ -54,7 +58,7 @@ pub(crate) fn destination(cluster: &Cluster) -> String {
 pub(crate) async fn fill(client: &Client, keyspace: &str, numbers: impl Iterator<Item = u64>, value_bytes: usize) {
     let is_ap = client.admin().keyspaces(&[keyspace]).await.unwrap()[0].spec.as_ref().unwrap().mode == "ap";
     let keyspace = client.keyspace(keyspace);
-    let mut rng = SmallRng::from_os_rng();
+    let mut rng = SmallRng::from_rng(&mut UnwrapErr(SysRng));
     let put = |number| {
         let key = format!("key/{number:06}");
         let mut value = vec![0; value_bytes];

@@ -355,7 +355,7 @@ fn directory_bytes(path: &Path) -> u64 {
 #[tokio::test]
 #[ignore = "writes 1 GiB: ./dev cache"]
 async fn keyspace_of_64_mib_takes_1_gib_and_stays_at_its_size() {
-    use rand::{RngCore as _, SeedableRng as _, rngs::SmallRng};
+    use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
     const VALUE_BYTES: u64 = 16 * KIB;
     const AT_ONCE: u64 = 64;
     let cluster = start(1).await;

@@ -3,7 +3,7 @@
 //! `KVORUM_TEST_SEED` chooses another sequence, and `KVORUM_TEST_ROUNDS` a longer one.
 
 use super::{Redis, start, strings, valkey::Valkey};
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
 use std::collections::BTreeSet;
 
 /// Commands in which a word in lower case stands for a random one of `CHOICES`, and `n?` for one or none.

@@ -1,7 +1,7 @@
 //! Sends the same seeded random Pub/Sub commands to Kvorum and to Valkey, and compares what each connection gets.
 
 use super::{Redis, encode, pubsub::wait_for_links, start, valkey::Valkey};
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
 
 /// `c` is a random channel and `p` a pattern. Commands that are joined by `;` are sent together.
 const TEMPLATES: &str = "

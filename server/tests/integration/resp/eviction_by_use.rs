@@ -6,7 +6,7 @@ use super::{
     valkey::Valkey,
 };
 use crate::cluster::wait_until;
-use rand::{RngCore as _, SeedableRng as _, rngs::SmallRng};
+use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 
 /// Sends a command for each name, with the name for `{key}` and 1,000 bytes for `{value}`. All must succeed.
 fn write_each(redis: &mut Redis, template: &str, names: impl IntoIterator<Item = impl ToString>) {

@@ -428,7 +428,7 @@ async fn each_key_needs_the_grant_of_its_caller() {
     for redis in &mut clients {
         redis.send(eval_request("redis.call('incr', KEYS[1]) return redis.call('incr', 'shared')", "1 app/hot"));
     }
-    for pair in clients.chunks_exact_mut(2) {
+    for pair in clients.as_chunks_mut::<2>().0 {
         assert!(pair[0].read().starts_with(':'));
         assert!(pair[1].read().starts_with("-NOPERM"));
     }

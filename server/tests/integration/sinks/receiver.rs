@@ -1,7 +1,7 @@
 //! An HTTP server on loopback that stands for a webhook or a bucket, and misbehaves on request.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
-use hmac::{Hmac, Mac as _};
+use hmac::{Hmac, KeyInit as _, Mac as _};
 use parking_lot::Mutex;
 use serde_json::Value;
 use sha2::Sha256;

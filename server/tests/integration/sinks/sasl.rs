@@ -2,7 +2,7 @@
 
 use super::receiver::SECRET;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use hmac::{Hmac, Mac as _};
+use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::{Digest as _, Sha256, Sha512};
 
 const SALT: &[u8] = b"a salt for tests";

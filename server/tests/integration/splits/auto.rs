@@ -7,7 +7,7 @@ use kvorum_client::{
     Client,
     admin::{KeyspaceSpec, SplitMode, hot::ListHotRequest},
 };
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::{Instant, sleep};
 

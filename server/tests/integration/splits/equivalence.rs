@@ -10,7 +10,7 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::Sharding;
 use kvorum_client::Client;
-use rand::{Rng as _, RngCore as _, SeedableRng as _, rngs::SmallRng};
+use rand::{Rng as _, RngExt as _, SeedableRng as _, rngs::SmallRng};
 use std::{collections::BTreeMap, fs};
 
 const SETTINGS: &str = "split: manual, max-bytes: 1MiB, value-bytes-max: 8KiB, history: 1h, history-bytes-max: 2MiB";

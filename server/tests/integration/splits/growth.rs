@@ -10,7 +10,7 @@ use kvorum_client::{
     cache::{CacheOptions, Strategy},
     watch::{Event, WatchStream},
 };
-use rand::{Rng as _, RngCore as _, SeedableRng as _, rngs::SmallRng};
+use rand::{Rng as _, RngExt as _, SeedableRng as _, rngs::SmallRng};
 use std::{
     collections::BTreeSet,
     sync::atomic::{AtomicBool, Ordering::Relaxed},

@@ -67,7 +67,7 @@ async fn dashboard_has_data_and_a_killed_node_fires_its_alert() {
     kvctl(&cluster, &["backup", "create", cluster.root().join("backup").to_str().unwrap()]).await.ok();
     kvctl(&cluster, &["keyspace", "alter", "default", "--max-bytes", "64MiB"]).await.ok();
     let loading = async {
-        for number in 0.. {
+        for number in 0..u64::MAX {
             load(&client, &format!("k{number}")).await;
             sleep(Duration::from_millis(5)).await;
         }

@@ -73,7 +73,7 @@ impl FaultyEngine {
     }
 
     fn step(&self) -> Result<(), StorageError> {
-        let left = self.steps.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
+        let left = self.steps.try_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
         left.map(|_| ()).map_err(|_| StorageError::Stopped)
     }
 }

@@ -88,7 +88,7 @@ impl Role {
         }
         let epoch = Epoch(u64::from_str_radix(digits, 16).ok()?);
         // The parser accepts capitals and signs, which could alias another file: require the canonical name.
-        Some((role, epoch)).filter(|_| role.name(epoch) == name)
+        (role.name(epoch) == name).then_some((role, epoch))
     }
 }
 

@@ -18,7 +18,7 @@ use crate::{
 };
 use bytes::Bytes;
 use object_store::{Error, ObjectStore as _, ObjectStoreExt as _, PutMode, UpdateVersion, path::Path};
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, rand_core::UnwrapErr, rngs::SysRng};
 use std::{
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
@@ -73,7 +73,7 @@ async fn limited<T>(request: impl Future<Output = object_store::Result<T>>) -> o
 }
 
 fn random_text() -> String {
-    format!("{:032x}", SmallRng::from_os_rng().random::<u128>())
+    format!("{:032x}", UnwrapErr(SysRng).random::<u128>())
 }
 
 impl<'a> ObjectLock<'a> {

@@ -12,7 +12,7 @@ use crate::{
 use kvorum_api::proto;
 use kvorum_client::{ClientError, Condition, Version};
 use parking_lot::Mutex;
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, rand_core::UnwrapErr, rngs::SysRng};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_64;
@@ -162,5 +162,5 @@ impl<'a> Checkpoint<'a> {
 }
 
 fn new_run() -> u64 {
-    SmallRng::from_os_rng().random()
+    UnwrapErr(SysRng).random()
 }

@@ -101,7 +101,7 @@ impl FakeShard {
             OperationResult { status, previous, number: None, version: Some(Version::default()) }
         });
         let outcome = Outcome::Written { applied: true, repeated: false, results: results.collect() };
-        let ack = Some(ack).filter(|_| self.mode == Mode::Ap);
+        let ack = (self.mode == Mode::Ap).then_some(ack);
         WriteResult { outcome, receipt: Receipt { ack, ..self.receipt(None) } }
     }
 }

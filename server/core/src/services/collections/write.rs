@@ -18,7 +18,11 @@ use kvorum_api::{
     proto,
 };
 use kvorum_collections::{Collection, Element, Error as CollectionError, NoPages, StreamRecord};
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{
+    RngExt as _, SeedableRng as _,
+    rand_core::UnwrapErr,
+    rngs::{SmallRng, SysRng},
+};
 use std::collections::BTreeSet;
 
 /// Of one request.
@@ -74,7 +78,13 @@ fn over_limit(actual: usize, limit: &'static str, max: usize) -> Refused {
 pub async fn write(call: &TxnCall<'_>, request: WriteRequest) -> Result<proto::WriteCollectionsReply, Error> {
     let WriteRequest { keyspace, parts, id, stamp } = request;
     check(&parts)?;
-    let mut builder = StepBuilder { call, keyspace: &keyspace, stamp, rng: SmallRng::from_os_rng(), page_bytes: 0 };
+    let mut builder = StepBuilder {
+        call,
+        keyspace: &keyspace,
+        stamp,
+        rng: SmallRng::from_rng(&mut UnwrapErr(SysRng)),
+        page_bytes: 0,
+    };
     let mut operations = Vec::with_capacity(parts.len());
     for part in parts {
         let step = builder.step(part).await?;

@@ -10,7 +10,6 @@ use kvorum_consensus::metadata::NodeState;
 use std::{collections::BTreeMap, sync::Arc};
 
 /// Describes the node behind `frontend` each time it is called.
-#[must_use]
 pub fn summary_fn(frontend: Arc<Frontend>, zone: String) -> SummaryFn {
     let load = LoadMeter::new();
     Box::new(move || {

@@ -46,7 +46,7 @@ impl Reservation {
     #[must_use]
     pub(super) fn resize(&mut self, bytes: u64) -> bool {
         let resized = |used: u64| Some(used - self.bytes + bytes).filter(|used| *used <= self.budget.max);
-        let fits = self.budget.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, resized).is_ok();
+        let fits = self.budget.used.try_update(Ordering::Relaxed, Ordering::Relaxed, resized).is_ok();
         self.bytes = if fits { bytes } else { self.bytes };
         fits
     }

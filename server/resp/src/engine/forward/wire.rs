@@ -227,7 +227,7 @@ mod tests {
         bolero::check!().with_iterations(2_000).with_max_len(8).for_each(|input: &[u8]| {
             for valid in [request(), answer(), results()] {
                 let mut bytes = valid.to_vec();
-                for edit in input.chunks_exact(2) {
+                for edit in input.as_chunks::<2>().0 {
                     bytes[usize::from(edit[0]) % valid.len()] = edit[1];
                 }
                 let bytes = Bytes::from(bytes);

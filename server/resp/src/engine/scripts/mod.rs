@@ -37,7 +37,7 @@ use kvorum_api::Permission;
 use kvorum_server_core::{access::Need, config::Config, frontend::Frontend};
 use large_runs::LargeRuns;
 use pool::Pool;
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, rand_core::UnwrapErr, rngs::SysRng};
 use replication::Replication;
 use std::{sync::Arc, time::Duration};
 use supervisor::SlowRuns;
@@ -58,7 +58,7 @@ pub struct Scripts {
 impl Scripts {
     /// Starts the replication of scripts in `background`.
     pub fn serve(config: &Config, frontend: &Arc<Frontend>, background: &mut JoinSet<()>) -> Self {
-        let cache = Arc::new(Cache::new(SmallRng::from_os_rng().random()));
+        let cache = Arc::new(Cache::new(UnwrapErr(SysRng).random()));
         let replication = Replication { frontend: frontend.clone(), cache };
         if config.redis_scripts {
             background.spawn(replication.clone().run());
