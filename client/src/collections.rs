@@ -328,6 +328,10 @@ impl Call for ReadCall {
         self.stalls.attempt_scale()
     }
 
+    fn on_timeout(&self) {
+        self.stalls.record_timeout();
+    }
+
     async fn send(&self, inner: &Inner, attempt: &Attempt) -> Result<Self::Reply, Failure> {
         let request = proto::ReadCollectionRequest { stamp: inner.pool.stamp().0, ..self.request.clone() };
         let mut request = with_timeout(request, attempt.budget);
@@ -372,6 +376,10 @@ impl Call for WriteCall {
 
     fn attempt_scale(&self) -> u32 {
         self.stalls.attempt_scale().max(WRITE_ATTEMPT_SCALE)
+    }
+
+    fn on_timeout(&self) {
+        self.stalls.record_timeout();
     }
 
     fn restamp(&self) {

@@ -178,6 +178,9 @@ pub(crate) trait Call: Sync {
         1
     }
 
+    /// Called when an attempt that was sent has timed out.
+    fn on_timeout(&self) {}
+
     /// Whether it travels on the connection for scans, whose progress is not observed.
     fn uses_bulk_channel(&self) -> bool {
         false
@@ -535,8 +538,11 @@ async fn try_node<C: Call>(
             };
             response.unwrap_or_else(|| Err(Failure::no_answer(address, budget)))
         }
-    }?;
-    Ok(Some(attempt.succeed(inner, reply, Some(now))))
+    };
+    if reply.as_ref().is_err_and(Failure::is_timeout) {
+        call.on_timeout();
+    }
+    Ok(Some(attempt.succeed(inner, reply?, Some(now))))
 }
 
 /// The timeout of the next attempt, with `left` until the call's deadline. A write that cannot be resent gets all of

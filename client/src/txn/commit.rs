@@ -235,6 +235,10 @@ impl Call for CommitCall {
         self.stalls.attempt_scale()
     }
 
+    fn on_timeout(&self) {
+        self.stalls.record_timeout();
+    }
+
     async fn admit(&self, inner: &Inner, node: &str, _deadline: Instant) -> Result<(), Failure> {
         if self.is_repeat { inner.pool.check_same_credentials(self.credential_changes, node) } else { Ok(()) }
     }

@@ -35,7 +35,7 @@ pub(crate) fn mark_in_doubt(metadata: &mut MetadataMap) {
     metadata.insert(IN_DOUBT_HEADER, MetadataValue::from_static("1"));
 }
 
-/// Counts the attempts of one call whose coordinator ran out of time, waiting for locks or for a shard.
+/// How often the time of a call's attempts has doubled, because earlier ones ran out of it.
 #[derive(Debug, Default)]
 pub(crate) struct Stalls(AtomicU32);
 
@@ -43,7 +43,13 @@ impl Stalls {
     /// An attempt that ends gives up its locks and its place in their queues. So the next gets more time, or a
     /// transaction over many busy shards would starve.
     pub(crate) fn attempt_scale(&self) -> u32 {
-        4_u32.saturating_pow(self.0.load(Ordering::Relaxed))
+        2_u32.saturating_pow(self.0.load(Ordering::Relaxed))
+    }
+
+    /// Counts an attempt without an answer. A busy coordinator reports that it ran out of time only after the client
+    /// has stopped waiting.
+    pub(crate) fn record_timeout(&self) {
+        self.0.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Decodes an attempt's error. A coordinator that ran out of time may be cut off from the others, and never
@@ -53,7 +59,7 @@ impl Stalls {
         if !failure.is("TXN_UNAVAILABLE") {
             return failure;
         }
-        self.0.fetch_add(1, Ordering::Relaxed);
+        self.0.fetch_add(2, Ordering::Relaxed);
         inner.pool.reset_handshakes();
         if matches!(failure.retry, Retry::Later(_)) { Failure { retry: Retry::Elsewhere, ..failure } } else { failure }
     }
@@ -124,6 +130,10 @@ impl<T: Send, F: ChannelRequest<T, Reply: Send> + Sync> Call for Rpc<'_, T, F> {
 
     fn attempt_scale(&self) -> u32 {
         self.stalls.attempt_scale()
+    }
+
+    fn on_timeout(&self) {
+        self.stalls.record_timeout();
     }
 
     /// A lease, lock or reservation must not end or stay held because other calls have spent the budget. Only a new

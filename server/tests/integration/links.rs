@@ -13,7 +13,7 @@ use std::{collections::BTreeSet, fs};
 /// A cluster whose nodes advertise the ports of proxies.
 pub struct ProxiedCluster {
     pub cluster: Cluster,
-    clients: Vec<Proxy>,
+    pub clients: Vec<Proxy>,
     pub peers: Vec<Proxy>,
 }
 

@@ -143,6 +143,19 @@ async fn total_is_constant_while_32_clients_transfer_and_nodes_are_killed_in_tur
     until_no_locks_are_left(&client).await;
 }
 
+/// No answer reaches the first attempts, not even the one that says that their time has run out.
+#[tokio::test]
+async fn transaction_that_outlasts_its_first_attempts_gets_more_time() {
+    let proxied = crate::links::start_with(1, "").await;
+    let proxy = &proxied.clients[0];
+    let options = Options { attempt_timeout: Duration::from_millis(500), connect_timeout: WAIT_TIMEOUT, ..options() };
+    let client = Client::new([proxy.address()], options).unwrap();
+    client.transaction().put("default", "n", "1").await.unwrap();
+    proxy.link.lock().delay = Some(Duration::from_millis(300));
+    let committed = client.transaction().increment("default", "n", 1).await.unwrap();
+    assert_eq!(committed.results[0].number, Some(2));
+}
+
 #[tokio::test]
 async fn one_shot_transaction_is_atomic_and_safe_to_repeat() {
     let (_cluster, client) = start(1).await;

@@ -1,4 +1,4 @@
-//! A TCP proxy in front of one port, which counts bytes, limits their rate, and can cut off one process.
+//! A TCP proxy in front of one port, which counts bytes, limits their rate, delays them, and can cut off one process.
 
 use parking_lot::Mutex;
 use std::{fs, io, sync::Arc, time::Duration};
@@ -16,6 +16,8 @@ use tokio::{
 pub struct Link {
     /// For each direction of each connection.
     pub bytes_per_second: Option<u32>,
+    /// How long each piece is held, in each direction.
+    pub delay: Option<Duration>,
     /// The process whose connections carry nothing.
     pub cut_off: Option<u32>,
     /// Whether only the replies to that process are held back.
@@ -81,7 +83,7 @@ async fn copy(
         if count == 0 {
             return Ok(());
         }
-        let Link { bytes_per_second, cut_off, passes_requests, .. } = *link.lock();
+        let Link { bytes_per_second, delay, cut_off, passes_requests, .. } = *link.lock();
         if !(is_request && passes_requests) && cut_off.is_some_and(|process| has_open(process, dialler)) {
             while link.lock().cut_off.is_some() {
                 sleep(Duration::from_millis(100)).await;
@@ -89,6 +91,9 @@ async fn copy(
         }
         if let Some(rate) = bytes_per_second {
             sleep(Duration::from_secs(count as u64) / rate).await;
+        }
+        if let Some(delay) = delay {
+            sleep(delay).await;
         }
         link.lock().bytes += count;
         to.write_all(&buffer[..count]).await?;
