@@ -48,7 +48,7 @@ pub struct Options {
     /// a commit, a collection write or a forwarded write) get no more time. An attempt that may be repeated ends
     /// earlier if its leader is silent and another replica has been elected. A write that cannot be repeated, such as
     /// one to an AP keyspace, gets all the time of its call instead. So does every call for 10 s, after 64 attempts
-    /// have timed out at nodes that still answer. The attempts of a transaction get longer each time one runs out.
+    /// have timed out at nodes that still answer. The attempts of a transaction get longer if they keep running out.
     pub attempt_timeout: Duration,
     /// Timeout for connecting and the handshake.
     pub connect_timeout: Duration,

@@ -127,6 +127,10 @@ impl RetryState {
         }
     }
 
+    pub(crate) fn has_failed_at(&self, address: &str) -> bool {
+        self.failed_nodes.contains(address)
+    }
+
     /// Keeps the earlier failure as the cause. A write may still have happened, however little time it had.
     fn record_cut_short(&mut self, failure: &Failure, policy: RetryPolicy) {
         // A call continues after a final rejection only to double-check it, so that rejection is not kept.
