@@ -36,8 +36,7 @@ pub(super) async fn recover(
     let journal = shared.env.journal.clone();
     let me = shared.me();
     let recover = move || {
-        let is_log_whole = journal.group(shard.spec().shard.into()).purged.is_none();
-        sync_peers(&shard, &others, &initial_members, is_log_whole)?;
+        sync_peers(&*journal, &shard, &others, &initial_members)?;
         replay_log(&*journal, &shard, &others, me)
     };
     shared.env.blocking.run(recover).await
@@ -47,12 +46,15 @@ pub(super) async fn recover(
 /// full repair, unless it is an initial member and no record was purged. The log matters because a node that starts
 /// with an old map can meet an initial member that it has already dropped, and whose records it has purged.
 fn sync_peers(
+    journal: &dyn Journal,
     shard: &ApShard,
     others: &[ReplicaId],
     initial_members: &BTreeSet<ReplicaId>,
-    is_log_whole: bool,
 ) -> Result<(), StorageError> {
-    let has_rows = shard.merged() > 0;
+    let log = journal.group(shard.spec().shard.into());
+    let is_log_whole = log.purged.is_none();
+    // After a crash the rows may be only in the log, which is replayed next.
+    let has_rows = shard.merged() > 0 || log.entries.is_some();
     let known = shard.state().hints;
     let hints_for = |replica: &ReplicaId| PeerHints {
         needs_full_repair: has_rows && !(is_log_whole && initial_members.contains(replica)),
