@@ -15,7 +15,7 @@
 //! resigned while it was cut off deposes none when it returns.
 
 use super::{
-    election::{backoff_factor, sync_allowance},
+    election::{backoff_factor, leader_sync_allowance},
     state::GroupState,
     storage::state_machine::StateMachine,
     types::{LogId, Types, Vote},
@@ -72,10 +72,8 @@ impl QuorumCheck {
             *self = QuorumCheck::new(term);
         }
         let timing = core.context.timing;
-        if core
-            .transfer_started_in(term)
-            .is_some_and(|since| since.elapsed() > timing.election_max + sync_allowance(core))
-        {
+        let allowance = leader_sync_allowance(core);
+        if core.transfer_started_in(term).is_some_and(|since| since.elapsed() > timing.election_max + allowance) {
             return Some(ResignReason::TransferFailed);
         }
         let is_commit_stuck = self.is_commit_stuck(core, term);
@@ -95,7 +93,7 @@ impl QuorumCheck {
             return None;
         }
         self.stalled_for += timing.heartbeat;
-        let stall_max = STALL_TIMEOUTS * backoff_factor(core, term) * timing.election_max + sync_allowance(core);
+        let stall_max = STALL_TIMEOUTS * backoff_factor(core, term) * timing.election_max + allowance;
         if self.stalled_for < stall_max || planted!("leader-never-resigns") {
             return None;
         }

@@ -66,6 +66,14 @@ pub(super) fn sync_allowance(core: &GroupState) -> Duration {
     }
 }
 
+/// Like [`sync_allowance`], but no longer than the disk's present speed calls for. A leader may have voted long ago,
+/// and a disk that has recovered since must not delay its resignation.
+pub(super) fn leader_sync_allowance(core: &GroupState) -> Duration {
+    let allowance = sync_allowance(core);
+    let sync_time = *core.context.sync_time.lock();
+    sync_time.map_or(allowance, |sync_time| allowance.min(SYNCS_PER_ELECTION * sync_time))
+}
+
 /// Decides when one Raft instance campaigns next.
 pub(super) struct ElectionTimer {
     timing: Timing,

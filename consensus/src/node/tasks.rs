@@ -70,7 +70,9 @@ pub(super) fn start_all(node: &Arc<Node>) {
     start(node, "watch", 100, |node| async move {
         node.clock.check();
         node.eligibility.check(&node.clock);
-        node.degradation.check(&node.context, node.health_report());
+        let report = node.health_report();
+        *node.context.sync_time.lock() = Some(report.sync_time);
+        node.degradation.check(&node.context, report);
         Ok(())
     });
     start(node, "fitness", 100, |node| async move {

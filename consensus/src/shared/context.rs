@@ -46,6 +46,8 @@ pub struct NodeContext {
     pub(crate) hlc: Arc<Hlc>,
     pub(crate) health: Arc<Health>,
     pub(crate) disk_reserve: DiskReserve,
+    /// How long a sync of the journal takes at present; `None` until the node has measured it.
+    pub(crate) sync_time: Mutex<Option<Duration>>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) rate_limiter: RateLimiter,
     pub(crate) liveness: Arc<Liveness>,
@@ -81,6 +83,7 @@ impl NodeContext {
             hlc: Arc::clone(&peers.hlc),
             health: Arc::clone(&peers.health),
             disk_reserve: DiskReserve::default(),
+            sync_time: Mutex::default(),
             rate_limiter: RateLimiter::new(size_limits.move_bytes_per_second),
             liveness: Arc::new(Liveness::new(peers.me.node)),
             peers,

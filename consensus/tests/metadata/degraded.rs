@@ -3,7 +3,7 @@
 use super::{ap_membership::carts, commands::hash};
 use crate::support::{TestCluster, context, put, wait_until};
 use kvorum_api::{Effect, NodeId, ReadLevel, Retry, ShardId, WriteAck};
-use kvorum_consensus::{Replicator as _, RequestContext};
+use kvorum_consensus::{Replicator as _, RequestContext, node::Timing, replicator::Role};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -81,6 +81,33 @@ async fn no_node_is_degraded_if_all_disks_are_slow() {
         assert!((1..=3).all(|id| !cluster.is_degraded(id, "slow_disk")));
     };
     cluster.with_slow_disks(&[1, 2, 3], Duration::from_millis(300), while_slow).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_elected_on_slow_disks_resigns_in_the_usual_time_after_their_recovery() {
+    let (cluster, shard) = TestCluster::with_shard(3, hash(1)).await;
+    let preferred = cluster.nodes[&1].map().shards[&shard].preferred_leader.0;
+    cluster.leader_after(shard, |leader| leader == preferred).await;
+    let others = [preferred % 3 + 1, (preferred + 1) % 3 + 1];
+    let leads = |id: &u64| cluster.status(*id, shard).role == Role::Leader;
+    let while_slow = async {
+        // The preferred node stays cut off, because its return would cause an election on fast disks.
+        for other in others {
+            cluster.network.cut_pair(preferred, other);
+        }
+        wait_until("a successor", || others.iter().any(leads)).await;
+    };
+    cluster.with_slow_disks(&others, Duration::from_millis(900), while_slow).await;
+    let leader = others.into_iter().find(leads).expect("it was just seen");
+    let election_max = Timing::default().election_max;
+    sleep(election_max).await;
+    cluster.put(leader, shard, "k", "v").await.expect("the leader commits");
+
+    cluster.network.cut_pair(others[0], others[1]);
+    let began = Instant::now();
+    wait_until("the resignation", || !leads(&leader)).await;
+    // The last answer counts for one timeout, and the leader stays for two more.
+    assert!(began.elapsed() < 4 * election_max, "{:?}", began.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
