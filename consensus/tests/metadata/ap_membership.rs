@@ -363,22 +363,22 @@ async fn tombstone_gc_pauses_while_replica_joins() {
 
 /// Hints would bring the joining replica only this member's own writes, and no GC watermark.
 #[tokio::test(start_paused = true)]
-async fn member_whose_rows_were_only_in_its_log_still_owes_a_joining_replica_a_full_repair() {
+async fn member_whose_rows_were_only_in_its_log_still_repairs_a_joining_replica_in_full() {
     let (mut cluster, shard) = TestCluster::with_ap_shard(3).await;
     cluster.put_with_retry(1, shard, "k", WriteAck::All).await;
     cluster.network.lose_requests(MessageKind::Digest, u32::MAX);
     cluster.start_operator(shard, MOVE, Origin::User).await;
     wait_until("the joining replica", || cluster.ap_replica(4, shard).is_some()).await;
     let joining = cluster.ap_replica(4, shard).unwrap().id();
-    let owes_full_repair = |cluster: &TestCluster| {
+    let needs_full_repair = |cluster: &TestCluster| {
         let hints = cluster.ap_replica(3, shard)?.shard().state().hints;
         Some(hints.get(&joining)?.needs_full_repair)
     };
-    wait_until("the member to know it", || owes_full_repair(&cluster) == Some(true)).await;
+    wait_until("the member to know it", || needs_full_repair(&cluster) == Some(true)).await;
     cluster.crash(3).await;
     cluster.start(3).await;
-    wait_until("the member to run", || owes_full_repair(&cluster).is_some()).await;
-    assert_eq!(owes_full_repair(&cluster), Some(true));
+    wait_until("the member to run", || needs_full_repair(&cluster).is_some()).await;
+    assert_eq!(needs_full_repair(&cluster), Some(true));
 }
 
 #[tokio::test(start_paused = true)]
