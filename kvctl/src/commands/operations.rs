@@ -19,7 +19,7 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use kvorum_analytics::reader::decode_text;
 use kvorum_client::{Condition, Delete, Increment, Operation, Put, Refused};
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer, de::Error as _};
 use std::{
     fs::File,
     io::{self, Read as _},
@@ -65,7 +65,9 @@ enum Fields {
         if_absent: bool,
         #[serde(default)]
         if_present: bool,
+        #[serde(default, deserialize_with = "operand")]
         if_version: Option<String>,
+        #[serde(default, deserialize_with = "operand")]
         if_value: Option<Text>,
         #[serde(default)]
         prev: bool,
@@ -77,7 +79,9 @@ enum Fields {
         if_absent: bool,
         #[serde(default)]
         if_present: bool,
+        #[serde(default, deserialize_with = "operand")]
         if_version: Option<String>,
+        #[serde(default, deserialize_with = "operand")]
         if_value: Option<Text>,
         #[serde(default)]
         prev: bool,
@@ -101,13 +105,22 @@ enum Fields {
         if_absent: bool,
         #[serde(default)]
         if_present: bool,
+        #[serde(default, deserialize_with = "operand")]
         if_version: Option<String>,
+        #[serde(default, deserialize_with = "operand")]
         if_value: Option<Text>,
     },
 }
 
 fn one() -> i64 {
     1
+}
+
+/// Refuses `null`, which a program writes when it passes on the version or value of an absent key. Without its
+/// condition, the write would replace that of another client.
+fn operand<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
+    let problem = "a condition is null: write \"if_absent\":true for a key that must not exist, or leave it out";
+    Option::deserialize(deserializer)?.map(Some).ok_or_else(|| D::Error::custom(problem))
 }
 
 /// Plain text, or bytes as kvctl prints them.
@@ -269,6 +282,11 @@ mod tests {
             r#"{"op":"del", "key":"a", "if_absent":true, "if_present":true}"#,
             r#"{"op":"put", "key":{"b64":"?"}, "value":"1"}"#,
             r#"{"op":"drop", "key":"a"}"#,
+            r#"{"op":"put", "key":"a", "value":"1", "if_version":null}"#,
+            r#"{"op":"put", "key":"a", "value":"1", "if_version":""}"#,
+            r#"{"op":"put", "key":"a", "value":"1", "if_absent":null}"#,
+            r#"{"op":"put", "key":"a", "value":"1", "if_verison":null}"#,
+            r#"{"op":"del", "key":"a", "if_value":null}"#,
             r#"{"op":"check", "key":"a", "if_absent":false}"#,
             r#"{"op":"get", "key":"a", "if_present":true}"#,
             "put a 1",

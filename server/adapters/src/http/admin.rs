@@ -8,7 +8,7 @@ use super::{
     json::{self, Object},
     problem::Problem,
     request::Request,
-    routes::{Part, Route},
+    routes::{Input, Part, Route},
     rpc,
 };
 use hyper::HeaderMap;
@@ -30,7 +30,6 @@ pub fn free_fields(route: &Route, bound: &str) -> Vec<FieldDescriptor> {
     let request = method(route).input();
     match route.part {
         Part::All => request.fields().filter(|field| field.name() != bound).collect(),
-        Part::Nothing => Vec::new(),
         Part::Field(name) => request.fields().filter(|field| field.name() == name).collect(),
         Part::Message(name) => message_in(&request, name).fields().collect(),
     }
@@ -78,7 +77,7 @@ pub fn enum_words(descriptor: &EnumDescriptor) -> BTreeMap<i32, String> {
 
 pub async fn call(request: &Request<'_>, bound: &str) -> Result<Response, Problem> {
     let method = method(request.route);
-    let document = json::parse(&request.body)?;
+    let document = if request.route.input == Input::None { Object::default() } else { json::parse(&request.body)? };
     if !bound.is_empty() && document.members.contains_key(bound) {
         return Err(Problem::malformed(bound, "is given by the path: leave it out of the body"));
     }
@@ -121,6 +120,10 @@ fn add_parameter(document: &mut Object, field: &FieldDescriptor, text: &[u8]) ->
 }
 
 fn message(descriptor: &MessageDescriptor, mut document: Object) -> Result<DynamicMessage, Problem> {
+    if descriptor.full_name() == "kv.v1.Grant" {
+        document.refuse_null("keyspace", "name one, or leave the member out for the whole cluster")?;
+        document.refuse_null("prefix", "name one, or leave the member out for the whole keyspace")?;
+    }
     let mut message = DynamicMessage::new(descriptor.clone());
     for field in descriptor.fields() {
         let Some(value) = document.take(field.name(), Ok)? else { continue };
@@ -145,10 +148,6 @@ fn message(descriptor: &MessageDescriptor, mut document: Object) -> Result<Dynam
 
 fn single(kind: &Kind, path: String, value: Value) -> Result<Field, Problem> {
     let converted = match kind {
-        // An unset variable in the caller's program must not grant the whole cluster.
-        Kind::Message(grant) if grant.full_name() == "kv.v1.Grant" && value.get("keyspace") == Some(&Value::Null) => {
-            Err("has a null keyspace: name one, or leave the member out for the whole cluster".to_owned())
-        }
         Kind::Message(descriptor) => return message(descriptor, Object::new(path, value)?).map(Field::Message),
         Kind::Enum(descriptor) => {
             let words = enum_words(descriptor);

@@ -7,7 +7,7 @@ use hyper::StatusCode;
 use kvorum_api::{Version, collection::Descriptor, proto, units};
 use kvorum_server_core::frontend::{AcceptedSummaries, convert::from_proto};
 use serde_json::{Map, Value, json};
-use std::fmt::Write as _;
+use std::{collections::BTreeSet, fmt::Write as _};
 
 /// Members and elements of one document. Each takes far more memory as a tree than as text.
 const VALUES_MAX: usize = 32_768;
@@ -15,10 +15,14 @@ const VALUES_MAX: usize = 32_768;
 /// `serde_json` parses the string of a member of this name as JSON, which would escape the count of values.
 const RESERVED_NAME: &str = "$serde_json::private::RawValue";
 
-/// Parses a request body, which must be an object; an empty body counts as `{}`.
+/// Parses a request body, which must be an object. An empty body is refused, because a client can turn the increment of
+/// a key with `..` into a POST without a body to any other path.
 pub fn parse(body: &[u8]) -> Result<Object, Problem> {
     let body = without_byte_order_mark(body);
-    Object::new(String::new(), parse_part(if body.is_empty() { b"{}" } else { body })?)
+    if body.is_empty() {
+        return Err(Problem::malformed("body", "is empty: send a JSON object, if only {}"));
+    }
+    Object::new(String::new(), parse_part(body)?)
 }
 
 /// Parses one value of a body.
@@ -86,11 +90,15 @@ fn count_members(value: &Value) -> usize {
     }
 }
 
-/// An object whose members are taken one by one, so that any other can be refused. A `null` member counts as absent.
+/// An object whose members are taken one by one, so that any other can be refused. A `null` member is taken as
+/// absent.
+#[derive(Default)]
 pub struct Object {
     /// Its place in the body, such as `operations[2]`; empty for the body itself.
     path: String,
+    /// Those that are not `null`.
     pub members: Map<String, Value>,
+    nulls: BTreeSet<String>,
     expected: Vec<String>,
 }
 
@@ -101,8 +109,9 @@ impl Object {
     pub fn new(path: String, value: Value) -> Result<Self, Problem> {
         match value {
             Value::Object(mut members) => {
+                let nulls = members.iter().filter(|(_, it)| it.is_null()).map(|(name, _)| name.clone()).collect();
                 members.retain(|_, member| !member.is_null());
-                Ok(Object { path, members, expected: Vec::new() })
+                Ok(Object { path, members, nulls, expected: Vec::new() })
             }
             _ => Err(Problem::malformed(if path.is_empty() { "body" } else { &path }, "write a JSON object")),
         }
@@ -118,7 +127,14 @@ impl Object {
 
     pub fn take<T>(&mut self, name: &str, read: Reader<T>) -> Result<Option<T>, Problem> {
         self.expected.push(name.to_owned());
+        self.nulls.remove(name);
         self.members.remove(name).map(read).transpose().map_err(|problem| self.malformed(name, &problem))
+    }
+
+    /// Refuses `null` in a member that restricts a request. It is mostly an unset variable of the caller, who did not
+    /// mean to lift the restriction. Call this before the member is taken.
+    pub fn refuse_null(&self, name: &str, fix: &str) -> Result<(), Problem> {
+        if self.nulls.contains(name) { Err(self.malformed(name, &format!("is null: {fix}"))) } else { Ok(()) }
     }
 
     pub fn require<T>(&mut self, name: &str, read: Reader<T>) -> Result<T, Problem> {
@@ -131,7 +147,7 @@ impl Object {
 
     /// Refuses a member that was not taken.
     pub fn finish(self) -> Result<(), Problem> {
-        let Some(name) = self.members.keys().next() else { return Ok(()) };
+        let Some(name) = self.members.keys().chain(&self.nulls).next() else { return Ok(()) };
         let fix = if self.expected.is_empty() {
             "leave it out".to_owned()
         } else {

@@ -45,6 +45,7 @@ pub async fn keep_alive(request: &Request<'_>) -> Result<Response, Problem> {
 }
 
 pub async fn revoke(request: &Request<'_>) -> Result<Response, Problem> {
+    json::parse(&request.body)?.finish()?;
     let lease = request.txn_call()?.revoke_lease(&request.keyspace()?, id_in_path(request)?).await?;
     Ok(body::json_response(&lease_json(&lease), HeaderMap::new()))
 }

@@ -4,6 +4,7 @@
 use super::{
     admin, body,
     routes::{Handler, Input, KEY_IN_QUERY, Part, ROUTES, Route},
+    txn::CONDITION_MEMBERS,
 };
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value, json};
@@ -78,13 +79,14 @@ fn operation(route: &Route, schemas: &mut Value) -> Value {
         if let Some(json) = content.get_mut(body::JSON) {
             allow_null_members(&mut json["schema"], schemas);
         }
-        let is_required = matches!(route.input, Input::Json(name, _) if !name.is_empty());
+        let is_required = matches!(route.input, Input::Json(..));
         operation["requestBody"] = json!({ "required": is_required, "content": content });
     }
     operation
 }
 
-/// States in a request's schema, and in those that it refers to, that a `null` member counts as absent.
+/// States in a request's schema, and in those that it refers to, that a `null` member counts as absent, unless it is
+/// a condition.
 fn allow_null_members(schema: &mut Value, schemas: &mut Value) {
     if let Some(name) = schema["$ref"].as_str().and_then(|path| path.rsplit('/').next()) {
         // Bytes are no object with members. Taking the others out ends the recursion of one that contains itself.
@@ -106,12 +108,11 @@ fn allow_null_members(schema: &mut Value, schemas: &mut Value) {
     if schema["additionalProperties"] != false {
         return;
     }
-    schema["additionalProperties"] = json!({ "type": "null" });
     let required = schema["required"].as_array().cloned().unwrap_or_default();
     let Some(Value::Object(properties)) = schema.get_mut("properties") else { return };
     for (name, property) in properties {
         allow_null_members(property, schemas);
-        if !required.iter().any(|required| required == name.as_str()) {
+        if !required.iter().any(|required| required == name.as_str()) && !CONDITION_MEMBERS.contains(&name.as_str()) {
             *property = json!({ "anyOf": [property.take(), { "type": "null" }] });
         }
     }
@@ -128,7 +129,6 @@ fn operation_id(route: &Route) -> String {
     match route.part {
         Part::All if route.path == KEY_IN_QUERY => name + "ByQuery",
         Part::All => name,
-        Part::Nothing => name + "WithDefaults",
         Part::Field(field) | Part::Message(field) => name + &field[..1].to_uppercase() + &field[1..],
     }
 }

@@ -1,4 +1,8 @@
 //! The table of routes, from which requests are dispatched and the OpenAPI document is made.
+//!
+//! **Invariant.** A request for a key changes nothing but a key, whatever its path. Clients resolve `..` in a key, so
+//! such a request can arrive at any route. All other routes that change something therefore need a JSON body that no
+//! request for a key has.
 
 use super::problem::Problem;
 use hyper::{HeaderMap, StatusCode, header};
@@ -60,7 +64,6 @@ impl Input {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Part {
     All,
-    Nothing,
     /// Only this field.
     Field(&'static str),
     /// The body is the message in this field of the request, and the response the one in this field of the reply.
@@ -130,7 +133,7 @@ impl Route {
     }
 }
 
-/// GET and DELETE take the fields of the request as query parameters, other methods as a JSON body.
+/// GET takes the fields of the request as query parameters, other methods as a JSON body.
 const fn admin(
     method: &'static str,
     path: &'static str,
@@ -138,7 +141,7 @@ const fn admin(
     bound: &'static str,
     summary: &'static str,
 ) -> Route {
-    let input = if matches!(method.as_bytes(), b"GET" | b"DELETE") { Input::None } else { Input::Json("", 1 << 20) };
+    let input = if matches!(method.as_bytes(), b"GET") { Input::None } else { Input::Json("", 1 << 20) };
     Route::new(method, path, call, Handler::Admin { bound }).about(summary, &[]).takes(input, "timeout")
 }
 
@@ -208,9 +211,9 @@ pub static ROUTES: &[Route] = &[
     Route::new("POST", KEEP_ALIVE, "Leases/KeepLeaseAlive", Handler::KeepLeaseAlive)
         .about("Restart the time to live of a lease", &[(200, "Lease")])
         .takes(Input::None, "timeout"),
-    Route::new("DELETE", "/v1/keyspaces/{keyspace}/leases/{lease}", "Leases/RevokeLease", Handler::RevokeLease)
+    Route::new("POST", "/v1/keyspaces/{keyspace}/leases/{lease}/revoke", "Leases/RevokeLease", Handler::RevokeLease)
         .about("Revoke a lease and delete its keys", &[(200, "Lease")])
-        .takes(Input::None, "timeout"),
+        .takes(Input::Json("Empty", 1 << 10), "timeout"),
     Route::new("POST", "/v1/keyspaces/{keyspace}/lock", "Leases/Lock", Handler::Lock)
         .about("Acquire a lock for a lease", &[(200, "Lock")])
         .takes(Input::Json("LockRequest", 16 << 10), "timeout"),
@@ -238,9 +241,9 @@ pub static ROUTES: &[Route] = &[
     Route::new("POST", "/v1/snapshots/{snapshot}/renew", "Snapshots/RenewSnapshot", Handler::RenewSnapshot)
         .about("Keep a snapshot for longer", &[(200, "Snapshot")])
         .takes(Input::Json("Renewal", 1 << 10), "timeout"),
-    Route::new("DELETE", "/v1/snapshots/{snapshot}", "Snapshots/ReleaseSnapshot", Handler::ReleaseSnapshot)
+    Route::new("POST", "/v1/snapshots/{snapshot}/release", "Snapshots/ReleaseSnapshot", Handler::ReleaseSnapshot)
         .about("Release a snapshot", &[(200, "Released")])
-        .takes(Input::None, "timeout"),
+        .takes(Input::Json("Empty", 1 << 10), "timeout"),
     Route::new("GET", VERSIONS, "Snapshots/KeyHistory", Handler::KeyHistory)
         .about("List the versions of a key that are kept, newest first", &[(200, "Versions")])
         .takes(Input::None, "limit continuation collections streams timeout"),
@@ -253,10 +256,7 @@ pub static ROUTES: &[Route] = &[
     admin("POST", "/v1/keyspaces", "Keyspaces/Create", "", "Create a keyspace"),
     admin("GET", KEYSPACE, "Keyspaces/List", "names", "List one keyspace"),
     admin("PATCH", KEYSPACE, "Keyspaces/Alter", "name", "Change the settings of a keyspace"),
-    admin("DELETE", KEYSPACE, "Keyspaces/Drop", "name", "Drop a keyspace; this can be undone for a while")
-        .only(Part::Nothing),
-    // Clients resolve `..` in a key, so whatever is final takes a POST with a JSON body, which no key route has.
-    admin("POST", "/v1/keyspaces/{keyspace}/drop", "Keyspaces/Drop", "name", "Drop a keyspace at once, or by force"),
+    admin("POST", "/v1/keyspaces/{keyspace}/drop", "Keyspaces/Drop", "name", "Drop a keyspace"),
     admin("POST", "/v1/keyspaces/{keyspace}/undrop", "Keyspaces/Undrop", "name", "Bring a dropped keyspace back"),
     admin("POST", "/v1/keyspaces/{keyspace}/protect", "Keyspaces/Alter", "name", "Refuse or allow drops")
         .only(Part::Field("protect")),
@@ -310,7 +310,7 @@ pub static ROUTES: &[Route] = &[
     admin("POST", "/v1/shards/{shard}/unpin-leader", "Admin/UnpinLeader", "shard", "Let the balancer move a leader"),
     admin("POST", "/v1/shards/{shard}/split", "Admin/SplitShard", "shard", "Start to split a shard"),
     admin("GET", "/v1/operators", "Admin/ListOperators", "", "List splits, and replica and leader moves"),
-    admin("DELETE", "/v1/operators/{operator}", "Admin/CancelOperator", "id", "Cancel a move or a split"),
+    admin("POST", "/v1/operators/{operator}/cancel", "Admin/CancelOperator", "id", "Cancel a move or a split"),
     admin("GET", "/v1/upgrade", "Admin/UpgradeStatus", "", "The feature versions of the cluster and its nodes"),
     admin("POST", "/v1/upgrade/finalize", "Admin/FinalizeUpgrade", "", "Raise the cluster's feature version"),
     admin("GET", "/v1/recoveries", "Admin/ListRecoveries", "", "List past recoveries"),
@@ -362,6 +362,14 @@ pub fn find<'a>(method: &str, path: &'a str) -> Result<(&'static Route, Captures
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_keys_change_without_a_json_body() {
+        for route in ROUTES.iter().filter(|route| ![KEY, KEY_IN_QUERY, KEEP_ALIVE].contains(&route.path)) {
+            let needs_json = matches!((route.method, route.input), ("POST" | "PATCH", Input::Json(..)));
+            assert!(route.method == "GET" || needs_json, "{} {}", route.method, route.path);
+        }
+    }
 
     #[test]
     fn fuzz_any_text_after_keys_is_the_key() {

@@ -55,6 +55,7 @@ pub async fn renew(request: &Request<'_>) -> Result<Response, Problem> {
 }
 
 pub async fn release(request: &Request<'_>) -> Result<Response, Problem> {
+    json::parse(&request.body)?.finish()?;
     let reply =
         snapshots::release(&request.admin_call()?, proto::ReleaseSnapshotRequest { id: id_in_path(request)? }).await?;
     Ok(body::json_response(&json!({ "existed": reply.existed }), HeaderMap::new()))

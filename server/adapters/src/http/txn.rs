@@ -32,6 +32,9 @@ const NAME_BYTES_MAX: usize = 255;
 /// The members of an operation that may be any JSON.
 const VALUE_MEMBERS: [&str; 2] = ["value", "if_value"];
 
+/// The members of an operation that are conditions.
+pub const CONDITION_MEMBERS: [&str; 4] = ["if_absent", "if_present", "if_version", "if_value"];
+
 /// JSON values of a whole transaction: enough for the most operations, each with every member.
 const VALUES_MAX: usize = 16 * LARGE_TXN_OPERATIONS_MAX;
 
@@ -70,6 +73,9 @@ fn parse_operation(index: usize, text: &RawValue) -> Result<Object, Problem> {
 }
 
 fn condition(line: &mut Object) -> Result<Condition, Problem> {
+    for name in CONDITION_MEMBERS {
+        line.refuse_null(name, "write \"if_absent\": true for a key that must not exist, or leave the member out")?;
+    }
     let mut given = Vec::new();
     if line.flag("if_absent")? {
         given.push(Condition::Absent);

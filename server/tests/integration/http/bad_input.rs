@@ -96,6 +96,10 @@ fn malformed_json(curl: &Curl, directory: &Path) {
     for (operation, field) in [
         (r#"{"op":"put","key":"k"}"#, "operations[0].value"),
         (r#"{"op":"put","key":"k","value":"v","if_absnet":true}"#, "operations[0]"),
+        (r#"{"op":"put","key":"k","value":"v","if_verison":null}"#, "operations[0]"),
+        (r#"{"op":"put","key":"k","value":"v","if_version":null}"#, "operations[0].if_version"),
+        (r#"{"op":"put","key":"k","value":"v","if_absent":null}"#, "operations[0].if_absent"),
+        (r#"{"op":"del","key":"k","if_value":null}"#, "operations[0].if_value"),
         (r#"{"op":"put","key":"k","value":null}"#, "operations[0].value"),
         (r#"{"op":"put","key":"k","value":{"b64":1}}"#, "operations[0].value"),
         (r#"{"op":"incr","key":"k","ttl":30}"#, "operations[0].ttl"),
@@ -113,7 +117,13 @@ fn malformed_json(curl: &Curl, directory: &Path) {
     curl.json("PATCH", "/v1/keyspaces/default", r#"{"name":"other"}"#).refuses("name");
     curl.json("POST", "/v1/auth/changes", r#"{"enable":true,"disable":true}"#).refuses("disable");
     let grant = r#"{"grant":{"role":"r","grants":[{"action":"read","keyspace":null}]}}"#;
-    curl.json("POST", "/v1/auth/changes", grant).refuses("grant.grants[0]");
+    curl.json("POST", "/v1/auth/changes", grant).refuses("grant.grants[0].keyspace");
+    let grant = r#"{"grant":{"role":"r","grants":[{"action":"read","keyspace":"default","prefix":null}]}}"#;
+    curl.json("POST", "/v1/auth/changes", grant).refuses("grant.grants[0].prefix");
+    for header in ["If-Match", "If-None-Match"] {
+        // With a semicolon, curl sends the header without a value.
+        curl.with(&["-H", &format!("{header};")]).put(&format!("{KEYS}/k"), "v").refuses(header);
+    }
     curl.get("/v1/operators?all=yes").refuses("all");
 }
 

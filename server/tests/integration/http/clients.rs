@@ -66,7 +66,7 @@ fn null_members_and_json_values(curl: &Curl) {
     let document = r#"{"z": 1.10, "a": [12345678901234567890123, null]}"#;
     let body = format!(
         r#"{{"keyspace": null, "operations": [
-            {{"op": "put", "key": "doc", "value": {document}, "ttl": null, "if_version": null, "by": null}},
+            {{"op": "put", "key": "doc", "value": {document}, "ttl": null}},
             {{"op": "check", "key": "doc", "if_value": {document}}},
             {{"op": "put", "key": "number", "value": 41}},
             {{"op": "incr", "key": "number", "by": null}},

@@ -179,7 +179,7 @@ fn leases([one, two, three]: &[Curl; 3]) {
     assert_eq!(three.get(&key).header("etag"), written.header("etag"));
     assert_eq!(three.send("POST", &format!("{leases}/{id}/keep-alive")).json()["ttl_ms"], 3_600_000);
     assert_eq!(two.get(leases).json()["leases"][0]["id"], id);
-    one.send("DELETE", &format!("{leases}/{id}")).is(200);
+    one.json("POST", &format!("{leases}/{id}/revoke"), "{}").is(200);
     two.get(&key).fails(404, "KEY_NOT_FOUND");
     two.put(&format!("{key}?lease={id}"), "up").fails(404, "LEASE_NOT_FOUND");
 }
@@ -214,7 +214,7 @@ async fn administration_and_queries([one, two, _]: &[Curl; 3]) {
     one.json("POST", "/v1/keyspaces", by_clock).is(200);
     assert_eq!(one.get("/v1/keyspace-options").json()["keyspaces"]["clocked"]["write_order"], "clock");
     one.json("PATCH", "/v1/keyspaces/clocked", json!({ "options": { "write_order": "fast" } })).is(400);
-    one.send("DELETE", "/v1/keyspaces/hashed").is(200);
+    one.json("POST", "/v1/keyspaces/hashed/drop", "{}").is(200);
     one.get_confirmed("/v1/keyspaces/hashed/keys/k1").await.fails(404, "UNKNOWN_KEYSPACE");
 }
 

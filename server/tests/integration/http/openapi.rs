@@ -13,10 +13,6 @@ const CONFIGURATION: &str = r#"
 "path.keyspace" = "default"
 
 [[operations]]
-include-operation-id = "KeyspacesDropWithDefaults"
-parameters = { "path.keyspace" = "spare" }
-
-[[operations]]
 include-operation-id = "KeyspacesAlterBound"
 parameters = { "path.keyspace" = "spare" }
 

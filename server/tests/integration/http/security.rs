@@ -43,7 +43,7 @@ async fn credentials_and_grants_apply_as_on_the_client_port() {
         bearer.get(path).fails(403, "DENIED");
     }
     bearer.put(&format!("{KEYS}/other"), "v").fails(403, "DENIED");
-    bearer.send("DELETE", "/v1/keyspaces/default").fails(403, "DENIED");
+    bearer.json("POST", "/v1/keyspaces/default/drop", "{}").fails(403, "DENIED");
     bearer.json("POST", "/v1/transactions", r#"{"operations":[{"op":"get","key":"other"}]}"#).fails(403, "DENIED");
     bearer.json("POST", "/v1/keyspaces/default/query", r#"{"sql":"select *"}"#).fails(403, "DENIED");
 

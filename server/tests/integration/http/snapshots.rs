@@ -67,7 +67,7 @@ async fn reads_at_a_moment_and_all_pages_of_a_scan_are_of_one_snapshot() {
     curl.json("POST", &format!("{path}/renew"), json!({ "keep": "2h" })).fails(400, "OVER_LIMIT");
     let renewed = curl.json("POST", &format!("{path}/renew"), json!({ "keep": "1h" })).json();
     assert_eq!(curl.get("/v1/snapshots?keyspace=shop").json()["snapshots"], json!([renewed]));
-    assert_eq!(curl.send("DELETE", &path).json()["existed"], true);
+    assert_eq!(curl.json("POST", &format!("{path}/release"), "{}").json()["existed"], true);
     key(id).fails(410, "SNAPSHOT_NOT_FOUND");
 }
 
