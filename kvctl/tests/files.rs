@@ -101,7 +101,8 @@ fn delimiters_byte_order_marks_and_padding_are_detected() {
         aggregate(name, &bytes, "count(), sum(total), max(town)").gives("2,21.5,Malmö", &[]);
     }
     aggregate("a.csv", "1:2\n3:4\n", "sum(column2)|--no-header|--delimiter|:").gives("6", &[]);
-    aggregate("a.csv", "1,2\n3,4\n", "count()").gives("1", &["--no-header"]);
+    aggregate("a.csv", "1,2\n3,4\n", "count()").refused(&["line 1", "--no-header", "--header"]);
+    aggregate("a.csv", "1,2\n3,4\n", "count()|--header").gives("1", &[]);
     kvctl_among(&[("a", &gzip(SALES.as_bytes()))], "aggregate|--from|-|count()|--as|csv").0.gives("2", &[]);
 }
 
@@ -156,12 +157,20 @@ fn unreadable_files_are_refused_with_line_and_cause() {
 }
 
 #[test]
-fn rows_that_may_not_be_data_are_named() {
+fn rows_that_may_not_be_data_need_a_flag() {
     let tsv = "n\ttitle\tcopies\n1\t\"Odd\t1\n2\tA 7\"\t2\n3\t\"So\" long\t4\n4\t\"a\tb\"\t8\n";
     aggregate("a.tsv", tsv, "sum(copies), min(title), max(length(title))").gives("15,\"\"\"Odd\",9", &[]);
-    aggregate("a.csv", "n,size\n1,\"big\n2,7\"\n", "count()").gives("1", &["lines 2 to 3", "quote"]);
-    aggregate("a.csv", "town,n\nBath,1\nTotal,1\n", "sum(n)").gives("2", &["line 3", "`Total`"]);
-    aggregate("a.csv", "a,b\nkg,m\n1,2\n3,4\n", "count()").gives("3", &["line 2", "units"]);
+    let open_quote = "n,size\n1,\"big\n2,7\"\n";
+    aggregate("a.csv", open_quote, "count()").refused(&["line 2", "to line 3", "--multiline"]);
+    aggregate("a.csv", open_quote, "count()|--multiline").gives("1", &[]);
+    aggregate("a.csv", "n,address\n1,\"Main St\nSalem, OR\"\n", "count()").gives("1", &[]);
+    for (text, flag, kept, skipped) in
+        [("town,n\nBath,1\nTotal,1\n", "--total-rows", "2", "1"), ("a,b\nkg,m\n1,2\n3,4\n", "--units-row", "3", "2")]
+    {
+        aggregate("a.csv", text, "count()").refused(&[flag]);
+        aggregate("a.csv", text, &format!("count()|{flag}|keep")).gives(kept, &[]);
+        aggregate("a.csv", text, &format!("count()|{flag}|skip")).gives(skipped, &[]);
+    }
     aggregate("a.csv", "n,total\n", "count(), sum(total), max(year(n))").gives("0,,", &[]);
 }
 
@@ -170,8 +179,8 @@ fn codes_keep_their_digits_and_still_compute() {
     let zips = "zip,month,n\n04109,07,1\n4109,11,2\n80331,07,4\n";
     aggregate("a.csv", zips, "sum(n)|--group-by|zip").gives("04109,1 4109,2 80331,4", &[]);
     aggregate("a.csv", zips, "sum(month)").gives("25", &[]);
-    aggregate("a.csv", zips, "sum(month), min(zip)|--where|month < 10")
-        .gives("14,04109", &["`zip` is compared as text"]);
+    aggregate("a.csv", zips, "min(zip)").refused(&["`zip` would be compared as text", "`04109` in line 2"]);
+    aggregate("a.csv", zips, "sum(month), min(zip)|--where|month < 10|--schema|zip:text").gives("14,04109", &[]);
     aggregate("a.csv", zips, "sum(n)|--group-by|zip|--schema|zip:i64").gives("4109,3 80331,4", &[]);
     let ids = ["18446744073709551613", "18446744073709551614"];
     for (name, text) in
@@ -186,21 +195,30 @@ fn codes_keep_their_digits_and_still_compute() {
 #[test]
 fn cells_that_are_no_numbers_are_named() {
     let range = |cell: &str| aggregate("a.csv", format!("k,cost\na,8\nb,{cell}\nc,300\n"), "min(cost), max(cost)");
-    range("NA").gives("8,300", &[]);
-    for cell in ["N/A", "\\N", "NaN", "null", "#DIV/0!", "ca. 12"] {
+    for cell in ["NA", "N/A", "\\N", "NaN", "null", " NA", " "] {
+        range(cell).gives("8,300", &[]);
+    }
+    for cell in ["#DIV/0!", "ca. 12"] {
         range(cell).gives("8,300", &[cell, "line 3", "--null"]);
     }
-    range("\"4,500\"").gives("8,4500", &["`4,500` in line 3 is read as 4500"]);
+    range("\"4,500\"").refused(&["`4,500` in line 3", "--decimal-point", "--decimal-comma"]);
+    range("\"4,500.5\"").gives("8.0,4500.5", &[]);
+    aggregate("a.csv", "x,y\n\"4,500\",0.5\n", "sum(x)").gives("4500", &[]);
+    aggregate("a.csv", "k;x\na;1.200\nb;3\n", "sum(x)").refused(&["`1.200` in line 2", "--decimal-comma"]);
+    aggregate("a.csv", "k;x\na;1.200\nb;3\n", "count(k)").gives("2", &[]);
+    aggregate("a.csv", "k;x\na;1.200\nb;3\n", "sum(x)|--decimal-point").gives("4.2", &[]);
     range("\"4,5\"").gives("8,300", &["`4,5` in line 3", "--decimal-comma"]);
     aggregate("a.csv", "k;x\na;1.200\nb;3\n", "sum(x)|--decimal-comma").gives("1203", &[]);
-    aggregate("a.csv", "x;y\n1.200;0,5\n3;1\n", "sum(x), sum(y)").gives("1203,1.5", &["read as 1200", "read as 0.5"]);
+    aggregate("a.csv", "x;y\n1.200;0,5\n3;1\n", "sum(x), sum(y)").gives("1203,1.5", &[]);
     aggregate("a.csv", "x\n8 kg\n30 kg\n", "sum(x)").refused(&["`x` is text because of `8 kg` in line 2"]);
-    aggregate("a.csv", "x\n8 kg\n30 kg\n", "max(x)").gives("8 kg", &["compared as text"]);
+    aggregate("a.csv", "x\n8 kg\n30 kg\n", "max(x)").refused(&["compared as text", "--schema 'x:text'"]);
+    aggregate("a.csv", "x\n8 kg\n30 kg\n", "max(x)|--schema|x:text").gives("8 kg", &[]);
+    aggregate("a.csv", "x\n8 Main Street\n30 Elm Street\n", "max(x)").gives("8 Main Street", &[]);
     aggregate("a.csv", "seat\n12\n14\n12A\n", "seat|--group-by|seat").gives("12 12A 14", &[]);
     aggregate("a.jsonl", "{\"x\":8}\n{\"x\":\"30\"}\n{\"x\":100}\n", "min(x), max(x)")
         .gives("8,100", &["in quotes read as i64, such as `30`"]);
-    aggregate("a.csv", "land,n\nNA,1\n,2\n", "sum(n)|--group-by|land").gives("NA,1 ,2", &["--null 'NA'"]);
-    aggregate("a.csv", "tail,n\nNA,1\nN1,NA\n", "count(tail)").gives("1", &["1 × `NA`", "read as null"]);
+    aggregate("a.csv", "land,n\nNA,1\n,2\n", "sum(n)|--group-by|land").gives("NA,1 ,2", &[]);
+    aggregate("a.csv", "tail,n\nNA,1\nN1,NA\n", "count(tail)").gives("2", &["`NA` in line 2 stays text", "--null"]);
     aggregate("a.csv", "tail,n\nNA,1\nN1,?\n", "count(tail), count(n)|--null|?").gives("2,1", &[]);
 }
 
@@ -210,24 +228,29 @@ fn later_rows_widen_a_column() {
     let whole = |row| format!("{row},\n");
     let widened = format!("x,y\n{}", after(&whole, "0.5,9\n1,10\n"));
     aggregate("a.csv", widened, "min(x + 1), sum(x), min(y), max(y)").gives("1.0,2449965001.5,9,10", &[]);
-    aggregate("a.csv", format!("x,y\n{}", after(&whole, "007,\n")), "count(distinct x), max(x)")
-        .gives("70001,9999", &["`007` in line 70002"]);
+    aggregate("a.csv", format!("x,y\n{}", after(&whole, "007,\n")), "max(x)").refused(&["`007` in line 70002"]);
     let late = after(&|_| "{\"a\":1}\n".to_owned(), "{\"user\":{\"age\":5}}\n");
     aggregate("a.jsonl", late, "count(), sum(user.age)").gives("70001,5", &[]);
 }
 
 #[test]
-fn dates_are_read_or_reported() {
+fn dates_are_read_or_refused() {
     let range =
         |cells: &str, flags: &str| aggregate("a.csv", format!("at;n\n{cells}"), &format!("min(at), max(at){flags}"));
     range("2025-05-01 22:00:00-04;1\n2025-05-02 01:00:00+0000;2\n", "")
         .gives("2025-05-02T01:00:00Z,2025-05-02T02:00:00Z", &[]);
     let days = "2024-12-01,2025-02-13";
     for cells in ["2/13/2025;1\n12/1/2024;2\n", "13.02.2025;1\n01.12.2024;2\n", "13 Feb 2025;1\n1 December 2024;2\n"] {
-        range(cells, "").gives(days, &["in line 2 is read as a date"]);
+        range(cells, "").gives(days, &[]);
     }
-    range("2/3/2025;1\n12/1/2024;2\n", "").gives("12/1/2024,2/3/2025", &["`2/3/2025` in line 2", "--date-format"]);
-    range("13/2/25;1\n1/12/24;2\n", "").gives("1/12/24,13/2/25", &["`13/2/25` in line 2", "--date-format"]);
+    range("2/3/2025;1\n12/1/2024;2\n", "").refused(&["`2/3/2025` in line 2", "--date-format"]);
+    range("13/2/25;1\n1/12/24;2\n", "").refused(&["`13/2/25` in line 2", "--date-format"]);
+    range("13/2/25;1\n", "|--date-format|%Y%m%d").refused(&["fits no column"]);
+    aggregate("a.csv", "a,b\n2/3/2025,2/13/2025\n", "max(a)").gives("2025-02-03", &[]);
+    let lines = "{\"at\":\"13/02/2025\",\"n\":1}\n{\"at\":\"14/12/2024\"}";
+    aggregate("a.jsonl", lines, "min(at), max(at)").refused(&["`13/02/2025`", "--date-format"]);
+    aggregate("a.jsonl", lines, "max(at)|--date-format|DD/MM/YYYY").gives("2025-02-13", &[]);
+    aggregate("a.jsonl", lines, "sum(n)|--date-format|DD/MM/YYYY").gives("1", &[]);
     range("13/2/25;1\n1/12/24;2\n", "|--date-format|DD/MM/YY").gives(days, &[]);
     range("20250213;1\n20241201;2\n", "|--date-format|%Y%m%d").gives(days, &[]);
 }
@@ -381,24 +404,28 @@ fn endless_input_is_refused_at_its_limit() {
 }
 
 #[test]
-fn detection_leaves_doubtful_files_alone_or_says_what_it_did() {
+fn detection_is_certain_or_asks_for_a_flag() {
     let by_r = "\"\",\"ret\"\n\"2024-01-01\",NA\n\"2024-01-02\",0.5\n\"2024-01-03\",0.25\n";
     aggregate("a.csv", by_r, "count(), sum(ret)").gives("3,0.75", &[]);
     aggregate("a.csv", "title\nWar; Peace\n1984; Orwell\nDune; 2\n", "count()|--skip-rows|0").gives("3", &[]);
-    aggregate("a.csv", "1;2,5\n2;3,5\n", "sum(column2)|--no-header").gives("6.0", &["--delimiter"]);
-    aggregate("a.tsv", "x\ty\n1.250\t1,2\n2.375\t3,4\n", "sum(x)").gives("3.625", &["--decimal-comma"]);
+    aggregate("a.csv", "1;2,5\n2;3,5\n", "sum(column2)|--no-header").refused(&["--delimiter"]);
+    aggregate("a.csv", "1;2,5\n2;3,5\n", "sum(column2)|--no-header|--delimiter|;").gives("6.0", &[]);
+    aggregate("a.tsv", "x\ty\n1.250\t1,2\n2.375\t3,4\n", "sum(x)").refused(&["--decimal-point"]);
     aggregate("a.tsv", "ip\n192.168.100.200\n", "ip|--group-by|ip").gives("192.168.100.200", &[]);
     let dirty = "n;v;w\n1;k.A.;0,5\n2;1.200;1\n3;7,5;1\n";
-    aggregate("a.csv", dirty, "sum(v)|--decimal-comma").gives("1207.5", &["`k.A.` in line 2"]);
-    aggregate("a.csv", dirty, "sum(v)").gives("1207.5", &["`1.200` in line 3 is read as 1200"]);
-    aggregate("a.csv", "at\n2024-01-05\n2024-1-6\n\u{1a}", "max(at)").gives("2024-01-06", &["read as a date"]);
+    aggregate("a.csv", dirty, "sum(try_cast(v as double))").refused(&[
+        "`1.200` in line 3",
+        "`k.A.` in line 2",
+        "--null",
+    ]);
+    aggregate("a.csv", dirty, "sum(v)|--null|k.A.").gives("1207.5", &[]);
+    aggregate("a.csv", "at\n2024-01-05\n2024-1-6\n\u{1a}", "max(at)").gives("2024-01-06", &[]);
     query("x,x.1\n1,2\n", "SELECT * FROM t").gives("1,2", &[]);
 }
 
 #[test]
 fn numbers_that_are_sorted_as_text_or_merged_are_reported() {
-    aggregate("a.csv", "t\n0517\n1230\n900\n", "max(t)")
-        .gives("900", &["compared as text because of `0517` in line 2"]);
+    aggregate("a.csv", "t\n0517\n1230\n900\n", "max(t)").refused(&["compared as text because of `0517` in line 2"]);
     query("v\n10\n9\nx\n", "SELECT v FROM t ORDER BY v").gives("9 10 x", &["`x` in line 4"]);
     aggregate("a.csv", "z\n01067\n1067\n", "count()|--where|z > 5|--group-by|z")
         .gives("01067,1 1067,1", &["as a code read as i64, such as `01067`"]);

@@ -12,7 +12,7 @@ use crate::{
     },
     limits::CHUNK_ROWS,
     logical::LogicalType,
-    reader::{ColumnType, LoadError, ReadError, Reader, Record, Warning, profile::Profile, types::resolve},
+    reader::{ColumnType, LoadError, ReadError, Reader, Record, Warning, inference::infer, profile::Profile},
     schema::{COLUMNS_MAX, SchemaError},
     text::quoted,
     value::ValueType,
@@ -48,7 +48,7 @@ impl Collected {
         if self.profile.is_null(cell) {
             return;
         }
-        let is_marker = self.profile.count_marker(cell, line);
+        let is_marker = self.profile.observe_marker(cell, line);
         let known = self.texts.texts().len();
         let code = self.texts.intern(cell);
         if code as usize == known && !is_marker {
@@ -123,8 +123,7 @@ fn read_cells(column_type: &ColumnType, texts: &Texts, codes: &[u32], report: &m
     // Indexed by code.
     let mut is_malformed = vec![false];
     for text in texts.iter() {
-        let text = column_type.normalized(text);
-        let cell = column_type.read(&text, &mut scratch);
+        let cell = column_type.read(text, &mut scratch);
         is_malformed.push(cell.is_none());
         entries.push(match cell {
             Some(Cell::Pattern(pattern)) => Some(pattern),
@@ -200,14 +199,19 @@ pub fn collect(reader: &mut Reader, is_wanted: &impl Fn(&str) -> bool) -> Result
         columns.iter_mut().for_each(|column| column.seal(row));
         chunks.push(row);
     }
-    Ok(finish(columns, chunks))
+    finish(columns, chunks)
 }
 
-fn finish(collected: Vec<Collected>, chunks: Vec<usize>) -> Collection {
+fn finish(collected: Vec<Collected>, chunks: Vec<usize>) -> Result<Collection, ReadError> {
     let profiles: Vec<Profile> = collected.iter().map(|column| column.profile.clone()).collect();
-    let (types, mut warnings) = resolve(&profiles);
+    let mut warnings = Vec::new();
     let mut columns = Vec::new();
-    for (column, column_type) in collected.into_iter().zip(types).filter(|(_, column_type)| !column_type.is_padding) {
+    for (column, inference) in collected.into_iter().zip(infer(&profiles)?).filter(|(_, it)| !it.column.is_padding) {
+        if let Some(problem) = inference.ambiguity.or(inference.loss).filter(|_| column.is_wanted) {
+            return Err(ReadError::Option(problem));
+        }
+        warnings.extend(inference.warning);
+        let column_type = inference.column;
         let column = column.finish(&column_type, &chunks);
         if let Some((line, text)) = &column.report.first_malformed {
             let count = column.report.malformed;
@@ -222,5 +226,5 @@ fn finish(collected: Vec<Collected>, chunks: Vec<usize>) -> Collection {
         }
         columns.push(column);
     }
-    Collection { columns, chunks, warnings }
+    Ok(Collection { columns, chunks, warnings })
 }

@@ -4,6 +4,7 @@ use super::{
     columns::{self, Collection},
     objects,
     report::ColumnReport,
+    text_order,
 };
 use crate::{
     chunk::{Cell, Chunk, Column, Selection, read_chunks},
@@ -127,17 +128,13 @@ impl Dataset {
         if let Some(bytes) = reader.take_chunks() {
             let (schema, chunks) =
                 read_chunks(bytes).map_err(|error| LoadError::Chunks { path: path.to_owned(), error })?;
-            let mut dataset = Dataset::of_chunks(schema, chunks);
-            if options.schema.is_some() || !options.nulls.is_empty() {
-                dataset
-                    .warn(None, "--schema and --null do not apply to a chunk file, whose types are fixed".to_owned());
-            }
-            return Ok(dataset);
+            return Ok(Dataset::of_chunks(schema, chunks));
         }
         let declared = options.schema.iter().flat_map(Schema::fields).map(|field| &field.name);
         let wanted: Option<Vec<String>> =
             wanted.map(|it| it.iter().chain(declared).map(|it| it.to_lowercase()).collect());
-        if let Some(wanted) = wanted.clone() {
+        // Any column may be the one that --date-format fits.
+        if let Some(wanted) = wanted.clone().filter(|_| options.date_format.is_none()) {
             reader.project(move |top| {
                 let top = top.to_lowercase();
                 wanted
@@ -154,7 +151,7 @@ impl Dataset {
         if collection.columns.is_empty() && collection.chunks.is_empty() {
             return Err(LoadError::Empty(path.to_owned()).into());
         }
-        collection.warnings.splice(0..0, reader.warnings());
+        collection.warnings.splice(0..0, reader.warning());
         let mut dataset = Dataset::of(collection, reader.format() == Format::Json)?;
         let rows = dataset.chunks.iter().sum::<usize>() as u64;
         for index in 0..dataset.columns.len() {
@@ -333,9 +330,6 @@ impl Dataset {
                 None => warning.message,
             });
         }
-        if conversions.contains(&LogicalType::Text) {
-            messages.extend(self.text_order_warning(index, &shapes));
-        }
         let name = column.name.clone();
         for message in messages {
             self.warn(Some(name.clone()), message);
@@ -366,21 +360,9 @@ impl Dataset {
         self.store = Store::of_chunks(Schema::new(fields).expect("the names are those of a schema"), chunks).into();
     }
 
-    /// The warning for cells like `$5`, or codes of several widths, that are sorted as text.
-    fn text_order_warning(&self, index: usize, shapes: &Shapes) -> Option<String> {
-        let column = &self.columns[index];
-        let profile = column.profile.as_ref().filter(|_| column.declaration == Declaration::Cells)?;
-        let is_amount = |it: &str| it.trim_start_matches(['$', '€', '£', '(', '-', ' ']).starts_with(char::is_numeric);
-        let is_numeric = shapes.is_mostly_numeric();
-        let is_explained = self.warnings.iter().any(|warning| warning.column.as_ref() == Some(&column.name));
-        let cell = match &profile.first_text {
-            Some(cell) => Some(cell).filter(|cell| is_numeric || (is_amount(&cell.text) && !is_explained)),
-            None => profile.first_code.as_ref().filter(|_| !self.has_one_width(index)),
-        }?;
-        Some(format!(
-            "{} is compared as text because of {cell}; --schema or try_cast make it numbers",
-            quoted(&column.name)
-        ))
+    /// Why the order of text is probably not the one that is meant for a column, and the flags that settle that.
+    pub(super) fn text_order_problem(&self, index: usize) -> Option<String> {
+        text_order::problem(&self.columns[index], &self.deleted, || self.has_one_width(index))
     }
 
     /// Codes of one width sort alike as text and as numbers.
@@ -412,8 +394,8 @@ impl Dataset {
 
 fn remedy(cell: &str) -> String {
     let is_number = without_separators(cell, ',').is_some_and(|plain| plain.parse::<f64>().is_ok());
-    match is_number && cell.contains(',') && without_separators(cell, '.').is_none() {
-        true => "--decimal-comma reads its comma as the decimal point".to_owned(),
+    match is_number && without_separators(cell, '.').is_none_or(|plain| plain.parse::<f64>().is_err()) {
+        true => "--decimal-comma reads numbers like 1.234,5".to_owned(),
         false => "--null TEXT declares such cells null, --date-format reads dates, --schema sets a type".to_owned(),
     }
 }

@@ -13,6 +13,7 @@ mod dataset;
 mod objects;
 mod report;
 mod run;
+mod text_order;
 
 pub use dataset::Dataset;
 pub use run::Outcome;

@@ -4,14 +4,16 @@ use super::{columns::Collection, dataset::FileColumn};
 use crate::{
     intern::TextInterner,
     keyspace::{
-        decode::{Datum, convert, infer},
+        decode::{Datum, NAME_BYTES_MAX, convert, infer},
         field::{FieldBuilder, StoredField},
         shapes::{Shape, beginning},
         typing::Declaration,
     },
     limits::CHUNK_ROWS,
     logical::{DAY_MICROS, LogicalType},
-    reader::{LoadError, ReadError, ReadOptions, Reader, Record, Warning, for_each_field, profile::parse_date},
+    reader::{
+        LoadError, ROW_BYTES_MAX, ReadError, ReadOptions, Reader, Record, Warning, for_each_field, profile::parse_date,
+    },
     schema::{COLUMNS_MAX, SchemaError},
     text::quoted,
     value::Value,
@@ -32,6 +34,7 @@ struct Collector<'a, W> {
     declared: BTreeMap<String, Declaration>,
     is_wanted: &'a W,
     names: TextInterner,
+    name_bytes: usize,
     columns: Vec<Collected>,
     /// The size of each sealed chunk.
     chunks: Vec<usize>,
@@ -50,6 +53,7 @@ pub fn collect(reader: &mut Reader, is_wanted: &impl Fn(&str) -> bool) -> Result
         declared: reader.declarations()?,
         is_wanted,
         names: TextInterner::default(),
+        name_bytes: 0,
         columns: Vec::new(),
         chunks: Vec::new(),
         rows: 0,
@@ -70,7 +74,17 @@ pub fn collect(reader: &mut Reader, is_wanted: &impl Fn(&str) -> bool) -> Result
         }
     }
     if collector.is_over_limit {
+        if collector.columns.len() < COLUMNS_MAX {
+            let problem = format!("the names of the fields exceed {ROW_BYTES_MAX} bytes: select some by name");
+            return Err(ReadError::Option(problem));
+        }
         return Err(LoadError::from(SchemaError::TooMany(collector.columns.len().max(COLUMNS_MAX + 1))).into());
+    }
+    let has_rows = collector.rows > 0 || !collector.chunks.is_empty();
+    if let Some(format) = collector.options.date_format.as_ref().filter(|_| has_rows && !collector.has_formatted_dates)
+    {
+        let problem = format!("--date-format {} fits no column: correct it, or leave it out", quoted(format));
+        return Err(ReadError::Option(problem));
     }
     Ok(collector.finish())
 }
@@ -83,10 +97,13 @@ impl<W: Fn(&str) -> bool> Collector<'_, W> {
         }
         // Names that are not wanted are kept for suggestions only, and leave room for the others.
         let is_wanted = (self.is_wanted)(name);
-        if self.columns.len() >= if is_wanted { COLUMNS_MAX } else { COLUMNS_MAX / 4 } {
+        // Each row could otherwise add a name of many megabytes.
+        let is_too_long = name.len() > NAME_BYTES_MAX && self.name_bytes + name.len() > ROW_BYTES_MAX;
+        if is_too_long || self.columns.len() >= if is_wanted { COLUMNS_MAX } else { COLUMNS_MAX / 4 } {
             self.is_over_limit |= is_wanted;
             return None;
         }
+        self.name_bytes += name.len();
         let in_schema = self.options.schema.as_ref().and_then(|schema| Some(schema.logical(schema.find(name)?)));
         let in_file = self.declared.get(name).copied().unwrap_or(Declaration::Values);
         let is_reread = in_file == Declaration::Strings && self.options.date_format.is_some();
@@ -99,6 +116,9 @@ impl<W: Fn(&str) -> bool> Collector<'_, W> {
 
     fn push(&mut self, line: u64, text: &str) -> Result<(), serde_json::Error> {
         for_each_field(text, |name, json| {
+            if let Some(format) = self.options.date_format.as_ref().filter(|_| !self.has_formatted_dates) {
+                self.has_formatted_dates = iso_date(json, format).is_some();
+            }
             let Some(index) = self.index_of(name).filter(|index| self.columns[*index].is_wanted) else { return };
             let start = json.as_ptr().addr() - text.as_ptr().addr();
             let earlier = std::mem::replace(&mut self.columns[index].span, start..start + json.len());
@@ -132,7 +152,6 @@ impl<W: Fn(&str) -> bool> Collector<'_, W> {
         );
         let format = self.options.date_format.as_deref().filter(|_| takes_dates && content.is_some());
         let date = format.and_then(|format| iso_date(json, format));
-        self.has_formatted_dates |= date.is_some();
         let json = date.as_deref().unwrap_or(json);
         column.has_fields |= json.starts_with('{') && json != "{}";
         column.has_values |= !json.starts_with(['{', 'n']);
@@ -163,9 +182,6 @@ impl<W: Fn(&str) -> bool> Collector<'_, W> {
         }
         let mut warnings = Vec::new();
         let mut warn = |message| warnings.push(Warning { column: None, message });
-        if let Some(format) = self.options.date_format.as_ref().filter(|_| !self.has_formatted_dates) {
-            warn(format!("--date-format {} fits no column", quoted(format)));
-        }
         for field in self.options.schema.clone().iter().flat_map(|schema| schema.fields()) {
             if !self.names.texts().iter().any(|name| name.eq_ignore_ascii_case(&field.name)) {
                 warn(format!("--schema declares {}, which no row has", quoted(&field.name)));

@@ -36,19 +36,57 @@ fn ordinary_exports_are_read() {
     let folder = tempfile::tempdir().unwrap();
     for (name, text, expected, warning) in [
         ("a.csv", "a,a,a_1\nx,y,z\n", "a,a_2,a_1\nx,y,z\n", "the second is called `a_2`"),
-        ("a.csv", "1,Oslo\n2,Graz\n", "1,Oslo\n2,Graz\n", "line 1 looks like the rows below it"),
-        ("a.csv", "2024-01-01,a\n2024-01-02,b\n", "2024-01-01,a\n2024-01-02,b\n", "--no-header"),
         ("a.csv", "town,2019\nOslo,5\n", "town,2019\nOslo,5\n", ""),
-        ("a.csv", "ok,sex\nt,f\nf,f\n", "ok,sex\ntrue,f\nfalse,f\n", ""),
+        ("a.csv", "ok,sex\nt,f\nf,f\n", "ok,sex\nt,f\nf,f\n", ""),
         ("a.csv", "d,at\n2024-01-01,2024-01-01 00:00\n", "d,at\n2024-01-01,2024-01-01T00:00:00Z\n", ""),
-        ("a.csv", "x\n1.000000000000000001\n", "x\n1.0\n", "is rounded to f64"),
-        ("a.jsonl", r#"{"x":NaN,"s":"NaN","y":-Infinity}"#, "x,s,y\n,NaN,-inf\n", "JSON has no NaN"),
+        ("a.csv", "x\n1.000000000000000056e-01\n", "x\n0.1\n", ""),
+        ("a.csv", "at\n2024-01-01T00:00:00.000000001Z\n", "at\n2024-01-01T00:00:00.000000001Z\n", ""),
+        ("a.jsonl", r#"{"s":"NaN","y":-Infinity}"#, "s,y\nNaN,-inf\n", ""),
     ] {
         let path = folder.path().join(name);
         fs::write(&path, text).unwrap();
         let (csv, warnings) = query(&path, "SELECT *", &ReadOptions::default()).unwrap();
         assert_eq!(csv, expected);
         assert!(warnings.contains(warning) && warnings.is_empty() == warning.is_empty(), "{text}: {warnings}");
+    }
+}
+
+#[test]
+fn doubtful_files_are_read_only_with_a_flag() {
+    let folder = tempfile::tempdir().unwrap();
+    let default = ReadOptions::default;
+    let declared = ReadOptions { schema: Some(Schema::parse("x:f64").unwrap()), ..default() };
+    for (name, text, flag, options, expected) in [
+        ("a.csv", "1,Oslo\n2,Graz\n", "--header", ReadOptions { header: true, ..default() }, "1,Oslo\n2,Graz\n"),
+        ("a.csv", "x\n1.000000000000000001\n", "--schema 'x:f64'", declared, "x\n1.0\n"),
+        (
+            "a.jsonl",
+            r#"{"x":NaN,"y":1}"#,
+            "--null NaN",
+            ReadOptions { nulls: vec!["NaN".into()], ..default() },
+            "x,y\n,1\n",
+        ),
+    ] {
+        let path = folder.path().join(name);
+        fs::write(&path, text).unwrap();
+        let error = query(&path, "SELECT *", &default()).unwrap_err();
+        assert!(error.contains(flag), "{error}");
+        assert_eq!(query(&path, "SELECT *", &options).unwrap().0, expected);
+    }
+}
+
+#[test]
+fn partition_folders_are_columns() {
+    for (name, text) in [("part.csv", "a\nx\n"), ("part.jsonl", r#"{"a":"x"}"#)] {
+        let folder = tempfile::Builder::new().prefix("not=this").tempdir().unwrap();
+        for partition in ["year=2024/town=K%C3%B6ln", "year=__HIVE_DEFAULT_PARTITION__/town=7"] {
+            fs::create_dir_all(folder.path().join(partition)).unwrap();
+            fs::write(folder.path().join(partition).join(name), text).unwrap();
+        }
+        for path in ["", "*/*/part.*"] {
+            let (csv, _) = query(&folder.path().join(path), "SELECT *", &ReadOptions::default()).unwrap();
+            assert_eq!(csv, "a,year,town\nx,2024,Köln\nx,,7\n", "{name} in {path}");
+        }
     }
 }
 

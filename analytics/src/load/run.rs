@@ -87,7 +87,13 @@ impl Dataset {
         let mut causes = Vec::new();
         for (column, reference) in &references {
             let conversions = program.iter().flat_map(Program::conversions).filter(|it| it.0 == *column);
-            self.warn_of_uses(*column, types[*column], &conversions.map(|it| it.1).collect::<Vec<_>>());
+            let conversions: Vec<LogicalType> = conversions.map(|it| it.1).collect();
+            if conversions.contains(&LogicalType::Text)
+                && let Some(message) = self.text_order_problem(*column)
+            {
+                return Err(QueryError::Mismatch { message, place: reference.place.clone() });
+            }
+            self.warn_of_uses(*column, types[*column], &conversions);
             let is_typed = reference.usage >= Usage::Condition || reference.expected == Some(ValueType::Timestamp);
             if program.is_err() && is_typed && types[*column].logical == LogicalType::Text {
                 causes.extend(self.cause_of_text(&self.schema.fields()[*column].name));

@@ -1,10 +1,12 @@
 //! Delimited text: splits rows into cells.
 //!
 //! The `csv` crate is not used here because it takes a quote that is never closed for the rest of the file, without
-//! an error. Quoting follows RFC 4180. Spaces around a cell are not part of it unless they are within its quotes, and
-//! quotes that do not enclose the whole cell are text.
+//! an error. Quoting follows RFC 4180. Spaces outside the quotes of a cell are not part of it, and quotes that do not
+//! enclose the whole cell are text.
 
-use super::{ReadError, ReadOptions, Record, beginning, dialect::Dialect, encoding::count_lines, input::Buffer};
+use super::{
+    ReadError, ReadOptions, Record, RowChoice, beginning, dialect::Dialect, encoding::count_lines, input::Buffer,
+};
 use crate::text::quoted;
 use memchr::{memchr, memchr2, memchr3};
 use std::ops::Range;
@@ -39,6 +41,28 @@ impl Cells {
     pub fn get(&self, column: usize) -> &str {
         &self.text[self.spans[column].clone()]
     }
+
+    pub(super) fn push(&mut self, cell: &str) {
+        self.spans.push(self.text.len()..self.text.len() + cell.len());
+        self.text.push_str(cell);
+    }
+}
+
+/// How a row is split.
+#[derive(Clone, Copy, Debug)]
+pub struct Syntax {
+    pub delimiter: u8,
+    /// Whether the spaces around a cell without quotes are dropped.
+    pub trims: bool,
+    /// The width of the header, to notice a quoted cell that spans other rows; 0 if that is not looked for.
+    pub width: usize,
+}
+
+impl Syntax {
+    /// For the header, and for detection.
+    pub fn trimmed(delimiter: u8) -> Syntax {
+        Syntax { delimiter, trims: true, width: 0 }
+    }
 }
 
 /// The cells of a row before their encoding is checked. An ASCII byte lies between any two.
@@ -46,21 +70,24 @@ impl Cells {
 pub struct RawCells {
     pub bytes: Vec<u8>,
     pub spans: Vec<Range<usize>>,
+    /// Whether a cell has anything within quotes.
+    has_quoted_text: bool,
 }
 
 impl RawCells {
     pub fn is_blank(&self) -> bool {
+        let is_blank = |span: &Range<usize>| self.bytes[span.clone()].trim_ascii().is_empty();
         // Ctrl-Z ends some files.
-        self.spans.iter().all(Range::is_empty) || self.bytes == [0x1A]
+        (!self.has_quoted_text && self.spans.iter().all(is_blank)) || self.bytes == [0x1A]
     }
 
-    /// Adds the cell at `span` of `bytes`, without the spaces around it.
+    /// Adds the cell at `span` of `bytes`, which has no quotes.
     #[inline]
-    fn push_trimmed(&mut self, mut span: Range<usize>) {
-        while !span.is_empty() && matches!(self.bytes[span.start], b' ' | b'\t') {
+    fn push_bare(&mut self, mut span: Range<usize>, trims: bool) {
+        while trims && !span.is_empty() && matches!(self.bytes[span.start], b' ' | b'\t') {
             span.start += 1;
         }
-        while !span.is_empty() && matches!(self.bytes[span.end - 1], b' ' | b'\t') {
+        while trims && !span.is_empty() && matches!(self.bytes[span.end - 1], b' ' | b'\t') {
             span.end -= 1;
         }
         self.push(span);
@@ -92,22 +119,23 @@ pub struct Split {
     swallows_rows: bool,
 }
 
-/// Splits off the first row of `data`. `width` is that of the header, or 0.
-pub fn split(data: &[u8], is_end: bool, delimiter: u8, width: usize, out: &mut RawCells) -> Result<Split, Incomplete> {
+/// Splits off the first row of `data`.
+pub fn split(data: &[u8], is_end: bool, syntax: Syntax, out: &mut RawCells) -> Result<Split, Incomplete> {
+    out.has_quoted_text = false;
     out.bytes.clear();
     out.spans.clear();
     let mut row = Split::default();
     let mut end = memchr3(b'\n', b'\r', b'"', data).unwrap_or(data.len());
     if data.get(end) == Some(&b'"') {
-        end = split_quoted(data, is_end, delimiter, width, out, &mut row)?;
+        end = split_quoted(data, is_end, syntax, out, &mut row)?;
     } else {
         out.bytes.extend_from_slice(&data[..end]);
         let mut start = 0;
-        for (at, _) in data[..end].iter().enumerate().filter(|(_, byte)| **byte == delimiter) {
-            out.push_trimmed(start..at);
+        for (at, _) in data[..end].iter().enumerate().filter(|(_, byte)| **byte == syntax.delimiter) {
+            out.push_bare(start..at, syntax.trims);
             start = at + 1;
         }
-        out.push_trimmed(start..end);
+        out.push_bare(start..end, syntax.trims);
     }
     match &data[end..] {
         [] | [b'\r'] if !is_end => Err(Incomplete::NeedsMore),
@@ -122,11 +150,11 @@ pub fn split(data: &[u8], is_end: bool, delimiter: u8, width: usize, out: &mut R
 fn split_quoted(
     data: &[u8],
     is_end: bool,
-    delimiter: u8,
-    width: usize,
+    syntax: Syntax,
     out: &mut RawCells,
     row: &mut Split,
 ) -> Result<usize, Incomplete> {
+    let delimiter = syntax.delimiter;
     let after_spaces = |at: usize| at + data[at..].iter().take_while(|it| **it == b' ' && **it != delimiter).count();
     let cell_end = |at: usize| memchr3(delimiter, b'\n', b'\r', &data[at..]).map_or(data.len(), |end| at + end);
     let mut at = 0;
@@ -142,7 +170,7 @@ fn split_quoted(
             }
             let lines = close.map_or(0, |close| count_lines(&data[open..close]));
             let is_enclosing = |close: &usize| cell_end(close + 1) == after_spaces(close + 1);
-            let swallows = lines > 0 && close.is_some_and(|close| are_rows(data, close, delimiter, width));
+            let swallows = lines > 0 && close.is_some_and(|close| are_rows(data, close, syntax));
             match (close.filter(is_enclosing), close) {
                 // Writers of TSV rarely quote, so a quote there is text unless it clearly is not.
                 (None, _) if delimiter == b'\t' => {}
@@ -159,6 +187,7 @@ fn split_quoted(
         }
         let end = cell_end(text_end);
         if let Some(mut rest) = enclosed {
+            out.has_quoted_text |= !rest.is_empty();
             while let Some(quote) = memchr(b'"', rest) {
                 out.bytes.extend_from_slice(&rest[..=quote]);
                 rest = &rest[quote + 2..];
@@ -167,7 +196,7 @@ fn split_quoted(
             out.push(start..out.bytes.len());
         } else {
             out.bytes.extend_from_slice(&data[at..end]);
-            out.push_trimmed(start..out.bytes.len());
+            out.push_bare(start..out.bytes.len(), syntax.trims);
         }
         if data.get(end) != Some(&delimiter) {
             return Ok(end);
@@ -189,20 +218,21 @@ fn closing_quote(data: &[u8], open: usize) -> Option<usize> {
     }
 }
 
-/// Whether every line up to the one that holds `last` has `width` cells, were quotes text.
-fn are_rows(data: &[u8], last: usize, delimiter: u8, width: usize) -> bool {
+/// Whether every line up to the one that holds `last` is as wide as the header, were quotes text.
+fn are_rows(data: &[u8], last: usize, Syntax { delimiter, trims, width }: Syntax) -> bool {
     let end = memchr2(b'\n', b'\r', &data[last..]).map_or(data.len(), |end| last + end);
     let mut lines = data[..end].split(|byte| matches!(byte, b'\n' | b'\r')).filter(|line| !line.is_empty());
-    width > 1 && lines.all(|line| memchr::memchr_iter(delimiter, line).take(width).count() + 1 == width)
+    // A comma before a space is punctuation, as in the second line of an address.
+    let is_prose = !trims && delimiter == b',' && data[..end].windows(2).any(|pair| pair == b", ");
+    width > 1 && !is_prose && lines.all(|line| memchr::memchr_iter(delimiter, line).take(width).count() + 1 == width)
 }
 
 /// The rows of delimited text.
 pub struct Delimited {
-    buffer: Buffer,
+    pub buffer: Buffer,
     pub dialect: Dialect,
     cells: Cells,
-    /// The first and last line of the first cell that may have swallowed rows.
-    swallowed: Option<(u64, u64)>,
+    total_rows: Option<RowChoice>,
     /// The last row that looks like a sum of the others.
     total: Option<(u64, String)>,
 }
@@ -210,30 +240,16 @@ pub struct Delimited {
 impl Delimited {
     pub fn open(mut buffer: Buffer, options: &ReadOptions) -> Result<Delimited, ReadError> {
         let dialect = Dialect::detect(&mut buffer, options)?;
-        Ok(Delimited::new(buffer, dialect))
-    }
-
-    fn new(buffer: Buffer, dialect: Dialect) -> Delimited {
-        Delimited { buffer, dialect, cells: Cells::default(), swallowed: None, total: None }
-    }
-
-    /// A reader of the rows within the next `bytes`.
-    pub fn sample(&mut self, bytes: usize) -> Delimited {
-        Delimited::new(self.buffer.sample(bytes), self.dialect.clone())
+        Ok(Delimited { buffer, dialect, cells: Cells::default(), total_rows: options.total_rows, total: None })
     }
 
     pub fn next(&mut self) -> Result<Option<(u64, Record<'_>)>, ReadError> {
         let Cells { text, spans } = std::mem::take(&mut self.cells);
-        let mut raw = RawCells { bytes: text.into_bytes(), spans };
+        let mut raw = RawCells { bytes: text.into_bytes(), spans, ..RawCells::default() };
+        let Some(line) = self.next_data_row(&mut raw)? else { return Ok(None) };
         let width = self.dialect.columns.len();
-        let Some((line, row)) = next_row(&mut self.buffer, self.dialect.delimiter, width, &mut raw)? else {
-            return Ok(None);
-        };
-        if row.swallows_rows {
-            self.swallowed.get_or_insert((line, line + row.lines - 1));
-        }
         // The encoding is checked first, because in a wrong one a byte of a letter may look like a delimiter.
-        let RawCells { bytes, mut spans } = raw;
+        let RawCells { bytes, mut spans, .. } = raw;
         let encoding = self.buffer.encoding;
         let text = match String::from_utf8(bytes) {
             Ok(text) if encoding.first_replacement(&text).is_none() => text,
@@ -251,32 +267,45 @@ impl Delimited {
         }
         spans.resize(width, 0..0);
         self.cells = Cells { text, spans };
-        let first = self.cells.iter().find(|cell| !cell.is_empty()).unwrap_or_default();
-        if TOTALS.iter().any(|word| word.eq_ignore_ascii_case(first)) {
-            self.total = Some((line, quoted(first)));
-        }
         Ok(Some((line, Record::Cells(&self.cells))))
     }
 
-    pub fn warnings(&self) -> Vec<String> {
-        let swallowed = self.swallowed.map(|(first, last)| {
-            format!("lines {first} to {last} are one row because a quoted cell spans them; is a quote left open?")
-        });
-        let total =
-            self.total.as_ref().filter(|(line, _)| line + FOOTER_LINES >= self.buffer.line).map(|(line, word)| {
-                format!("line {line} begins with {word} and counts like any other: remove it if it is a total")
-            });
-        self.dialect.warnings.iter().cloned().chain([swallowed, total].into_iter().flatten()).collect()
+    /// Splits off the next row that is not skipped, and returns its line.
+    fn next_data_row(&mut self, raw: &mut RawCells) -> Result<Option<u64>, ReadError> {
+        while let Some((line, row)) = next_row(&mut self.buffer, self.dialect.syntax, raw)? {
+            if row.swallows_rows {
+                let last = line + row.lines - 1;
+                let problem = format!(
+                    "a quoted cell spans this line to line {last}, which look like rows: close the quote, or pass \
+                     --multiline if they are one"
+                );
+                return Err(ReadError::row(line, problem));
+            }
+            match (total_word(raw), self.total_rows) {
+                (Some(_), Some(RowChoice::Skip)) => continue,
+                (Some(word), None) => self.total = Some((line, quoted(&String::from_utf8_lossy(word)))),
+                _ => {}
+            }
+            return Ok(Some(line));
+        }
+        let Some((line, word)) = self.total.take().filter(|(line, _)| line + FOOTER_LINES >= self.buffer.line) else {
+            return Ok(None);
+        };
+        let problem = format!("the row begins with {word} and may sum up the others: pass --total-rows skip or keep");
+        Err(ReadError::row(line, problem))
     }
 }
 
+/// The first cell of a row, if it names a total and a number follows.
+fn total_word(raw: &RawCells) -> Option<&[u8]> {
+    let mut cells = raw.spans.iter().map(|span| raw.bytes[span.clone()].trim_ascii());
+    let first = cells.find(|cell| !cell.is_empty())?;
+    let is_total = TOTALS.iter().any(|word| word.as_bytes().eq_ignore_ascii_case(first));
+    if is_total && cells.any(|cell| cell.iter().any(u8::is_ascii_digit)) { Some(first) } else { None }
+}
+
 /// Consumes the next row that is not blank, and returns its line.
-pub fn next_row(
-    buffer: &mut Buffer,
-    delimiter: u8,
-    width: usize,
-    out: &mut RawCells,
-) -> Result<Option<(u64, Split)>, ReadError> {
+pub fn next_row(buffer: &mut Buffer, syntax: Syntax, out: &mut RawCells) -> Result<Option<(u64, Split)>, ReadError> {
     loop {
         let data = buffer.data();
         let line = buffer.line;
@@ -284,7 +313,7 @@ pub fn next_row(
             return Ok(None);
         }
         let is_full = data.len() > buffer.row_bytes_max;
-        match split(data, buffer.is_end() || is_full, delimiter, width, out) {
+        match split(data, buffer.is_end() || is_full, syntax, out) {
             Ok(row) if row.length > buffer.row_bytes_max => return Err(ReadError::row(line, buffer.too_long())),
             Ok(row) => {
                 buffer.consume(row.length, row.lines);

@@ -1,8 +1,10 @@
 //! Dialect detection for delimited text: the delimiter, the header, and titles above it.
+//!
+//! **Invariant.** Where the first rows have two readings, detection fails and names the flag for each.
 
 use super::{
-    LoadError, ReadError, ReadOptions,
-    delimited::{CELLS_MAX, RawCells, next_row, split},
+    LoadError, ReadError, ReadOptions, RowChoice,
+    delimited::{CELLS_MAX, RawCells, Syntax, next_row, split},
     input::{Buffer, extension},
     profile::NULL_MARKERS,
 };
@@ -16,11 +18,11 @@ const SAMPLE_ROWS: usize = 50;
 
 #[derive(Clone, Debug)]
 pub struct Dialect {
-    pub delimiter: u8,
+    pub syntax: Syntax,
     pub columns: Vec<String>,
     /// Cells that a row must have: unnamed columns at the end may be left out.
     pub required: usize,
-    pub warnings: Vec<String>,
+    pub warning: Option<String>,
 }
 
 /// The first rows, as one delimiter splits them.
@@ -42,6 +44,15 @@ struct Row {
     /// Whether a cell is no name: a number, a date or a null.
     has_values: bool,
     ends_empty: bool,
+    /// Whether each delimiter has a space beside it.
+    is_padded: bool,
+}
+
+fn is_padded(line: &[u8], delimiter: u8) -> bool {
+    let line = line.trim_ascii_end();
+    let line = line.strip_suffix(&[delimiter]).unwrap_or(line);
+    let has_space = |at: usize| line[..at].ends_with(b" ") || line.get(at + 1) == Some(&b' ');
+    line.contains(&delimiter) && memchr::memchr_iter(delimiter, line).all(has_space)
 }
 
 impl Row {
@@ -59,7 +70,7 @@ impl Sample {
         let mut raw = RawCells::default();
         let mut rows = Vec::new();
         while rows.len() < SAMPLE_ROWS && !data.is_empty() {
-            let Ok(row) = split(data, buffer.is_end(), delimiter, 0, &mut raw) else { break };
+            let Ok(row) = split(data, buffer.is_end(), Syntax::trimmed(delimiter), &mut raw) else { break };
             let cells = || raw.spans.iter().map(|span| String::from_utf8_lossy(&raw.bytes[span.clone()]));
             let is_numeric = |cell: &str| Number::parse(cell.split(',').next().unwrap_or(cell)).is_some();
             let is_value =
@@ -80,6 +91,7 @@ impl Sample {
                 dates,
                 has_values,
                 ends_empty,
+                is_padded: is_padded(&data[..row.length], delimiter),
             }));
             data = &data[row.length..];
             line += row.lines;
@@ -115,24 +127,31 @@ impl Sample {
             if !rest.is_empty() && rest.iter().all(|row| row.width == first.width + 1 && row.ends_empty))
     }
 
-    fn warning(&self) -> Option<String> {
-        match &self.rows[..] {
-            [first, ..] if first.width > 1 && first.numeric == first.width => Some(format!(
-                "line {} holds only numbers and is read as the header; with --no-header it is a row",
-                first.line
-            )),
-            [first, rest @ ..] if rest.iter().any(|row| first.is_typed_like(row)) => Some(format!(
-                "line {} looks like the rows below it and is read as the header; with --no-header it is a row",
-                first.line
-            )),
-            [_, second, rest @ ..] if !second.has_values && second.filled > 1 && rest.len() > 1 => {
-                let is_units =
-                    rest.iter().all(|row| row.numeric >= 2) && second.filled + rest[0].numeric > second.width;
-                let line = second.line;
-                is_units.then(|| format!("line {line} has no numbers and counts as a row: remove it if it holds units"))
-            }
-            _ => None,
+    /// Fails if the first row may be data, or the second may hold units, and no option says.
+    fn check_header(&self, options: &ReadOptions) -> Result<(), ReadError> {
+        let Some((first, rest)) = self.rows.split_first().filter(|_| !options.no_header) else { return Ok(()) };
+        let is_numeric = first.width > 1 && first.numeric == first.width;
+        if !options.header && (is_numeric || rest.iter().any(|row| first.is_typed_like(row))) {
+            let problem = "this looks like data, not like names: pass --no-header if it is a row, or else --header";
+            return Err(ReadError::row(first.line, problem));
         }
+        if let [second, rest @ ..] = rest
+            && options.units_row.is_none()
+            && !second.has_values
+            && second.filled > 1
+            && rest.len() > 1
+            && rest.iter().all(|row| row.numeric >= 2)
+            && second.filled + rest[0].numeric > second.width
+        {
+            let problem = "this row has no numbers and may hold units: pass --units-row skip or keep";
+            return Err(ReadError::row(second.line, problem));
+        }
+        Ok(())
+    }
+
+    /// Whether spaces belong to the delimiter, as in `id, name`. Names show that; without them, all rows must.
+    fn is_padded(&self, has_header: bool) -> bool {
+        self.rows.iter().take(if has_header { 1 } else { SAMPLE_ROWS }).all(|row| row.is_padded)
     }
 }
 
@@ -171,6 +190,13 @@ impl Dialect {
             );
             return Err(ReadError::row(line, problem));
         }
+        let rival = samples.get(1).filter(|it| score(it) == score(best) && score(it) > 1 && best.delimiter != usual);
+        if let Some(rival) = rival.filter(|_| !(options.decimal_comma && best.delimiter == b';')) {
+            let [best, rival] = [best, rival].map(|sample| char::from(sample.delimiter));
+            let problem = format!("the rows split at {best:?} as well as at {rival:?}: name one with --delimiter");
+            return Err(ReadError::row(buffer.line, problem));
+        }
+        best.check_header(options)?;
         let (line, mut columns) = first_row(buffer, best.delimiter, options.no_header)?;
         if columns.len() > CELLS_MAX {
             return Err(ReadError::row(line, format!("the row has more than the limit of {CELLS_MAX} cells")));
@@ -180,15 +206,14 @@ impl Dialect {
         if best.has_trailing_delimiter() {
             columns.push(String::new());
         }
-        let mut warnings: Vec<String> = name_columns(&mut columns, options.no_header).into_iter().collect();
-        let rival = samples.get(1).filter(|it| score(it) == score(best) && score(it) > 1 && best.delimiter != usual);
-        let tie = rival.map(|rival| {
-            let best = char::from(best.delimiter);
-            let rival = char::from(rival.delimiter);
-            format!("the rows are split at {best:?}, though {rival:?} fits as well; --delimiter names it")
-        });
-        warnings.extend(tie.or(best.warning().filter(|_| !options.no_header)));
-        Ok(Dialect { delimiter: best.delimiter, columns, required, warnings })
+        let warning = name_columns(&mut columns, options.no_header);
+        let trims = options.trim || best.is_padded(!options.no_header);
+        let syntax =
+            Syntax { delimiter: best.delimiter, trims, width: if options.multiline { 0 } else { columns.len() } };
+        if options.units_row == Some(RowChoice::Skip) {
+            next_row(buffer, syntax, &mut RawCells::default())?;
+        }
+        Ok(Dialect { syntax, columns, required, warning })
     }
 }
 
@@ -198,9 +223,9 @@ fn first_row(buffer: &mut Buffer, delimiter: u8, is_data: bool) -> Result<(u64, 
     let found = match is_data {
         true => {
             buffer.line_length()?;
-            next_row(&mut buffer.sample(0), delimiter, 0, &mut raw)?
+            next_row(&mut buffer.whole_lines(), Syntax::trimmed(delimiter), &mut raw)?
         }
-        false => next_row(buffer, delimiter, 0, &mut raw)?,
+        false => next_row(buffer, Syntax::trimmed(delimiter), &mut raw)?,
     };
     let (line, _) = found.ok_or_else(|| LoadError::Empty(buffer.name.clone()))?;
     if is_data {

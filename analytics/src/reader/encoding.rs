@@ -20,12 +20,13 @@ pub struct TextEncoding {
 impl TextEncoding {
     /// The encoding of a file that begins with `start`. A byte order mark goes before `named`, because the label
     /// `utf-16` does not tell the byte order.
+    #[must_use]
     pub fn of(start: &[u8], named: Option<&'static Encoding>) -> TextEncoding {
         let (encoding, mark_bytes) = Encoding::for_bom(start).unwrap_or((named.unwrap_or(UTF_8), 0));
         TextEncoding { encoding, mark_bytes }
     }
 
-    pub fn is_transcoded(self) -> bool {
+    pub(super) fn is_transcoded(self) -> bool {
         self.encoding != UTF_8
     }
 
@@ -35,19 +36,22 @@ impl TextEncoding {
         DecodeReaderBytesBuilder::new().encoding(encoding).bom_sniffing(false).build(input)
     }
 
-    /// The text of transcoded bytes, or the offset of the first character that was not valid in the file.
+    /// The text of transcoded bytes.
+    ///
+    /// # Errors
+    /// The offset of the first character that was not valid in the file.
     pub fn text(self, bytes: &[u8]) -> Result<&str, usize> {
         let text = str::from_utf8(bytes).map_err(|error| error.valid_up_to())?;
         self.first_replacement(text).map_or(Ok(text), Err)
     }
 
     /// The offset of the first character that the decoder may have written in place of invalid bytes.
-    pub fn first_replacement(self, text: &str) -> Option<usize> {
+    pub(super) fn first_replacement(self, text: &str) -> Option<usize> {
         if self.is_transcoded() { text.find(char::REPLACEMENT_CHARACTER) } else { None }
     }
 
     /// What is wrong with a row that is not valid, and what to do.
-    pub fn problem(self) -> String {
+    pub(super) fn problem(self) -> String {
         let name = self.encoding.name();
         if self.mark_bytes > 0 {
             return format!(
@@ -74,7 +78,6 @@ pub fn count_lines(bytes: &[u8]) -> u64 {
 /// A file is not text in UTF-8, or in the encoding that its byte order mark declares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("this is not text in UTF-8: save the file as UTF-8")]
-#[non_exhaustive]
 pub struct NotText {
     /// The first line that is not, from 1.
     pub line: u64,

@@ -12,7 +12,7 @@ const FILES_MAX: usize = 100_000;
 /// The files of a folder and its subfolders, or those that match a pattern, sorted by path. `None` for any other path.
 pub fn expand(path: &Path) -> Result<Option<Vec<PathBuf>>, ReadError> {
     let unreadable = |problem: String| ReadError::Unreadable { path: path.to_owned(), problem };
-    let pattern = path.to_str().filter(|text| text.contains(['*', '?', '[']) && !path.exists());
+    let pattern = path.to_str().filter(|text| is_pattern(text) && !path.exists());
     let mut pending = Vec::new();
     if let Some(pattern) = pattern {
         let matches = glob::glob(pattern).map_err(|error| unreadable(format!("is no pattern: {}", error.msg)))?;
@@ -57,6 +57,10 @@ pub fn expand(path: &Path) -> Result<Option<Vec<PathBuf>>, ReadError> {
     files.sort();
     files.dedup();
     Ok(Some(files))
+}
+
+pub fn is_pattern(text: &str) -> bool {
+    text.contains(['*', '?', '['])
 }
 
 /// Spark and Dask put `_SUCCESS`, `_metadata` and `.crc` files beside the data.

@@ -6,7 +6,7 @@ use super::{
 };
 use std::{
     fs::File,
-    io::{self, Cursor, Read},
+    io::{self, Cursor, Read, Seek as _, Write as _},
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -48,6 +48,15 @@ pub struct Buffer {
     is_end: bool,
     /// Reported once the bytes before it are used up.
     error: Option<io::Error>,
+    recording: Option<Recording>,
+}
+
+/// A copy of what is read from a pipe, so that it can be read again.
+struct Recording {
+    /// Has no name, so it goes with the process.
+    file: File,
+    /// The line of its first byte.
+    line: u64,
 }
 
 impl Buffer {
@@ -77,17 +86,41 @@ impl Buffer {
                 Some(other) => self.unreadable(format!("the {other} stream is truncated or damaged: {error}")),
             });
         }
-        self.read_more();
-        Ok(())
+        self.read_more()
     }
 
-    fn read_more(&mut self) {
+    fn read_more(&mut self) -> Result<(), ReadError> {
         self.bytes.drain(..std::mem::take(&mut self.start));
+        let known = self.bytes.len();
         let wanted = BLOCK_BYTES.max(self.bytes.len().min(self.row_bytes_max / 4));
         match (&mut self.stream).take(wanted as u64).read_to_end(&mut self.bytes) {
             Ok(count) => self.is_end = count < wanted,
             Err(error) => self.error = Some(error),
         }
+        let Some(recording) = &mut self.recording else { return Ok(()) };
+        recording.file.write_all(&self.bytes[known..]).map_err(|error| self.not_recorded(&error))
+    }
+
+    /// Keeps everything from here on in a temporary file, for [`Buffer::replay`].
+    pub fn record(&mut self) -> Result<(), ReadError> {
+        let file = tempfile::tempfile().and_then(|mut file| file.write_all(self.data()).map(|()| file));
+        self.recording = Some(Recording { file: file.map_err(|error| self.not_recorded(&error))?, line: self.line });
+        Ok(())
+    }
+
+    /// Returns to where [`Buffer::record`] was called. The input must have been read to its end.
+    pub fn replay(&mut self) -> Result<(), ReadError> {
+        let Recording { mut file, line } = self.recording.take().expect("the input was recorded");
+        file.rewind().map_err(|error| self.not_recorded(&error))?;
+        self.stream = Box::new(file);
+        self.compression = None;
+        self.is_end = false;
+        self.line = line;
+        Ok(())
+    }
+
+    fn not_recorded(&self, error: &io::Error) -> ReadError {
+        self.unreadable(format!("cannot keep a copy to infer the types: {error}: set TMPDIR to a folder with space"))
     }
 
     /// The length of the next line without and with its end. `None` if it is longer than a row may be.
@@ -114,15 +147,12 @@ impl Buffer {
         ReadError::Unreadable { path: self.name.clone(), problem: problem.into() }
     }
 
-    /// A copy of the whole lines within about the next `bytes`.
-    pub fn sample(&mut self, bytes: usize) -> Buffer {
-        while self.data().len() < bytes && !self.is_end && self.error.is_none() {
-            self.read_more();
-        }
+    /// A copy of the whole lines that are buffered.
+    pub fn whole_lines(&self) -> Buffer {
         let last = memchr::memrchr2(b'\n', b'\r', self.data()).filter(|_| !self.is_end);
         let bytes = self.data()[..last.unwrap_or(self.data().len())].to_vec();
         let stream = Box::new(io::empty());
-        Buffer { name: self.name.clone(), stream, bytes, start: 0, is_end: true, error: None, ..*self }
+        Buffer { name: self.name.clone(), stream, bytes, start: 0, is_end: true, error: None, recording: None, ..*self }
     }
 
     pub fn into_reader(mut self) -> Stream {
@@ -205,6 +235,7 @@ impl Input {
             start: 0,
             is_end: false,
             error: None,
+            recording: None,
         };
         buffer.fill_first()?;
         buffer.decompress()?;
@@ -222,7 +253,7 @@ pub fn extension(path: &Path) -> String {
 
 /// For text, also sets up its decoding and skips the leading lines.
 fn detect_format(buffer: &mut Buffer, options: &ReadOptions) -> Result<Format, ReadError> {
-    // `kvctl export` writes JSON Lines under any name.
+    // An export is JSON Lines under any name.
     let is_export = buffer.data().starts_with(b"{\"key\":\"") || buffer.data().starts_with(b"{\"key_base64\":\"");
     let extension = if is_export { "jsonl".to_owned() } else { extension(&buffer.name) };
     let binary = match (buffer.data(), extension.as_str()) {
@@ -248,7 +279,7 @@ fn detect_format(buffer: &mut Buffer, options: &ReadOptions) -> Result<Format, R
         };
     }
     if buffer.data().len() < BLOCK_BYTES / 2 && buffer.error.is_none() {
-        buffer.read_more();
+        buffer.read_more()?;
     }
     let text = buffer.data().trim_ascii_start();
     let is_json = match extension.as_str() {

@@ -1,7 +1,7 @@
 //! JSON input: splits JSON Lines, arrays and concatenated objects into objects.
 
 use super::{
-    ReadError, Record,
+    ReadError, ReadOptions, Record,
     encoding::{TextEncoding, count_lines},
     input::Buffer,
 };
@@ -22,23 +22,22 @@ pub struct Objects {
     is_in_long_line: bool,
     /// The current row, if it had to be rewritten.
     rewritten: String,
-    /// The first line that was.
-    first_rewritten: Option<u64>,
+    is_nan_null: bool,
 }
 
 impl Objects {
-    pub fn open(buffer: Buffer) -> Result<Objects, ReadError> {
+    pub fn open(buffer: Buffer, options: &ReadOptions) -> Objects {
         let text = buffer.data().trim_ascii_start();
         let first_line = text.split(|byte| matches!(byte, b'\n' | b'\r')).next().unwrap_or_default();
         let is_lines = !text.starts_with(b"[") && first_line.trim_ascii() != b"{";
-        Ok(Objects {
+        Objects {
             buffer,
             is_lines,
             is_in_array: false,
             is_in_long_line: false,
             rewritten: String::new(),
-            first_rewritten: None,
-        })
+            is_nan_null: options.is_nan_null(),
+        }
     }
 
     pub fn next(&mut self) -> Result<Option<(u64, Record<'_>)>, ReadError> {
@@ -55,20 +54,16 @@ impl Objects {
         let lines = if self.is_lines { 1 } else { count_lines(&self.buffer.data()[..length]) };
         let record = record(self.buffer.consume(length, lines).trim_ascii(), encoding);
         if let Record::Object(text) = record
-            && let Some(rewritten) = without_non_finite(text)
+            && let Some((rewritten, has_nan)) = without_non_finite(text)
         {
-            self.first_rewritten.get_or_insert(line);
+            if has_nan && !self.is_nan_null {
+                let problem = "JSON does not have NaN: --null NaN reads it as null".to_owned();
+                return Ok(Some((line, Record::bad(problem, text.as_bytes()))));
+            }
             self.rewritten = rewritten;
             return Ok(Some((line, Record::Object(&self.rewritten))));
         }
         Ok(Some((line, record)))
-    }
-
-    pub fn warning(&self) -> Option<String> {
-        let line = self.first_rewritten?;
-        Some(format!(
-            "JSON has no NaN or Infinity: they are read as null and as the string \"inf\", first in line {line}"
-        ))
     }
 
     /// Skips blank lines, and returns the length of the next one.
@@ -144,13 +139,15 @@ fn record(bytes: &[u8], encoding: TextEncoding) -> Record<'_> {
     Record::Object(text)
 }
 
-/// The text with valid JSON for the `NaN` and `Infinity` that Python writes; `None` if it has neither.
-fn without_non_finite(text: &str) -> Option<String> {
+/// The text with valid JSON for the `NaN` and `Infinity` that Python writes, and whether it has a `NaN`; `None` if it
+/// has neither.
+fn without_non_finite(text: &str) -> Option<(String, bool)> {
     const WORDS: [(&str, &str); 3] = [("NaN", "null"), ("Infinity", "\"inf\""), ("-Infinity", "\"-inf\"")];
     if !text.contains("NaN") && !text.contains("Infinity") {
         return None;
     }
     let mut rewritten = String::new();
+    let mut has_nan = false;
     let mut copied = 0;
     let mut at = 0;
     for (letter, is_in_string) in crate::logical::letters(text) {
@@ -160,11 +157,12 @@ fn without_non_finite(text: &str) -> Option<String> {
         {
             rewritten.push_str(&text[copied..at]);
             rewritten.push_str(json);
+            has_nan |= *word == "NaN";
             copied = at + word.len();
         }
         at += letter.len_utf8();
     }
-    (copied > 0).then(|| rewritten + &text[copied..])
+    (copied > 0).then(|| (rewritten + &text[copied..], has_nan))
 }
 
 /// The length of the object or array that `bytes` begin with, if it ends, and its depth.

@@ -7,29 +7,31 @@
 //! ```
 //!
 //! **Invariant.** No row is dropped or merged in silence: it is returned, or reported as bad with its line, or the
-//! reading ends with an error. Memory is bounded by the limit on one row.
+//! reading ends with an error. What has two readings is an error that names the flag for each. Memory is bounded by the limit on one row.
 
 mod delimited;
 mod dialect;
 mod encoding;
 mod error;
 mod files;
+pub(crate) mod inference;
 mod input;
 mod json;
 mod parquet;
-mod parquet_types;
+mod partitions;
 pub(crate) mod profile;
-pub(crate) mod types;
+mod types;
 
 pub use crate::keyspace::flat::for_each_field;
 pub use delimited::Cells;
-pub use encoding::{NotText, decode_text};
+pub use encoding::{NotText, TextEncoding, decode_text};
 pub use error::LoadError;
 pub use types::ColumnType;
 
 use crate::{keyspace::typing::Declaration, schema::Schema, text::escaped};
 use delimited::Delimited;
 use input::{Buffer, Input};
+use partitions::{Partition, Partitioning};
 use profile::Profile;
 use std::{
     collections::BTreeMap,
@@ -45,12 +47,6 @@ use thiserror::Error;
 /// Bytes of one row by default: the largest value of a keyspace, and its field names.
 pub const ROW_BYTES_MAX: usize = 17 << 20;
 
-/// Bytes at the start of a pipe from which [`Reader::infer_types`] decides.
-const PIPE_SAMPLE_BYTES: usize = 16 << 20;
-
-/// Warnings about several files; more would hide the result.
-const WARNINGS_MAX: usize = 10;
-
 /// What a file holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -63,6 +59,15 @@ pub enum Format {
     Parquet,
     /// What [`crate::chunk::write_chunks`] wrote.
     Chunks,
+}
+
+/// What to do with a row that may not be data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RowChoice {
+    /// It is data.
+    Keep,
+    /// It is left out.
+    Skip,
 }
 
 /// How to read. What is not set is detected, except the encoding.
@@ -79,8 +84,20 @@ pub struct ReadOptions {
     pub skip_rows: Option<u64>,
     /// The first row is data, and the columns are called `column1`, `column2`, ….
     pub no_header: bool,
+    /// The first row names the columns, even if it looks like data.
+    pub header: bool,
+    /// The row below the header; `None` = it is an error if it seems to hold units.
+    pub units_row: Option<RowChoice>,
+    /// Rows that begin with a word like `Total`; `None` = one at the end is an error.
+    pub total_rows: Option<RowChoice>,
+    /// A quoted cell may span lines that look like rows.
+    pub multiline: bool,
+    /// Spaces around a cell without quotes are dropped.
+    pub trim: bool,
     /// Numbers are written as `1.234,5`.
     pub decimal_comma: bool,
+    /// Numbers are written as `1,234.5`.
+    pub decimal_point: bool,
     /// How dates are written, as for `strftime`.
     pub date_format: Option<String>,
     /// The texts that are null beside the empty one. If there is any, no others are detected.
@@ -89,6 +106,48 @@ pub struct ReadOptions {
     pub schema: Option<Schema>,
     /// In place of [`ROW_BYTES_MAX`].
     pub row_bytes_max: Option<usize>,
+    /// Bytes of large Parquet pages that are held at once; `None` = 100 MiB.
+    pub page_memory_max: Option<u64>,
+}
+
+impl ReadOptions {
+    /// The first flag that was given and that only delimited text has a use for.
+    #[must_use]
+    pub fn delimited_flag(&self) -> Option<&'static str> {
+        let flags = [
+            ("--delimiter", self.delimiter.is_some()),
+            ("--no-header", self.no_header),
+            ("--header", self.header),
+            ("--units-row", self.units_row.is_some()),
+            ("--total-rows", self.total_rows.is_some()),
+            ("--multiline", self.multiline),
+            ("--trim", self.trim),
+            ("--decimal-comma", self.decimal_comma),
+            ("--decimal-point", self.decimal_point),
+        ];
+        flags.into_iter().find(|(_, is_given)| *is_given).map(|(flag, _)| flag)
+    }
+
+    /// Refuses a flag that a file of this format would ignore.
+    fn check_format(&self, format: Format, name: &Path) -> Result<(), ReadError> {
+        let is_text = matches!(format, Format::Delimited | Format::Json);
+        let is_typed = format == Format::Chunks;
+        let flags = [
+            (self.delimited_flag().filter(|_| format != Format::Delimited), "CSV and TSV"),
+            (self.skip_rows.filter(|_| !is_text).and(Some("--skip-rows")), "text files"),
+            (self.encoding.as_ref().filter(|_| !is_text).and(Some("--encoding")), "text files"),
+            (self.page_memory_max.filter(|_| format != Format::Parquet).and(Some("--page-memory-max")), "Parquet"),
+            (self.date_format.as_ref().filter(|_| is_typed).and(Some("--date-format")), "the original file"),
+            (self.schema.as_ref().filter(|_| is_typed).and(Some("--schema")), "the original file"),
+            (self.nulls.first().filter(|_| is_typed).and(Some("--null")), "the original file"),
+        ];
+        let Some((flag, kind)) = flags.into_iter().find_map(|(flag, kind)| Some((flag?, kind))) else { return Ok(()) };
+        Err(ReadError::Option(format!("{flag} is for {kind}, not for {}: leave it out", name.display())))
+    }
+
+    fn is_nan_null(&self) -> bool {
+        self.nulls.iter().any(|null| null == "NaN")
+    }
 }
 
 /// Why a file cannot be read on.
@@ -106,7 +165,7 @@ pub enum ReadError {
         /// What is wrong, and what to do.
         problem: String,
     },
-    /// An option is invalid, or does not apply to the file.
+    /// An option is invalid, does not apply to the file, or is needed to read one of its columns.
     #[error("{0}")]
     Option(String),
 }
@@ -165,7 +224,7 @@ fn beginning(bytes: &[u8]) -> String {
     String::from_utf8_lossy(&bytes[..bytes.len().min(200)]).into_owned()
 }
 
-/// Something about a file that changes what it means, and that its user may not expect.
+/// Something about a file that loses nothing, but that its user may not expect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Warning {
@@ -187,25 +246,14 @@ impl Rows {
     fn open(path: &Path, options: &ReadOptions, bytes_read: &Arc<AtomicU64>) -> Result<(Rows, Option<u64>), ReadError> {
         let bytes_before = bytes_read.load(Ordering::Relaxed);
         let Input { buffer, format, bytes_total } = Input::open(path, options, bytes_read.clone())?;
-        let text_only = [
-            ("--delimiter", options.delimiter.is_some()),
-            ("--no-header", options.no_header),
-            ("--decimal-comma", options.decimal_comma),
-            ("--skip-rows", options.skip_rows.is_some() && format != Format::Json),
-            ("--encoding", options.encoding.is_some() && format != Format::Json),
-            ("--date-format", options.date_format.is_some() && format == Format::Chunks),
-        ];
-        if let Some((flag, _)) = text_only.iter().find(|(_, is_given)| *is_given && format != Format::Delimited) {
-            let name = buffer.name.display();
-            return Err(ReadError::Option(format!("{flag} is for CSV and TSV, and {name} is neither: leave it out")));
-        }
+        options.check_format(format, &buffer.name)?;
         let rows = match format {
             Format::Delimited => Rows::Delimited(Box::new(Delimited::open(buffer, options)?)),
-            Format::Json => Rows::Json(Box::new(json::Objects::open(buffer)?)),
+            Format::Json => Rows::Json(Box::new(json::Objects::open(buffer, options))),
             Format::Parquet => {
                 // Its progress is counted in rows, not in the bytes that detected the format.
                 bytes_read.store(bytes_before, Ordering::Relaxed);
-                Rows::Parquet(Box::new(parquet::Objects::open(path, bytes_total, bytes_read.clone())?))
+                Rows::Parquet(Box::new(parquet::Objects::open(path, bytes_total, options, bytes_read.clone())?))
             }
             Format::Chunks => Rows::Chunks(Some(buffer)),
         };
@@ -229,6 +277,11 @@ impl Rows {
         }
     }
 
+    fn columns_with(&self, partitions: &[Partition]) -> Vec<String> {
+        let added = partitions.iter().map(|partition| &partition.name).filter(|_| self.format() != Format::Json);
+        self.columns().iter().chain(added).cloned().collect()
+    }
+
     fn next(&mut self, path: &Path) -> Result<Option<(u64, Record<'_>)>, ReadError> {
         match self {
             Rows::Delimited(rows) => rows.next(),
@@ -238,15 +291,6 @@ impl Rows {
                 let problem = "holds the columns that --keep wrote, not rows: use the original file".to_owned();
                 Err(ReadError::Unreadable { path: path.to_owned(), problem })
             }
-        }
-    }
-
-    fn warnings(&self) -> Vec<String> {
-        match self {
-            Rows::Delimited(rows) => rows.warnings(),
-            Rows::Json(rows) => rows.warning().into_iter().collect(),
-            Rows::Parquet(rows) => rows.warning.iter().cloned().collect(),
-            Rows::Chunks(_) => Vec::new(),
         }
     }
 }
@@ -265,8 +309,11 @@ pub struct Reader {
     options: ReadOptions,
     rows: Rows,
     projection: Option<Projection>,
-    /// Those of the files before the current one.
-    earlier_warnings: Vec<String>,
+    partitioning: Partitioning,
+    /// Of the current file.
+    partitions: Vec<Partition>,
+    /// Those of the current file, and then its partitions.
+    columns: Vec<String>,
     /// A copy of the current row, if there are several files: the next file may have to be opened first.
     cells: Cells,
     object: String,
@@ -290,14 +337,18 @@ impl Reader {
             return Err(ReadError::Unreadable { path: path.to_owned(), problem });
         }
         let other_bytes: u64 = files[1..].iter().filter_map(|file| Some(file.metadata().ok()?.len())).sum();
+        let partitioning = Partitioning::of(path, &files);
+        let partitions = partitioning.of_file(&files[0], rows.columns());
         Ok(Reader {
             path: path.to_owned(),
+            columns: rows.columns_with(&partitions),
+            partitioning,
+            partitions,
             files,
             current: 0,
             options,
             rows,
             projection: None,
-            earlier_warnings: Vec::new(),
             cells: Cells::default(),
             object: String::new(),
             bytes_total: first_bytes.map(|bytes| bytes + other_bytes),
@@ -314,7 +365,7 @@ impl Reader {
     /// The column names that are known before the rows: none for JSON.
     #[must_use]
     pub fn columns(&self) -> &[String] {
-        self.rows.columns()
+        &self.columns
     }
 
     /// The files that it reads, in order.
@@ -344,7 +395,7 @@ impl Reader {
     /// # Errors
     /// The rest of the file cannot be read: it is truncated, or a quote is never closed.
     pub fn next_record(&mut self) -> Result<Option<(u64, Record<'_>)>, ReadError> {
-        if self.files.len() == 1 {
+        if self.files.len() == 1 && self.partitions.is_empty() {
             return self.rows.next(&self.files[0]);
         }
         loop {
@@ -360,10 +411,12 @@ impl Reader {
             let record = match record {
                 Record::Cells(cells) => {
                     self.cells.clone_from(cells);
+                    self.partitions.iter().for_each(|partition| self.cells.push(&partition.cell));
                     Record::Cells(&self.cells)
                 }
                 Record::Object(text) => {
                     text.clone_into(&mut self.object);
+                    self.partitions.iter().for_each(|partition| partition.add_to(&mut self.object));
                     Record::Object(&self.object)
                 }
                 Record::Ragged { cells, columns, hint, text } => Record::Bad {
@@ -386,13 +439,16 @@ impl Reader {
                 "has another format than {first}: name the files of one, as in 'DIR/*.parquet'"
             ));
         }
-        if rows.format() == Format::Delimited && rows.columns() != self.columns() {
+        let partitions = self.partitioning.of_file(path, rows.columns());
+        let columns = rows.columns_with(&partitions);
+        if rows.format() == Format::Delimited && columns != self.columns {
             return unreadable(format!("has another header than {first}: read files with the same columns together"));
         }
         if let (Rows::Parquet(rows), Some(projection)) = (&mut rows, &self.projection) {
             rows.project(projection);
         }
-        self.earlier_warnings = self.warnings().into_iter().map(|warning| warning.message).collect();
+        self.partitions = partitions;
+        self.columns = columns;
         self.rows = rows;
         self.current += 1;
         Ok(())
@@ -404,19 +460,10 @@ impl Reader {
         if self.files.len() > 1 { error.in_file(&self.files[self.current]) } else { error }
     }
 
-    /// What was noticed in the rows so far.
-    #[must_use]
-    pub fn warnings(&self) -> Vec<Warning> {
-        let mut messages = self.earlier_warnings.clone();
-        for message in self.rows.warnings() {
-            if self.files.len() == 1 {
-                messages.push(message);
-            } else if messages.len() < WARNINGS_MAX {
-                let path = escaped(&self.files[self.current].to_string_lossy(), 200);
-                messages.push(format!("{path}: {message}"));
-            }
-        }
-        messages.into_iter().map(|message| Warning { column: None, message }).collect()
+    /// What was noticed in the header.
+    pub(crate) fn warning(&self) -> Option<Warning> {
+        let Rows::Delimited(rows) = &self.rows else { return None };
+        Some(Warning { column: None, message: rows.dialect.warning.clone()? })
     }
 
     /// The types that Parquet files declare. A column that they disagree on is typed by its values.
@@ -436,30 +483,41 @@ impl Reader {
         Ok(declarations)
     }
 
-    /// The type of each column of delimited text, without consuming a row. A file is read once more for this; of a
-    /// pipe the first 16 MiB decide.
+    /// The type of each column of delimited text, without consuming a row. All rows are read once more for this, so a
+    /// pipe is copied to a temporary file.
     ///
     /// # Errors
-    /// The schema declares a column that the file does not have.
+    /// The file cannot be read to its end, a column has two readings, or the schema declares one that is not there.
     pub fn infer_types(&mut self) -> Result<(Vec<ColumnType>, Vec<Warning>), ReadError> {
         let mut profiles = self.profiles()?;
         let Rows::Delimited(rows) = &mut self.rows else { return Ok(Default::default()) };
-        let mut observe = |next: Result<Option<(u64, Record<'_>)>, ReadError>| {
-            // An error is reported by the reading that follows, after the rows before it.
-            let Ok(Some((line, record))) = next else { return false };
+        let mut observe = |line: u64, record: Record<'_>| {
             if let Record::Cells(cells) = record {
                 profiles.iter_mut().zip(cells.iter()).for_each(|(profile, cell)| profile.observe(cell, line));
             }
-            true
         };
         if self.bytes_total.is_some() {
             let mut second = Reader::open(&self.path, &self.options)?;
-            while observe(second.next_record()) {}
+            while let Some((line, record)) = second.next_record()? {
+                observe(line, record);
+            }
         } else {
-            let mut sample = rows.sample(PIPE_SAMPLE_BYTES);
-            while observe(sample.next()) {}
+            rows.buffer.record()?;
+            while let Some((line, record)) = rows.next()? {
+                observe(line, record);
+            }
+            rows.buffer.replay()?;
         }
-        Ok(types::resolve(&profiles))
+        let mut types = Vec::new();
+        let mut warnings: Vec<Warning> = self.warning().into_iter().collect();
+        for inference in inference::infer(&profiles)? {
+            if let Some(ambiguity) = inference.ambiguity {
+                return Err(ReadError::Option(ambiguity));
+            }
+            types.push(inference.column);
+            warnings.extend(inference.warning);
+        }
+        Ok((types, warnings))
     }
 
     /// An empty profile for each column of delimited text.
@@ -474,7 +532,11 @@ impl Reader {
             return Err(LoadError::NoColumn { column: field.name.clone(), there }.into());
         }
         let options = Arc::new(self.options.clone());
-        Ok(self.columns().iter().map(|name| Profile::new(name, options.clone(), rows.dialect.delimiter)).collect())
+        Ok(self
+            .columns()
+            .iter()
+            .map(|name| Profile::new(name, options.clone(), rows.dialect.syntax.delimiter))
+            .collect())
     }
 
     /// Allows it to leave out the columns for which `is_wanted` is false.

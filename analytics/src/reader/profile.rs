@@ -33,12 +33,10 @@ pub const ISO: Readings = 1 << 7;
 /// The format of `--date-format`.
 pub const GIVEN_DATE: Readings = 1 << 8;
 const FIRST_DATE: u32 = 9;
-/// `t` and `f`, as PostgreSQL writes booleans.
-pub const LETTERS: Readings = 1 << 31;
 const DATES: Readings = ((1 << DATE_FORMATS.len()) - 1) << FIRST_DATE;
 
 /// Each may be followed by a time.
-const DATE_FORMATS: [&str; 12] = [
+const DATE_FORMATS: [&str; 11] = [
     "%Y-%m-%d",
     "%d/%m/%Y",
     "%m/%d/%Y",
@@ -46,7 +44,6 @@ const DATE_FORMATS: [&str; 12] = [
     "%m-%d-%Y",
     "%d.%m.%Y",
     "%Y/%m/%d",
-    "%Y.%m.%d",
     "%d %B %Y",
     "%d-%B-%Y",
     "%B %d, %Y",
@@ -54,12 +51,9 @@ const DATE_FORMATS: [&str; 12] = [
 ];
 const UNPADDED_ISO: Readings = 1 << FIRST_DATE;
 
-/// What programs write for null. In a column of another type they are null, unless `--null` overrides it.
+/// What programs write for null. In a column that is not text they are null, unless `--null` names others.
 pub const NULL_MARKERS: [&str; 13] =
     ["NA", "\\N", "NULL", "null", "N/A", "n/a", "#N/A", "na", "Null", "None", "NaN", "nan", "-"];
-
-/// The first so many markers, once they are null in one column, are null in text too: one program wrote the file.
-pub const FILE_WIDE_MARKERS: usize = 4;
 
 /// A cell, for a message.
 #[derive(Clone, Debug)]
@@ -80,7 +74,7 @@ impl fmt::Display for Example {
     }
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Profile {
     pub name: String,
     pub options: Arc<ReadOptions>,
@@ -91,66 +85,46 @@ pub struct Profile {
     pub first_code: Option<Example>,
     /// Whether a number has a comma.
     pub has_comma: bool,
-    /// The first cell like `1.200` or `0,5`, whatever the other cells are.
-    pub first_comma_style: Option<Example>,
+    /// Whether a number has a point, a comma or an exponent with a sign.
+    pub has_fraction: bool,
+    /// Whether a cell is like `12E3`. Among whole numbers, that is a code.
+    pub has_bare_exponent: bool,
+    /// The first cell like `1.200` in a file that may have decimal commas, whatever the other cells are.
+    pub first_thousands: Option<Example>,
     pub has_large: bool,
     /// Whether a date has a time of day.
     pub has_clock: bool,
-    /// Whether `t` and `f` occur.
-    pub letters: [bool; 2],
     /// The first number or timestamp with more digits than its type keeps.
     pub first_long: Option<Example>,
     pub first: Option<Example>,
     /// The first cell that is not a plain number.
     pub first_text: Option<Example>,
-    /// The first number with a separator.
+    /// The first number with a point or a comma.
     pub first_separated: Option<Example>,
     /// The first cell that fits none of the readings that were left.
     pub misfit: Option<Example>,
-    /// For each of [`NULL_MARKERS`], its first line and its cells.
-    pub markers: [(u64, u64); NULL_MARKERS.len()],
+    /// For each of [`NULL_MARKERS`], its first line.
+    pub marker_lines: [Option<u64>; NULL_MARKERS.len()],
 }
 
 impl Profile {
     pub fn new(name: &str, options: Arc<ReadOptions>, delimiter: u8) -> Profile {
         let declared = options.schema.as_ref().and_then(|schema| Some(schema.logical(schema.find(name)?)));
-        let numbers = match delimiter {
-            _ if options.decimal_comma => COMMA,
-            // There a quoted `1,5` is as likely a list.
-            b',' => PLAIN | GROUPED,
+        let numbers = match (options.decimal_comma, options.decimal_point) {
+            (true, _) => COMMA,
+            (_, true) => PLAIN | GROUPED,
             _ => NUMBERS,
         };
         let dates = if options.date_format.is_some() { GIVEN_DATE } else { DATES };
         let fits = match declared {
-            None => numbers | numbers << INTEGER_SHIFT | BOOL | LETTERS | ISO | dates,
+            None => numbers | numbers << INTEGER_SHIFT | BOOL | ISO | dates,
             Some(LogicalType::I64) => numbers << INTEGER_SHIFT,
             Some(LogicalType::F64 | LogicalType::Decimal { .. }) => numbers,
-            Some(LogicalType::Bool) => BOOL | LETTERS,
+            Some(LogicalType::Bool) => BOOL,
             Some(LogicalType::Timestamp | LogicalType::Date) => ISO | dates,
             Some(_) => 0,
         };
-        let (first_code, has_comma, first_comma_style, has_large) = Default::default();
-        let (first, first_text, first_separated, misfit, markers) = Default::default();
-        let name = name.to_owned();
-        Profile {
-            name,
-            options,
-            delimiter,
-            declared,
-            fits,
-            first_code,
-            has_comma,
-            first_comma_style,
-            has_large,
-            has_clock: false,
-            letters: [false; 2],
-            first_long: None,
-            first,
-            first_text,
-            first_separated,
-            misfit,
-            markers,
-        }
+        Profile { name: name.to_owned(), options, delimiter, declared, fits, ..Profile::default() }
     }
 
     /// Whether the cell is null whatever the other cells are.
@@ -159,23 +133,25 @@ impl Profile {
         cell.is_empty() || self.options.nulls.iter().any(|null| null == cell)
     }
 
-    /// Counts the cell if it is one of [`NULL_MARKERS`] and these apply. Returns whether it did.
+    /// Notes the cell if it is null in a column that is not text, and returns whether it is.
     #[inline]
-    pub fn count_marker(&mut self, cell: &str, line: u64) -> bool {
-        let may_be_marker = cell.len() <= 4 && !cell.ends_with(|letter: char| letter.is_ascii_digit());
-        if !may_be_marker || !self.options.nulls.is_empty() {
+    pub fn observe_marker(&mut self, cell: &str, line: u64) -> bool {
+        let word = cell.trim_ascii();
+        if word.is_empty() || !self.options.nulls.is_empty() {
+            return self.is_null(word);
+        }
+        if word.len() > 4 || word.ends_with(|letter: char| letter.is_ascii_digit()) {
             return false;
         }
-        let Some(index) = NULL_MARKERS.iter().position(|marker| *marker == cell) else { return false };
-        let (first_line, count) = self.markers[index];
-        self.markers[index] = (if count == 0 { line } else { first_line }, count + 1);
+        let Some(index) = NULL_MARKERS.iter().position(|marker| *marker == word) else { return false };
+        self.marker_lines[index].get_or_insert(line);
         true
     }
 
     /// Takes any cell of delimited text in.
     #[inline]
     pub fn observe(&mut self, cell: &str, line: u64) {
-        if !self.is_null(cell) && !self.count_marker(cell, line) {
+        if !self.is_null(cell) && !self.observe_marker(cell, line) {
             self.observe_value(cell, line);
         }
     }
@@ -183,10 +159,11 @@ impl Profile {
     /// Takes in a cell that is neither null nor a marker.
     #[inline]
     pub fn observe_value(&mut self, cell: &str, line: u64) {
+        let cell = cell.trim_ascii();
         let digits = cell.strip_prefix('-').unwrap_or(cell).as_bytes();
         let is_small_integer = matches!(digits, [b'0'] | [b'1'..=b'9', ..]) && digits.len() < 16;
         let is_settled = match self.fits & !(NUMBERS | INTEGERS) {
-            0 if self.fits == 0 => self.first_text.is_some() && !self.may_be_comma_style(cell),
+            0 if self.fits == 0 => self.first_text.is_some() && !self.may_have_thousands(cell),
             0 => is_small_integer && digits.iter().all(u8::is_ascii_digit) && self.first.is_some(),
             _ => false,
         };
@@ -209,14 +186,14 @@ impl Profile {
     }
 
     #[inline]
-    fn may_be_comma_style(&self, cell: &str) -> bool {
+    fn may_have_thousands(&self, cell: &str) -> bool {
         let is_allowed = self.options.decimal_comma || self.delimiter == b';';
-        is_allowed && self.first_comma_style.is_none() && cell.contains(['.', ','])
+        is_allowed && self.first_thousands.is_none() && cell.contains('.')
     }
 
     fn examine(&mut self, cell: &str, line: u64) {
-        if self.may_be_comma_style(cell) && parse_number(cell, COMMA).is_some_and(|number| !number.is_code) {
-            self.first_comma_style = Example::new(line, cell);
+        if self.may_have_thousands(cell) && parse_number(cell, COMMA).is_some_and(|number| !number.is_code) {
+            self.first_thousands = Example::new(line, cell);
         }
         self.first = self.first.take().or_else(|| Example::new(line, cell));
         let plain = Number::parse(cell);
@@ -225,6 +202,7 @@ impl Profile {
             self.first_text = Example::new(line, cell);
         }
         let has_comma = cell.contains(',');
+        let has_separator = has_comma || cell.contains('.');
         for style in [PLAIN, GROUPED, COMMA].into_iter().filter(|it| self.fits & (it | it << INTEGER_SHIFT) != 0) {
             let is_plain = style == PLAIN || plain.is_some() && (style == GROUPED || !cell.contains('.'));
             let Some(number) = (if is_plain { plain } else { parse_number(cell, style) }) else { continue };
@@ -234,9 +212,14 @@ impl Profile {
             self.has_comma |= has_comma;
             self.has_large |= number.is_large();
             fits |= if number.integer.is_some() { style | style << INTEGER_SHIFT } else { style };
-            if self.first_separated.is_none() && (has_comma || !is_plain) {
+            if self.first_separated.is_none() && has_separator {
                 self.first_separated = Example::new(line, cell);
             }
+        }
+        if fits != 0 && !self.has_fraction {
+            let exponent = cell.split_once(['e', 'E']).map(|(_, exponent)| exponent);
+            self.has_fraction = has_separator || exponent.is_some_and(|exponent| exponent.starts_with(['+', '-']));
+            self.has_bare_exponent |= exponent.is_some();
         }
         for (reading, kind) in [(BOOL, ValueType::Bool), (ISO, ValueType::Timestamp)] {
             fits |= Readings::from(self.fits & reading != 0 && cell::read(kind, cell).is_some()) * reading;
@@ -252,12 +235,12 @@ impl Profile {
             }
         }
         self.has_clock |= has_clock || (fits != 0 && cell.contains(':'));
-        if let Some(letter) = ["t", "f"].iter().position(|letter| *letter == cell) {
-            self.letters[letter] = true;
-            fits |= LETTERS;
+        // PostgreSQL writes booleans like this, but so are grades and codes, so only a declared column reads them.
+        if self.declared == Some(LogicalType::Bool) && matches!(cell, "t" | "f") {
+            fits |= BOOL;
         }
         let is_long = match plain {
-            Some(_) => cell.len() > FLOAT_DIGITS + 3 && significant_digits(cell) > FLOAT_DIGITS + 2,
+            Some(number) => cell.len() > FLOAT_DIGITS + 3 && self.first_long.is_none() && is_rounded(cell, number),
             None => fits & ISO != 0 && has_nanoseconds(cell),
         };
         if is_long && self.first_long.is_none() {
@@ -283,6 +266,15 @@ impl Profile {
         let known = (FIRST_DATE..).zip(DATE_FORMATS).map(|(bit, format)| (1 << bit, format));
         given.into_iter().chain(known).filter(move |(reading, _)| readings & reading != 0)
     }
+}
+
+/// Whether an f64 drops digits of the cell. It does not if the cell is an f64 in many digits, as NumPy writes them.
+fn is_rounded(cell: &str, number: Number) -> bool {
+    let count = significant_digits(cell);
+    let digits =
+        |text: &str| text.bytes().filter(u8::is_ascii_digit).skip_while(|it| *it == b'0').take(count).collect();
+    let is_same = |text: String| Vec::<u8>::eq(&digits(&text), &digits(cell));
+    count > FLOAT_DIGITS + 2 && !is_same(format!("{:.*e}", count.min(100) - 1, number.float))
 }
 
 /// The cell as `1234.5`, if it is written in `style`.

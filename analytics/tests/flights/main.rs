@@ -32,6 +32,13 @@ fn sample() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../data/flights-sample.csv.gz")
 }
 
+/// DuckDB is given the same null.
+fn read(path: &Path) -> Dataset {
+    let mut options = ReadOptions::default();
+    options.nulls = vec!["NA".to_owned()];
+    Dataset::read(path, &options, None).expect("the flights are readable")
+}
+
 fn json(path: &Path) -> Json {
     serde_json::from_str(&std::fs::read_to_string(path).expect("the fixture file is readable")).expect("it is JSON")
 }
@@ -91,7 +98,7 @@ fn check(store: &Store, expected: &Json, choices: &[KernelChoice]) {
 
 #[test]
 fn results_match_recorded_duckdb_results() {
-    let flights = Dataset::read(&sample(), &ReadOptions::default(), None).unwrap();
+    let flights = read(&sample());
     check(
         flights.store(),
         &json(&test_dir().join("expected.json")),
@@ -110,6 +117,6 @@ fn results_match_live_duckdb_if_installed() {
     let file = std::env::var("KVORUM_FLIGHTS").map_or_else(|_| sample(), PathBuf::from);
     let out = Command::new(&python).arg(test_dir().join("ask.py")).arg(&file).output().unwrap();
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
-    let flights = Dataset::read(&file, &ReadOptions::default(), None).unwrap();
+    let flights = read(&file);
     check(flights.store(), &serde_json::from_slice(&out.stdout).unwrap(), &[KernelChoice::Scalar, KernelChoice::Cpu]);
 }

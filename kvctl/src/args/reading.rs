@@ -1,5 +1,6 @@
 //! The flags that control how a file is read, the same for `import`, `aggregate`, `query` and `correlate`.
 
+use super::parse;
 use crate::exit::Usage;
 use clap::{Args, ValueEnum};
 use kvorum_analytics::{
@@ -15,7 +16,7 @@ pub struct Reading {
     #[arg(long, value_name = "COLUMNS")]
     pub schema: Option<String>,
     /// A cell of this text is null, like an empty one; may be given more than once [default: NA, N/A, \N, NULL and the
-    /// like, among numbers]
+    /// like, except in a column of text]
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     pub null: Vec<String>,
     /// Format of the file [default: from its name and first bytes]
@@ -34,12 +35,48 @@ pub struct Reading {
     /// The first row is data; the columns are called column1, column2, …
     #[arg(long)]
     pub no_header: bool,
+    /// The first row names the columns, even if it looks like data
+    #[arg(long, conflicts_with = "no_header")]
+    pub header: bool,
+    /// What to do with the row below the header [default: fail if it seems to hold units]
+    #[arg(long, value_enum, value_name = "CHOICE", conflicts_with = "no_header")]
+    pub units_row: Option<RowChoice>,
+    /// What to do with rows that begin with Total or Sum [default: fail if one is at the end]
+    #[arg(long, value_enum, value_name = "CHOICE")]
+    pub total_rows: Option<RowChoice>,
+    /// A quoted cell may span lines that look like rows
+    #[arg(long)]
+    pub multiline: bool,
+    /// Drop the spaces around text without quotes [default: only if the header has them around each delimiter]
+    #[arg(long)]
+    pub trim: bool,
     /// Numbers are written as 1.234,5
     #[arg(long)]
     pub decimal_comma: bool,
+    /// Numbers are written as 1,234.5
+    #[arg(long, conflicts_with = "decimal_comma")]
+    pub decimal_point: bool,
     /// How dates are written: %d/%m/%Y, or DD/MM/YYYY; a time of day may follow [default: detected]
     #[arg(long, value_name = "FORMAT")]
     pub date_format: Option<String>,
+    /// Memory for the large pages of a Parquet file [default: 100MiB]
+    #[arg(long, value_name = "SIZE", value_parser = parse::size)]
+    pub page_memory_max: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum RowChoice {
+    Keep,
+    Skip,
+}
+
+impl From<RowChoice> for reader::RowChoice {
+    fn from(choice: RowChoice) -> reader::RowChoice {
+        match choice {
+            RowChoice::Keep => reader::RowChoice::Keep,
+            RowChoice::Skip => reader::RowChoice::Skip,
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -64,9 +101,15 @@ fn delimiter(text: &str) -> Result<u8, &'static str> {
 
 impl Reading {
     pub fn options(&self) -> Result<ReadOptions, Usage> {
-        let mut options = ReadOptions::default();
+        let mut options = self.file_options();
         let schema = self.schema.as_deref().map(Schema::parse).transpose();
         options.schema = schema.map_err(|error| Usage(format!("--schema: {error}")))?;
+        Ok(options)
+    }
+
+    /// The options without the schema, which a keyspace takes too.
+    fn file_options(&self) -> ReadOptions {
+        let mut options = ReadOptions::default();
         options.format = self.format.map(|format| match format {
             Format::Csv | Format::Tsv => reader::Format::Delimited,
             Format::Jsonl => reader::Format::Json,
@@ -80,10 +123,17 @@ impl Reading {
         options.encoding = self.encoding.clone();
         options.date_format = self.date_format.clone();
         options.no_header = self.no_header;
+        options.header = self.header;
+        options.units_row = self.units_row.map(Into::into);
+        options.total_rows = self.total_rows.map(Into::into);
+        options.multiline = self.multiline;
+        options.trim = self.trim;
         options.decimal_comma = self.decimal_comma;
+        options.decimal_point = self.decimal_point;
+        options.page_memory_max = self.page_memory_max;
         options.skip_rows = self.skip_rows;
         options.nulls = self.null.clone();
-        Ok(options)
+        options
     }
 
     /// A flag that was given and has no meaning for a keyspace.
@@ -91,13 +141,11 @@ impl Reading {
         let flags = [
             ("--null", !self.null.is_empty()),
             ("--format", self.format.is_some()),
-            ("--delimiter", self.delimiter.is_some()),
             ("--encoding", self.encoding.is_some()),
             ("--skip-rows", self.skip_rows.is_some()),
-            ("--no-header", self.no_header),
-            ("--decimal-comma", self.decimal_comma),
+            ("--page-memory-max", self.page_memory_max.is_some()),
             ("--date-format", self.date_format.is_some()),
         ];
-        flags.into_iter().find(|(_, is_given)| *is_given).map(|(flag, _)| flag)
+        flags.into_iter().find(|(_, is_given)| *is_given).map(|(flag, _)| flag).or(self.file_options().delimited_flag())
     }
 }

@@ -1,24 +1,36 @@
 //! Parquet input: each row becomes the JSON object that `import` stores, so that it means the same either way.
+//!
+//! ```text
+//!   pages, within a budget ─▶ column: levels and values, one at a time ─▶ assembly ─▶ JSON, up to the limit of a row
+//! ```
+//!
+//! The library decompresses pages and decodes values. Its record reader is not used, because it expands a whole row
+//! before the size can be checked, and a few bytes of a dictionary or a run can stand for gigabytes.
 
-use super::{
-    LoadError, ROW_BYTES_MAX, ReadError, Record,
-    parquet_types::{Durations, declare, element_of, fields_of},
-};
+mod assembly;
+mod column;
+mod json;
+mod levels;
+mod pages;
+mod types;
+
+use super::{LoadError, ROW_BYTES_MAX, ReadError, ReadOptions, Record};
 use crate::{
     keyspace::typing::Declaration,
-    logical::{DAY_MICROS, decimal_json, format_iso_interval},
-    timestamp,
+    text::{escaped, quoted},
 };
+use assembly::Node;
+use column::Column;
+use json::RowText;
+use pages::PageBudget;
 use parquet::{
-    basic::{ConvertedType, LogicalType, TimeUnit},
-    data_type::Decimal,
-    file::reader::{FileReader as _, SerializedFileReader},
-    record::{Field, reader::RowIter},
+    basic::ConvertedType,
+    errors::ParquetError,
+    file::metadata::{ParquetMetaData, ParquetMetaDataReader},
     schema::types::{Type, TypePtr},
 };
 use std::{
     collections::BTreeMap,
-    fmt::Write as _,
     fs::File,
     panic::{AssertUnwindSafe, catch_unwind},
     path::{Path, PathBuf},
@@ -27,6 +39,10 @@ use std::{
         atomic::{AtomicU64, Ordering},
     },
 };
+use types::{Durations, declare, fields_of};
+
+/// Bytes of large pages that are held at once, by default.
+const PAGE_MEMORY_MAX: u64 = 100 << 20;
 
 /// The rows of a Parquet file.
 pub struct Objects {
@@ -35,51 +51,68 @@ pub struct Objects {
     /// The columns that are read.
     schema: Type,
     durations: Durations,
-    /// Until the first row is read.
-    file: Option<SerializedFileReader<File>>,
-    rows: Option<RowIter<'static>>,
+    file: Arc<File>,
+    metadata: ParquetMetaData,
+    page_memory_max: u64,
+    is_nan_null: bool,
+    /// The row groups that have been opened.
+    groups: usize,
+    group: Option<RowGroup>,
     row: u64,
     bytes_per_row: f64,
     bytes_read: Arc<AtomicU64>,
-    text: String,
-    pub warning: Option<String>,
+    text: RowText,
+}
+
+/// The row group that is being read.
+struct RowGroup {
+    root: Node,
+    columns: Vec<Column>,
+    rows_left: i64,
 }
 
 /// The library panics on some damaged files.
 fn guarded<T>(path: &Path, read: impl FnOnce() -> parquet::errors::Result<T>) -> Result<T, ReadError> {
     let why = match catch_unwind(AssertUnwindSafe(read)) {
         Ok(Ok(value)) => return Ok(value),
-        Ok(Err(error)) => crate::text::escaped(&error.to_string(), 200),
+        Ok(Err(ParquetError::General(message))) => escaped(&message, 300),
+        Ok(Err(error)) => escaped(&error.to_string(), 200),
         Err(_) => "it is damaged".to_owned(),
     };
     Err(ReadError::Unreadable { path: path.to_owned(), problem: format!("cannot be read as Parquet: {why}") })
 }
 
+fn damaged(what: &str) -> ParquetError {
+    ParquetError::General(format!("it is damaged: {what}"))
+}
+
 impl Objects {
-    pub fn open(path: &Path, bytes: Option<u64>, bytes_read: Arc<AtomicU64>) -> Result<Objects, ReadError> {
+    pub fn open(
+        path: &Path,
+        bytes: Option<u64>,
+        options: &ReadOptions,
+        bytes_read: Arc<AtomicU64>,
+    ) -> Result<Objects, ReadError> {
         let problem = "Parquet is read from its end, which a pipe does not allow: name the file".to_owned();
         let bytes = bytes.ok_or(ReadError::Unreadable { path: path.to_owned(), problem })?;
         let file = File::open(path).map_err(|error| LoadError::File { path: path.to_owned(), error })?;
-        let file = guarded(path, || SerializedFileReader::new(file))?;
-        let metadata = file.metadata().file_metadata();
-        let schema = metadata.schema().clone();
-        let durations = Durations::of(metadata);
-        let bytes_per_row = bytes as f64 / metadata.num_rows().max(1) as f64;
-        let columns = fields_of(Some(&schema)).iter().map(|field| field.name().to_owned()).collect();
-        let path = path.to_owned();
-        let text = String::new();
+        let metadata = guarded(path, || ParquetMetaDataReader::new().parse_and_finish(&file))?;
+        let schema = metadata.file_metadata().schema().clone();
         Ok(Objects {
-            path,
-            columns,
+            path: path.to_owned(),
+            columns: fields_of(Some(&schema)).iter().map(|field| field.name().to_owned()).collect(),
             schema,
-            durations,
-            file: Some(file),
-            rows: None,
+            durations: Durations::of(metadata.file_metadata()),
+            file: Arc::new(file),
+            bytes_per_row: bytes as f64 / metadata.file_metadata().num_rows().max(1) as f64,
+            metadata,
+            page_memory_max: options.page_memory_max.unwrap_or(PAGE_MEMORY_MAX),
+            is_nan_null: options.is_nan_null(),
+            groups: 0,
+            group: None,
             row: 0,
-            bytes_per_row,
             bytes_read,
-            text,
-            warning: None,
+            text: RowText::default(),
         })
     }
 
@@ -101,165 +134,61 @@ impl Objects {
     }
 
     pub fn next(&mut self) -> Result<Option<(u64, Record<'_>)>, ReadError> {
-        if let Some(file) = self.file.take() {
-            if let Some(name) = interval_in(&self.schema) {
-                let problem =
-                    format!("the column {} is an INTERVAL, which is not read: cast it", crate::text::quoted(name));
-                return Err(ReadError::Unreadable { path: self.path.clone(), problem });
+        let group = loop {
+            match &mut self.group {
+                Some(group) if group.rows_left > 0 => break group,
+                _ if self.groups == self.metadata.num_row_groups() => return Ok(None),
+                _ => self.open_group()?,
             }
-            let projection = Some(self.schema.clone());
-            self.rows = Some(guarded(&self.path, || RowIter::from_file_into(Box::new(file)).project(projection))?);
-        }
-        let Some(row) = guarded(&self.path, || self.rows.as_mut().and_then(Iterator::next).transpose())? else {
-            return Ok(None);
         };
+        group.rows_left -= 1;
         self.row += 1;
         let bytes_until = |row: u64| (row as f64 * self.bytes_per_row) as u64;
         self.bytes_read.fetch_add(bytes_until(self.row) - bytes_until(self.row - 1), Ordering::Relaxed);
-        if let Some((name, _)) = row.get_column_iter().find(|(_, field)| self.warning.is_none() && is_nan(field)) {
-            self.warning =
-                Some(format!("NaN is read as null, first in {} of row {}", crate::text::quoted(name), self.row));
-        }
         self.text.clear();
-        write_json(&mut self.text, &Field::Group(row), Some(&self.schema), &self.durations);
-        let record = match self.text.len() > ROW_BYTES_MAX {
-            true => {
-                Record::bad(format!("the row is longer than the limit of {ROW_BYTES_MAX} bytes"), self.text.as_bytes())
+        let written = guarded(&self.path, || group.root.write(&mut group.columns, &mut self.text));
+        if self.text.is_too_long() {
+            let problem = format!("the row is longer than the limit of {ROW_BYTES_MAX} bytes");
+            return match written {
+                Ok(()) => Ok(Some((self.row, Record::bad(problem, self.text.bytes())))),
+                Err(_) => Err(ReadError::row(self.row, problem)),
+            };
+        }
+        written?;
+        if let Some(name) = self.text.nan_column.as_ref().filter(|_| !self.is_nan_null) {
+            let problem = format!("{} is NaN, which JSON does not have: --null NaN reads it as null", quoted(name));
+            return Ok(Some((self.row, Record::bad(problem, self.text.bytes()))));
+        }
+        let text = str::from_utf8(self.text.bytes()).expect("JSON was written");
+        Ok(Some((self.row, Record::Object(text))))
+    }
+
+    fn open_group(&mut self) -> Result<(), ReadError> {
+        if let Some(name) = interval_in(&self.schema) {
+            let problem = format!("the column {} is an INTERVAL, which is not read: cast it", quoted(name));
+            return Err(ReadError::Unreadable { path: self.path.clone(), problem });
+        }
+        let metadata = self.metadata.row_group(self.groups);
+        let descriptor = metadata.schema_descr();
+        let wanted = fields_of(Some(&self.schema));
+        let budget = Arc::new(PageBudget::new(self.page_memory_max));
+        let open = || {
+            let mut columns = Vec::new();
+            for (index, chunk) in metadata.columns().iter().enumerate() {
+                let top = descriptor.get_column_root_ptr(index);
+                if wanted.iter().any(|field| Arc::ptr_eq(field, &top)) {
+                    columns.push(Column::open(self.file.clone(), chunk, metadata.num_rows(), budget.clone())?);
+                }
             }
-            false => Record::Object(&self.text),
+            Ok(RowGroup { root: Node::root(&self.schema, &self.durations), columns, rows_left: metadata.num_rows() })
         };
-        Ok(Some((self.row, record)))
+        self.group = Some(guarded(&self.path, open)?);
+        self.groups += 1;
+        Ok(())
     }
 }
 
 fn interval_in(schema: &Type) -> Option<&str> {
     let is_interval = schema.get_basic_info().converted_type() == ConvertedType::INTERVAL;
     is_interval.then(|| schema.name()).or_else(|| fields_of(Some(schema)).iter().find_map(|field| interval_in(field)))
-}
-
-fn is_nan(field: &Field) -> bool {
-    match field {
-        Field::Float16(number) => number.is_nan(),
-        Field::Float(number) => number.is_nan(),
-        Field::Double(number) => number.is_nan(),
-        _ => false,
-    }
-}
-
-fn write_string(out: &mut String, text: &str) {
-    out.push_str(&serde_json::Value::from(text).to_string());
-}
-
-fn write_list<T>(
-    out: &mut String,
-    open: char,
-    close: char,
-    items: impl Iterator<Item = T>,
-    write: impl Fn(&mut String, T),
-) {
-    out.push(open);
-    for (index, item) in items.enumerate() {
-        out.extend((index > 0).then_some(','));
-        write(out, item);
-    }
-    out.push(close);
-}
-
-/// A timestamp, with nine digits after the point if it needs them.
-fn nanos_text(nanos: i64) -> String {
-    if nanos % 1_000 == 0 {
-        return timestamp::format(nanos / 1_000);
-    }
-    let seconds = timestamp::format(nanos.div_euclid(1_000_000_000) * 1_000_000);
-    format!("{}.{:09}Z", seconds.trim_end_matches('Z'), nanos.rem_euclid(1_000_000_000))
-}
-
-fn time_of_day(nanos: i64) -> String {
-    if nanos == DAY_MICROS * 1_000 {
-        return "24:00:00".to_owned();
-    }
-    nanos_text(nanos.rem_euclid(DAY_MICROS * 1_000))[11..].replace('Z', "")
-}
-
-/// The text of an integer that stands for a timestamp, a time or a duration; the library leaves those to its caller.
-fn temporal_text(number: i64, leaf: &Type, durations: &Durations) -> Option<String> {
-    match leaf.get_basic_info().logical_type_ref() {
-        Some(LogicalType::Timestamp(time)) if time.unit == TimeUnit::NANOS => Some(nanos_text(number)),
-        Some(LogicalType::Time(time)) if time.unit == TimeUnit::NANOS => Some(time_of_day(number)),
-        _ => Some(format_iso_interval(i128::from(number) * durations.unit_nanos(leaf)?)),
-    }
-}
-
-fn write_json(out: &mut String, field: &Field, schema: Option<&Type>, durations: &Durations) {
-    let logical = schema.and_then(|schema| schema.get_basic_info().logical_type_ref());
-    if let (Field::Long(number), Some(leaf)) = (field, schema)
-        && let Some(text) = temporal_text(*number, leaf, durations)
-    {
-        return write_string(out, &text);
-    }
-    let mut plain = |number: &dyn std::fmt::Display| write!(out, "{number}").expect("a string takes any text");
-    match field {
-        Field::Null => plain(&"null"),
-        _ if is_nan(field) => plain(&"null"),
-        Field::Bool(flag) => plain(flag),
-        Field::Byte(number) => plain(number),
-        Field::Short(number) => plain(number),
-        Field::Int(number) => plain(number),
-        Field::Long(number) => plain(number),
-        Field::UByte(number) => plain(number),
-        Field::UShort(number) => plain(number),
-        Field::UInt(number) => plain(number),
-        Field::ULong(number) => plain(number),
-        Field::Float16(number) => write_json(out, &Field::Float(number.to_f32()), None, durations),
-        Field::Float(number) if number.is_finite() => plain(&format_args!("{number:?}")),
-        Field::Double(number) if number.is_finite() => plain(&format_args!("{number:?}")),
-        // JSON has no infinities; a query that computes with them reads them from text.
-        Field::Float(number) => write_string(out, &number.to_string()),
-        Field::Double(number) => write_string(out, &number.to_string()),
-        Field::Decimal(decimal) => plain(&decimal_text(decimal)),
-        Field::Str(text) => write_string(out, text),
-        Field::Bytes(bytes) => write_string(out, &bytes_text(bytes.data(), logical == Some(&LogicalType::Uuid))),
-        Field::Date(days) => {
-            let (year, month, day) = timestamp::civil(i64::from(*days));
-            write_string(out, &format!("{year:04}-{month:02}-{day:02}"));
-        }
-        Field::TimeMillis(millis) => write_string(out, &time_of_day(i64::from(*millis) * 1_000_000)),
-        Field::TimeMicros(micros) => write_string(out, &time_of_day(micros.saturating_mul(1_000))),
-        Field::TimestampMillis(millis) => write_string(out, &timestamp::format(millis.saturating_mul(1_000))),
-        Field::TimestampMicros(micros) => write_string(out, &timestamp::format(*micros)),
-        Field::Group(row) => {
-            write_list(out, '{', '}', row.get_column_iter().enumerate(), |out, (index, (name, field))| {
-                write_string(out, name);
-                out.push(':');
-                write_json(out, field, fields_of(schema).get(index).map(|field| &**field), durations);
-            })
-        }
-        Field::ListInternal(list) => write_list(out, '[', ']', list.elements().iter(), |out, it| {
-            write_json(out, it, schema.and_then(element_of), durations)
-        }),
-        Field::MapInternal(map) => write_list(out, '{', '}', map.entries().iter(), |out, (key, value)| {
-            write_string(out, &if let Field::Str(text) = key { text.clone() } else { key.to_string() });
-            out.push(':');
-            write_json(out, value, fields_of(schema.and_then(element_of)).get(1).map(|field| &**field), durations);
-        }),
-    }
-}
-
-/// Bytes as text, with `\xNN` for what is not UTF-8.
-fn bytes_text(bytes: &[u8], is_uuid: bool) -> String {
-    if let (Ok(bytes), true) = (bytes.try_into(), is_uuid) {
-        let hex = format!("{:032x}", u128::from_be_bytes(bytes));
-        return [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-");
-    }
-    bytes.utf8_chunks().map(|chunk| format!("{}{}", chunk.valid(), chunk.invalid().escape_ascii())).collect()
-}
-
-fn decimal_text(decimal: &Decimal) -> String {
-    let sign = if decimal.data().first().is_some_and(|byte| *byte >= 0x80) { -1 } else { 0 };
-    let shift = |sum: i128, byte: &u8| sum.checked_mul(256)?.checked_add(i128::from(*byte));
-    let scale = decimal.scale().clamp(0, 100) as u8;
-    let Some(unscaled) = decimal.data().iter().try_fold(sign, shift) else {
-        return format!("\"{}\"", Field::Decimal(decimal.clone()));
-    };
-    decimal_json(unscaled, scale)
 }

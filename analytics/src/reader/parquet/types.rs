@@ -61,22 +61,9 @@ pub fn fields_of(schema: Option<&Type>) -> &[TypePtr] {
     schema.filter(|schema| schema.is_group()).map_or(&[], Type::get_fields)
 }
 
-fn is_repeated(schema: &Type) -> bool {
+pub fn is_repeated(schema: &Type) -> bool {
     let info = schema.get_basic_info();
     info.has_repetition() && info.repetition() == Repetition::REPEATED
-}
-
-/// The type of the elements of a list, or of the entries of a map.
-pub fn element_of(list: &Type) -> Option<&Type> {
-    // Old writers repeat the element itself, or put it directly below the list.
-    if is_repeated(list) {
-        return Some(list);
-    }
-    let repeated = fields_of(Some(list)).first()?;
-    match fields_of(Some(repeated)) {
-        [element] if repeated.name() != "array" && !repeated.name().ends_with("_tuple") => Some(element),
-        _ => Some(repeated),
-    }
 }
 
 /// Adds the columns within `group` that are outside lists and maps, with names like `user.age`.
