@@ -5,7 +5,7 @@
 use crate::{
     args::{Element, Globals, OutputFormat, SetCommand, parse},
     exit::{CONFLICT, NOT_FOUND, print_stderr},
-    output::{Output, bytes_json, collection, escaped, non_empty, receipt_json, single_json},
+    output::{Output, bytes_json, collection, escaped, field, non_empty, receipt_json, single_json},
     session::KeyspaceAccess,
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
@@ -62,9 +62,10 @@ pub fn print(output: &Output, key: &[u8], reply: &GetReply, wants_single: bool) 
                 print_stderr(&escaped(value));
             }
         }
+        OutputFormat::Table if values.len() == 1 => output.value(&values[0])?,
         OutputFormat::Table => {
             for value in values {
-                output.line(&escaped(value))?;
+                output.line(&field(value))?;
             }
         }
         OutputFormat::Raw => {

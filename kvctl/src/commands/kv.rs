@@ -7,6 +7,7 @@ use crate::{
     output::{Output, bytes_json, collection, entry_json, escaped, receipt_json, scope_json, single_json},
     session::KeyspaceAccess,
 };
+use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use kvorum_client::{ClientError, Condition, Entry, OperationStatus, ReadAt, Write, Written};
 use serde_json::json;
@@ -53,17 +54,31 @@ pub async fn get(globals: &Globals, output: &Output, get: Get, at: Option<ReadAt
 /// stdout has the value alone, so a summary fails.
 fn print_value(output: &Output, entry: &Entry) -> anyhow::Result<ExitCode> {
     let Some(value) = collection::whole_value(entry) else { return Ok(ExitCode::from(CONFLICT)) };
-    if output.format == OutputFormat::Raw {
-        output.raw(value)?;
-        return Ok(ExitCode::SUCCESS);
-    }
     if let Some(found) = entry.collection()
+        && output.format == OutputFormat::Table
         && !output.quiet
     {
         print_stderr(&collection::description(found));
     }
-    output.line(&escaped(value))?;
+    output.value(value)?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Prints the value that made a condition fail, so that a script can try again with it.
+pub fn print_current(output: &Output, entry: &Entry) -> anyhow::Result<()> {
+    if output.format == OutputFormat::Table && entry.collection().is_some() {
+        return output.line(&collection::value_text(entry));
+    }
+    collection::whole_value(entry).map_or(Ok(()), |value| output.value(value))
+}
+
+/// The value that `-o raw` prints for an applied request; `None` for an absent key. A value that the reply lacks is an
+/// error, because it would look like an absent key.
+pub fn raw_value(entry: Option<&Entry>, is_forgotten: bool) -> anyhow::Result<Option<&[u8]>> {
+    ensure!(!is_forgotten, "the request was applied before, and a value was too large to remember for a repeat");
+    let Some(entry) = entry else { return Ok(None) };
+    let missing = "the request was applied, but -o raw cannot print a large collection: -o json prints its summary";
+    collection::whole_value(entry).map(Some).context(missing)
 }
 
 pub async fn put(globals: &Globals, output: &Output, put: Put) -> anyhow::Result<ExitCode> {
@@ -242,15 +257,15 @@ fn print_write(
                 output.line(&previous_text(&written))?;
             }
         }
-        OutputFormat::Table => {
-            if let Some(previous) = written.previous() {
-                output.line(&collection::value_text(previous))?;
+        OutputFormat::Raw if applied => {
+            let is_forgotten = written.results.iter().any(|result| result.previous_forgotten);
+            if wants_previous && let Some(value) = raw_value(written.previous(), is_forgotten)? {
+                output.raw(value)?;
             }
         }
-        OutputFormat::Raw if applied && !wants_previous => {}
-        OutputFormat::Raw => {
-            if let Some(value) = written.previous().and_then(collection::whole_value) {
-                output.raw(value)?;
+        OutputFormat::Table | OutputFormat::Raw => {
+            if let Some(current) = written.previous() {
+                print_current(output, current)?;
             }
         }
     }

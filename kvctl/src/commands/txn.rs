@@ -1,6 +1,9 @@
 //! `kvctl txn`: a transaction read from JSON Lines, the list of pending transactions, and `put --lease`.
 
-use super::operations::{self, Action, Line};
+use super::{
+    kv::{print_current, raw_value},
+    operations::{self, Action, Line},
+};
 use crate::{
     TIMEOUT_DEFAULT,
     args::{Globals, Moment, OutputFormat},
@@ -135,7 +138,9 @@ pub async fn put(
     print_receipt(output, &committed);
     match output.format {
         OutputFormat::Json => output.json(&committed_json(&committed, write_json(result)))?,
-        OutputFormat::Raw => output.raw(result.entry.as_ref().and_then(collection::whole_value).unwrap_or_default())?,
+        OutputFormat::Raw => {
+            output.raw(raw_value(result.entry.as_ref(), result.value_forgotten)?.unwrap_or_default())?
+        }
         OutputFormat::Table => {
             output.line(if committed.repeated { "OK (applied before, under this id)" } else { "OK" })?;
             if wants_previous {
@@ -190,16 +195,14 @@ fn print_results(output: &Output, lines: &[Line], committed: &Committed) -> anyh
             output.line(&results().enumerate().map(row).collect::<Vec<_>>().join("\n"))?;
         }
         OutputFormat::Raw => {
-            let row =
-                |(line, result): (&Line, &TxnResult)| match result.entry.as_ref().and_then(collection::whole_value) {
-                    Some(value) if !result.value_forgotten => [&line.key[..], b"\t", value, b"\n"].concat(),
-                    _ => [&line.key[..], b"\n"].concat(),
-                };
-            let gets = results().filter(|(line, _)| matches!(line.action, Action::Get));
-            output.raw(&gets.flat_map(row).collect::<Vec<u8>>())?;
-            if results().any(|(_, result)| result.value_forgotten) {
-                print_stderr("warning: a value was too large to remember for a repeated request, and is left out");
+            let mut rows = Vec::new();
+            for (line, result) in results().filter(|(line, _)| matches!(line.action, Action::Get)) {
+                rows.push(match raw_value(result.entry.as_ref(), result.value_forgotten)? {
+                    Some(value) => [&line.key[..], b"\t", value, b"\n"].concat(),
+                    None => [&line.key[..], b"\n"].concat(),
+                });
             }
+            output.raw(&rows.concat())?;
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -214,8 +217,8 @@ fn print_failure(output: &Output, failed: &NotCommitted, mut document: Value) ->
             document["request_id"] = json!(failed.request_id.map(|id| id.to_string()));
             output.json(&document)?;
         }
-        (OutputFormat::Table, Some(entry)) => output.line(&value_text(entry, failed.value_forgotten))?,
-        (OutputFormat::Raw, Some(entry)) => output.raw(collection::whole_value(entry).unwrap_or_default())?,
+        (_, Some(entry)) if failed.value_forgotten => print_stderr(&format!("current: {}", value_text(entry, true))),
+        (_, Some(entry)) => print_current(output, entry)?,
         (_, None) => {}
     }
     Ok(ExitCode::from(CONDITION_FAILED))

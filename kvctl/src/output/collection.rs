@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** The summary of a large collection is never printed as a value.
 
-use super::{bytes_json, escaped};
+use super::{bytes_json, escaped, field};
 use crate::exit::print_stderr;
 use kvorum_client::{Collection, Entry};
 use serde_json::{Value, json};
@@ -20,9 +20,9 @@ pub fn description(collection: Collection) -> String {
 /// For a table. A collection has its type in front.
 pub fn value_text(entry: &Entry) -> String {
     match entry.collection() {
-        None => escaped(&entry.value),
+        None => field(&entry.value),
         Some(collection) if collection.is_summary => format!("({})", description(collection)),
-        Some(collection) => format!("({}) {}", collection.kind, escaped(&entry.value)),
+        Some(collection) => format!("({}) {}", collection.kind, field(&entry.value)),
     }
 }
 

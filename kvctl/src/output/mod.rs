@@ -19,11 +19,15 @@ use kvorum_client::{Entry, OperationResult, OperationStatus, ReadLevel, ReadScop
 use serde_json::{Map, Value, json};
 use std::{
     fmt::Write as _,
-    io::{self, BufWriter, StdoutLock, Write},
+    io::{self, BufWriter, IsTerminal as _, StdoutLock, Write},
     process::ExitCode,
+    sync::LazyLock,
 };
 use thiserror::Error;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
+
+/// Whether a person reads stdout. A program needs keys and values unchanged.
+static IS_TERMINAL: LazyLock<bool> = LazyLock::new(|| io::stdout().is_terminal());
 
 /// The reader closed stdout.
 #[derive(Debug, Error)]
@@ -99,6 +103,21 @@ impl Output {
         self.raw(format!("{text}\n").as_bytes())
     }
 
+    /// One value, which is all that the command prints. It is escaped only for a terminal.
+    pub fn value(&self, value: &[u8]) -> anyhow::Result<()> {
+        if self.format == OutputFormat::Raw {
+            return self.raw(value);
+        }
+        if *IS_TERMINAL {
+            return self.line(&escaped(value));
+        }
+        // A value that came from a text file or a binary file goes back into one unchanged.
+        match str::from_utf8(value) {
+            Ok(text) if !text.ends_with('\n') => self.line(text),
+            _ => self.raw(value),
+        }
+    }
+
     /// Bytes as they are. A closed pipe is ignored, so that the command ends with its own exit code.
     pub fn raw(&self, bytes: &[u8]) -> anyhow::Result<()> {
         let mut stdout = Stdout::new();
@@ -164,6 +183,14 @@ pub fn escaped(bytes: &[u8]) -> String {
         }
     }
     text
+}
+
+/// A key or value within a line of stdout. For a program it is escaped only if it would break the line or is not text.
+pub fn field(bytes: &[u8]) -> String {
+    match str::from_utf8(bytes) {
+        Ok(text) if !*IS_TERMINAL && !text.contains(char::is_control) => text.to_owned(),
+        _ => escaped(bytes),
+    }
 }
 
 /// For JSON, where a text that the protocol leaves empty is null.

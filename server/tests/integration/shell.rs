@@ -107,6 +107,23 @@ async fn terminal_completes_survives_ctrl_c_and_keeps_a_private_history() {
 }
 
 #[tokio::test]
+async fn values_are_escaped_only_for_a_terminal() {
+    let cluster = Cluster::start(1).await;
+    let lines = "host = db1\nport = \u{1b}[2J\n";
+    let json = r#"{"name":"5\" disk"}"#;
+    kvctl(&cluster, &["put", "config", lines]).await.ok();
+    kvctl(&cluster, &["put", "item", json]).await.ok();
+    assert_eq!(kvctl(&cluster, &["get", "config"]).await.ok().out, lines);
+    assert_eq!(kvctl(&cluster, &["get", "item"]).await.ok().out, format!("{json}\n"));
+    assert_eq!(kvctl(&cluster, &["cas", "config", "old", "new"]).await.out, lines);
+    let escaped = r"host = db1\nport = \u{1b}[2J\n";
+    assert_eq!(kvctl(&cluster, &["scan", "--values-only"]).await.ok().out, format!("{escaped}\n{json}\n"));
+    let mut terminal = Terminal::open(&cluster);
+    terminal.enter("get config\r", escaped).await;
+    terminal.leave("exit\r").await;
+}
+
+#[tokio::test]
 async fn scripts_describe_and_bash_completion_work() {
     let cluster = cluster_with_orders().await;
     let columns = json!([{"column_name": "item", "column_type": "text"}, {"column_name": "n", "column_type": "i64"}]);
@@ -121,6 +138,10 @@ async fn scripts_describe_and_bash_completion_work() {
     assert!(stopped.code == 3 && stopped.err.contains("line 2"), "{stopped:?}");
     assert_eq!(bash(&cluster, shell, "get a -o raw\r\n").await.ok().out, "b c");
     bash(&cluster, shell, "put a -\n").await.refused(&["stdin holds the script"]);
+    let typed = "\u{feff}put n 5; put j {\"a\": \"b\\\\c\"};\ndel a;\nget n;\nget j\nget a;\n";
+    let run = bash(&cluster, r#""$KVCTL" -e $NODES shell -o raw"#, typed).await;
+    assert_eq!((run.code, run.out.as_str()), (3, r#"5{"a": "b\\c"}"#), "{run:?}");
+    bash(&cluster, shell, "put j {'a':1}\n").await.refused(&["is not JSON", "single quotes"]);
 
     let complete = r#"source <("$KVCTL" completions bash)
         while read -r line; do

@@ -1,8 +1,12 @@
-//! Splits the shell's input into commands, which end with their line, and SQL statements, which end with `;`.
+//! Splits the shell's input into commands, which end with `;` or their line, and SQL statements, which end with `;`.
+
+use super::words;
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Entry<'a> {
-    Command(&'a str),
+    Command(Vec<String>),
+    /// A line that cannot be split into words, and why.
+    Invalid(&'static str),
     Sql(&'a str),
     /// The rest of the input, which lacks the `;`.
     UnfinishedSql(&'a str),
@@ -28,13 +32,20 @@ pub fn entries(mut text: &str) -> Vec<Entry<'_>> {
             entries.push(Entry::Sql(&text[..end]));
             text = &text[end..];
         } else {
-            let (line, rest) = text.split_once('\n').unwrap_or((text, ""));
+            let line = text.split(['\n', '\r']).next().unwrap_or_default();
             let is_flag = line.trim_start_matches('-').starts_with(char::is_alphabetic);
             let is_comment = line.starts_with('#') || (line.starts_with("--") && !is_flag);
+            let mut length = line.len();
             if !is_comment {
-                entries.push(Entry::Command(line));
+                match words::split(line.strip_prefix("kvctl ").unwrap_or(line)) {
+                    Ok((words, rest)) => {
+                        entries.push(Entry::Command(words));
+                        length -= rest.len();
+                    }
+                    Err(problem) => entries.push(Entry::Invalid(problem)),
+                }
             }
-            text = rest;
+            text = &text[length..];
         }
     }
 }
@@ -61,10 +72,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn semicolon_ends_only_sql_and_only_outside_quotes_and_comments() {
-        let text = "# a\n--quiet put a b;c\nselect 'é;''', \";\" -- ;\n/* ; */; DESCRIBE; -- b\nSELECT ';";
+    fn semicolon_ends_an_entry_only_outside_quotes_and_comments() {
+        let text = "# a\n--quiet put a b;c; del a; -- c\rselect 'é;''', \";\" -- ;\n/* ; */; DESCRIBE; -- b\nSELECT ';";
         let expected = [
-            Entry::Command("--quiet put a b;c"),
+            Entry::Command(["--quiet", "put", "a", "b;c"].map(str::to_owned).into()),
+            Entry::Command(["del", "a"].map(str::to_owned).into()),
             Entry::Sql("select 'é;''', \";\" -- ;\n/* ; */"),
             Entry::Sql("DESCRIBE"),
             Entry::UnfinishedSql("SELECT ';"),

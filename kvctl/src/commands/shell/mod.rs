@@ -5,6 +5,7 @@
 mod editor;
 mod input;
 pub mod launcher;
+mod words;
 
 use crate::{
     args::{Globals, STATEMENT_BYTES_MAX},
@@ -14,9 +15,10 @@ use anyhow::{Context as _, ensure};
 use clap::ArgMatches;
 use editor::LineEditor;
 use input::Entry;
+use kvorum_analytics::reader::{NotText, TextEncoding};
 use launcher::Launcher;
 use std::{
-    io::{self, BufRead as _, IsTerminal as _, Read as _},
+    io::{self, BufRead as _, BufReader, IsTerminal as _, Read as _},
     os::unix::process::ExitStatusExt as _,
     process::{ExitCode, Stdio},
 };
@@ -59,16 +61,26 @@ pub fn run(globals: &Globals, matches: &ArgMatches) -> anyhow::Result<ExitCode> 
 
 impl Shell {
     fn run_script(&mut self) -> anyhow::Result<ExitCode> {
+        let unreadable = "cannot read the script from stdin";
+        let mut stdin = io::stdin().lock();
+        let encoding = TextEncoding::of(stdin.fill_buf().context(unreadable)?, None);
+        stdin.consume(encoding.mark_bytes);
+        let mut script = BufReader::new(encoding.transcode(stdin));
         let mut text = String::new();
         let mut line = 0_u64;
         loop {
-            let read = io::stdin().lock().take(STATEMENT_BYTES_MAX as u64 + 1).read_line(&mut text);
-            let is_end = read.context("cannot read the script from stdin")? == 0;
+            let mut bytes = Vec::new();
+            let read = (&mut script).take(STATEMENT_BYTES_MAX as u64 + 1).read_until(b'\n', &mut bytes);
+            let is_end = read.context(unreadable)? == 0;
             line += u64::from(!is_end);
             ensure!(
-                text.len() <= STATEMENT_BYTES_MAX,
+                text.len() + bytes.len() <= STATEMENT_BYTES_MAX,
                 Usage(format!("line {line}: more than {STATEMENT_BYTES_MAX} bytes in one command: shorten it"))
             );
+            let Some(decoded) = encoding.text(&bytes).ok().filter(|decoded| !decoded.contains('\0')) else {
+                return Err(Usage(format!("line {line}: {}", NotText { line })).into());
+            };
+            text.push_str(decoded);
             if let Some(rest) = text.strip_suffix("\r\n") {
                 text = format!("{rest}\n");
             }
@@ -90,7 +102,8 @@ impl Shell {
     fn run_text(&mut self, text: &str) -> Outcome {
         for entry in input::entries(text) {
             let outcome = match entry {
-                Entry::Command(line) => self.run_command(line),
+                Entry::Command(words) => self.run_command(words),
+                Entry::Invalid(problem) => refuse(problem),
                 Entry::Sql(sql) | Entry::UnfinishedSql(sql) => self.spawn(vec!["query".to_owned(), sql.to_owned()]),
             };
             if !matches!(outcome, Outcome::Succeeded) {
@@ -100,15 +113,12 @@ impl Shell {
         Outcome::Succeeded
     }
 
-    fn run_command(&mut self, line: &str) -> Outcome {
-        let Some(words) = shlex::split(line.strip_prefix("kvctl ").unwrap_or(line)) else {
-            return refuse("a quote is not closed, or the line ends with a backslash: write a command on one line");
-        };
+    fn run_command(&mut self, words: Vec<String>) -> Outcome {
         let Some((first, rest)) = words.split_first() else { return Outcome::Succeeded };
-        match (first.trim_end_matches(';').to_ascii_lowercase().as_str(), rest) {
+        match (first.to_ascii_lowercase().as_str(), rest) {
             ("exit" | "quit", []) => Outcome::Exit,
-            ("use", [name]) if !name.trim_end_matches(';').is_empty() => {
-                self.launcher.keyspace = name.trim_end_matches(';').to_owned();
+            ("use", [name]) if !name.is_empty() => {
+                self.launcher.keyspace.clone_from(name);
                 Outcome::Succeeded
             }
             ("use", _) => refuse("`use` takes one keyspace: `keyspace list` shows them"),
