@@ -10,7 +10,11 @@ pub enum ClusterFileCommand {
     /// Show what `apply` would change
     Diff(Diff),
     /// Write the keyspaces, consumers, roles, users and quotas as a cluster file
-    Dump,
+    Dump {
+        /// Without a majority, write one node's copy, which may lack recent changes
+        #[arg(long)]
+        allow_stale: bool,
+    },
 }
 
 #[derive(Debug, Args)]

@@ -6,7 +6,7 @@ use crate::{
     args::{Delete, Globals, OutputFormat, parse},
     client,
     exit::{Usage, print_stderr},
-    output::{Output, Stdout, escaped},
+    output::{Output, Stdout, field},
     session::KeyspaceAccess,
 };
 use anyhow::Context as _;
@@ -111,17 +111,20 @@ fn unavailable(outcome: &anyhow::Result<()>) -> Option<&Failure> {
 }
 
 impl Deleter {
-    /// A full replica that has missed a write takes deletes, but fails a read of all replicas.
+    /// A full replica that has missed a write takes deletes, but fails a read of all replicas. So that read is repeated
+    /// once the keys that a quorum lists are deleted.
     async fn pass_at_all(&mut self) -> anyhow::Result<()> {
-        let outcome = self.pass(ReadLevel::All).await;
+        let mut outcome = self.pass(ReadLevel::All).await;
+        if unavailable(&outcome).is_some() && !self.is_dry_run {
+            let confirmed = self.after.clone();
+            self.pass_at_quorum().await?;
+            self.after = confirmed;
+            outcome = self.pass(ReadLevel::All).await;
+        }
         if unavailable(&outcome).is_none() {
             return outcome;
         }
-        print_stderr(
-            "warning: a replica is down or its disk is full, so a quorum lists the keys: a key that no quorum has may \
-             remain",
-        );
-        self.pass_at_quorum().await
+        outcome.context("not every replica lists its keys: --ack quorum accepts that a key on a minority may remain")
     }
 
     /// A full replica refuses the read repair of a value, but not of a tombstone. So a quorum that needs it can confirm
@@ -150,7 +153,7 @@ impl Deleter {
                 if self.count == 0 { page? } else { page.with_context(|| progress(self.count, self.is_dry_run))? };
             if self.lists_keys {
                 for key in &page {
-                    stdout.line(&escaped(key))?;
+                    stdout.line(&field(key))?;
                 }
             } else if !self.is_dry_run {
                 self.delete_all(&page, level).await.with_context(|| progress(self.count, false))?;

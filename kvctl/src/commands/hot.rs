@@ -2,7 +2,7 @@
 
 use crate::{
     args::OutputFormat,
-    exit::print_stderr,
+    exit::{UNAVAILABLE, print_stderr},
     output::{Output, bytes_json, escaped, non_empty, table::table},
 };
 use kvorum_api::text::{duration, named, plural};
@@ -25,7 +25,7 @@ pub async fn run(admin: &Admin, output: &Output, request: ListHotRequest) -> any
         OutputFormat::Json => output.json(&reply_json(&reply))?,
         OutputFormat::Table | OutputFormat::Raw => output.line(&reply_text(&reply, keys_max))?,
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(if reply.unanswered.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(UNAVAILABLE) })
 }
 
 pub fn shard_name(shard: &HotShard) -> String {

@@ -174,8 +174,13 @@ async fn outages_stop_an_apply_and_leave_the_dump() {
     cluster.node(2).kill();
     let survivor = &cluster.endpoints()[..1];
     let apply = ["apply", "-f", path.to_str().unwrap(), "--timeout", "2s"];
-    let (applied, dumped) = tokio::join!(kvctl_at(survivor, &apply), kvctl_at(survivor, &["dump", "--timeout", "2s"]));
+    let (applied, refused, dumped) = tokio::join!(
+        kvctl_at(survivor, &apply),
+        kvctl_at(survivor, &["dump", "--timeout", "2s"]),
+        kvctl_at(survivor, &["dump", "--timeout", "2s", "--allow-stale"]),
+    );
     applied.code_is(6);
+    assert!(refused.code == 6 && refused.out.is_empty() && refused.err.contains("--allow-stale"), "{refused:?}");
     assert!(dumped.err.contains("may lack recent changes"), "{dumped:?}");
     assert_eq!(dumped.ok().out, fs::read_to_string(&path).unwrap());
 }

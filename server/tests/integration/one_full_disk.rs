@@ -158,7 +158,7 @@ async fn prefix_deletes_continue_when_a_full_replica_lacks_the_keys() {
         run(&format!("-k carts put {key} 1")).await;
     }
     let at_all = run("-k carts del --prefix a --ack all").await;
-    assert!(at_all.out == "deleted 2 keys\n" && at_all.err.contains("warning: a replica"), "{at_all:?}");
+    assert!(at_all.out == "deleted 2 keys\n" && at_all.err.is_empty(), "{at_all:?}");
     cluster.node(1).stop().await;
     assert_eq!(run("-k carts del --prefix b").await.out, "deleted 2 keys\n");
     assert_eq!(run("-k carts scan --level quorum -q").await.out, "");

@@ -139,7 +139,7 @@ pub async fn run(globals: &Globals, output: &Output, command: ClusterFileCommand
     match command {
         ClusterFileCommand::Apply(args) => apply::run(globals, output, args).await,
         ClusterFileCommand::Diff(args) => diff(globals, output, args).await,
-        ClusterFileCommand::Dump => dump(globals, output).await,
+        ClusterFileCommand::Dump { allow_stale } => dump(globals, output, allow_stale).await,
     }
 }
 
@@ -158,13 +158,14 @@ async fn diff(globals: &Globals, output: &Output, args: Diff) -> anyhow::Result<
     Ok(if args.exit_code && !plan.changes.is_empty() { ExitCode::from(CONDITION_FAILED) } else { ExitCode::SUCCESS })
 }
 
-async fn dump(globals: &Globals, output: &Output) -> anyhow::Result<ExitCode> {
+async fn dump(globals: &Globals, output: &Output, allows_stale: bool) -> anyhow::Result<ExitCode> {
     let mut client = client(globals, TIMEOUT_DEFAULT)?;
     let caller = client.auth().who_am_i().await?;
     match state::catch_up(globals, TIMEOUT_DEFAULT).await {
         Ok(current) => client = current.client,
-        // A cluster that has lost its majority is when a dump is needed most.
-        Err(error) => print_stderr(&format!("warning: this dump may lack recent changes: {error}")),
+        Err(error) if allows_stale => print_stderr(&format!("warning: this dump may lack recent changes: {error}")),
+        // `apply --prune` would remove what a stale dump lacks.
+        Err(error) => return Err(error).context("the dump might lack recent changes, which --allow-stale accepts"),
     }
     let state = state::read(&client, caller).await?;
     let Some(access) = &state.access else {

@@ -7,6 +7,7 @@ use crate::{
     exit::{RolledBack, Usage, print_stderr},
     output::{Output, sample::node_id},
 };
+use anyhow::Context as _;
 use kvorum_client::admin::Admin;
 use serde::Serialize;
 use serde_json::json;
@@ -44,7 +45,7 @@ pub async fn run(globals: &Globals, admin: &Admin, output: &Output, address: Opt
     if members.is_empty() {
         return Err(RolledBack("the cluster has not formed yet: start its first nodes".to_owned()).into());
     }
-    add_settings(globals, admin, &mut members).await;
+    add_settings(globals, admin, &mut members).await?;
     members.sort_by_key(|member| (member.settings.is_empty(), member.description.liveness != "alive"));
     let node = NewNode::new(&members, address)?;
     if !node.is_on_loopback() && members.iter().all(Member::is_on_loopback) {
@@ -63,33 +64,19 @@ pub async fn run(globals: &Globals, admin: &Admin, output: &Output, address: Opt
     Ok(ExitCode::SUCCESS)
 }
 
-/// Reads the settings of the members. Without them, only TLS can be seen from outside.
-async fn add_settings(globals: &Globals, admin: &Admin, members: &mut [Member]) {
+/// Reads the settings of the members. A configuration without them might lack encryption, access control or auditing.
+async fn add_settings(globals: &Globals, admin: &Admin, members: &mut [Member]) -> anyhow::Result<()> {
+    let failed = "cannot read the settings that the new node needs: try again, or adapt another node's configuration";
     let admin = admin.clone().with_timeout(globals.timeout.unwrap_or(SAMPLE_TIMEOUT));
-    let why = match admin.sample(true).await {
-        Ok(sample) => {
-            for node in sample.nodes {
-                if let Some(member) = members.iter_mut().find(|member| member.description.id == node_id(&node)) {
-                    member.settings = node.settings.into_iter().collect();
-                }
-            }
-            "no node reports them".to_owned()
+    for node in admin.sample(true).await.context(failed)?.nodes {
+        if let Some(member) = members.iter_mut().find(|member| member.description.id == node_id(&node)) {
+            member.settings = node.settings.into_iter().collect();
         }
-        Err(error) => error.to_string(),
-    };
-    if members.iter().any(|member| !member.settings.is_empty()) {
-        return;
     }
-    print_stderr(&format!(
-        "warning: the settings of the nodes cannot be read ({why}). Copy [encryption], [auth], [audit] and any \
-         tls.peer_ keys from another node's configuration"
-    ));
-    let guessed: &[&str] = match globals.credentials.cacert {
-        Some(_) => &["tls.cert_file", "tls.key_file", "tls.ca_file"],
-        None if members[0].is_on_loopback() => &[],
-        None => &["node.insecure"],
-    };
-    members[0].settings = guessed.iter().map(|key| ((*key).to_owned(), "true".to_owned())).collect();
+    if members.iter().all(|member| member.settings.is_empty()) {
+        return Err(RolledBack(failed.to_owned()).into());
+    }
+    Ok(())
 }
 
 fn steps(node: &NewNode<'_>, cacert: Option<&Path>) -> Vec<Step> {

@@ -201,13 +201,12 @@ pub async fn workers(globals: &Globals, output: &Output, workers: Workers) -> an
     Ok(report_unreachable(&reports))
 }
 
-/// Warns about unreachable nodes. The exit code is "unavailable" if none responded.
+/// Names the unreachable nodes. The exit code is "unavailable" if there are any, since the output lacks their part.
 fn report_unreachable(reports: &[NodeReport]) -> ExitCode {
     for report in reports {
         if let Err(failure) = &report.status {
             print_stderr(&format!("warning: {}: {}", report.address, failure.message));
         }
     }
-    let has_response = reports.iter().any(|report| report.status.is_ok());
-    if has_response { ExitCode::SUCCESS } else { ExitCode::from(UNAVAILABLE) }
+    if reports.iter().all(|report| report.status.is_ok()) { ExitCode::SUCCESS } else { ExitCode::from(UNAVAILABLE) }
 }
