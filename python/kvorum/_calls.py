@@ -620,17 +620,25 @@ class Keyspace(Resource[_native.Keyspace]):
         """`dataset(...)` as a Ray dataset with a task for each shard."""
         return self._dataset(columns, **rows).pinned().to_ray()
 
-    def _load(self, data: object, *, key: str | None = None, raw: bool = False, ttl: Seconds | None = None) -> int:
+    def _load(
+        self,
+        data: object,
+        *,
+        key: str | None = None,
+        raw: bool = False,
+        ttl: Seconds | None = None,
+        allow_duplicates: bool = False,
+    ) -> int:
         """Stores each row of a table or frame as a JSON object, and returns the number of rows. Not atomic.
 
         `key` names the column of the keys, by default `_key`. With `raw`, the columns `key` and `value` are stored
-        as they are. Of two rows with one key the later is kept, and a `DuplicateKeyWarning` counts the others.
+        as they are. Two rows with one key fail the load, unless `allow_duplicates` keeps the later.
         """
         import_pyarrow()
         from .flight import load
 
         command = {"keyspace": self.name, "key": key, "raw": raw, "ack": self._ack or ""}
-        return load(self._flight_settings(), command, data, ttl)
+        return load(self._flight_settings(), command, data, ttl, allow_duplicates)
 
 
 class Transaction(Resource[_native.Transaction]):

@@ -2,45 +2,48 @@
 
 from __future__ import annotations
 
-import warnings
+import sqlite3
 from collections import deque
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
-from functools import partial
+from contextlib import closing
 from typing import Any
 
 import pyarrow as pa
-import pyarrow.compute
 
-from . import errors
-from ._wait import poll, spawn
 
 _BATCH_BYTES = 4 << 20
 
 _REPLAY_BYTES_MAX = 32 << 20
 """More than can be on the way to a node without being stored."""
 
-_STREAM_KEY_BYTES_MAX = 32 << 20
-"""Keys of a stream that are compared with each other at once. Those of a table are all compared."""
+_KEYS_AT_ONCE = 16_384
+"""Few enough that Ctrl-C is not kept waiting."""
 
 
 class SourceError(Exception):
-    """The data could not be read. The cause says why."""
+    """The data could not be read, or repeats a key."""
 
 
 class Upload:
     """The batches of a load. The data is read only once, so the latest batches are kept for another attempt."""
 
-    def __init__(self, data: object, key: str) -> None:
+    def __init__(self, data: object, unique_key: str | None) -> None:
+        """No two rows may have the same value in the column `unique_key`. Data in memory is checked before any is sent."""
         reader = _reader_of(data)
         self.schema = pa.schema([field.with_type(_plain(field.type)) for field in reader.schema])
-        self._key = key
+        self._key = -1 if unique_key is None else self.schema.get_field_index(unique_key)
+        if self._key >= 0 and _is_in_memory(data):
+            table = reader.read_all()
+            with closing(_KeySet()) as keys:
+                for chunk in table.column(self._key).chunks:
+                    keys.add(_to_plain(chunk))
+            reader = table.to_reader()
+            self._key = -1
         self._unread = self._batches(reader)
         self._kept: deque[pa.RecordBatch] = deque()
         self._kept_bytes = 0
         self._rows_dropped = 0
         """The rows of this attempt that came before the kept batches."""
-        self._duplicates = _DuplicateCounter(None if _is_in_memory(data) else _STREAM_KEY_BYTES_MAX)
         self.rows_skipped = 0
         """The first rows, which earlier attempts have stored."""
         self.is_resumed = False
@@ -70,61 +73,48 @@ class Upload:
         self.rows_skipped += rows_stored
         return True
 
-    def warn_of_replaced_rows(self, rows: int) -> None:
-        if replaced := self._duplicates.count():
-            count = f"{replaced}" if self._duplicates.is_exact else f"at least {replaced}"
-            message = f"{count} of {rows} rows replaced an earlier row with the same {self._key!r}"
-            warnings.warn(message, errors.DuplicateKeyWarning, stacklevel=4)
-
     def _drop_oldest(self) -> pa.RecordBatch:
         batch = self._kept.popleft()
         self._kept_bytes -= batch.nbytes
         return batch
 
     def _batches(self, reader: pa.RecordBatchReader) -> Iterator[pa.RecordBatch]:
-        key = self.schema.get_field_index(self._key)
         try:
-            for batch in reader:
-                for piece in _pieces(pa.record_batch(list(map(_to_plain, batch.columns)), schema=self.schema)):
-                    if key >= 0:
-                        self._duplicates.add(piece.column(key))
-                    yield piece
+            with closing(_KeySet()) as keys:
+                for batch in reader:
+                    for piece in _pieces(pa.record_batch(list(map(_to_plain, batch.columns)), schema=self.schema)):
+                        if self._key >= 0:
+                            keys.add(piece.column(self._key))
+                        yield piece
+        except SourceError:
+            raise
         except Exception as error:
             raise SourceError(f"the data could not be read: {error}") from error
 
 
-class _DuplicateCounter:
-    """Counts the keys that an earlier row had. With `bytes_max`, it forgets the keys each time they exceed it."""
+class _KeySet:
+    """The keys so far, in a temporary database, which moves to disk when it outgrows its cache."""
 
-    def __init__(self, bytes_max: int | None) -> None:
-        self.is_exact = True
-        self._bytes_max = bytes_max
-        self._keys: list[pa.Array] = []
-        self._bytes = 0
-        self._count = 0
+    def __init__(self) -> None:
+        # The garbage collector may close it on another thread.
+        self._database = sqlite3.connect("", check_same_thread=False)
+        self._database.execute("CREATE TABLE keys (key PRIMARY KEY) WITHOUT ROWID")
 
-    def add(self, keys: pa.Array) -> None:
-        if self._bytes_max is not None and self._bytes > self._bytes_max:
-            self.count()
-            self.is_exact = False
-        if isinstance(keys, pa.ExtensionArray):
-            keys = keys.storage
-        # A copy, because a column can keep the memory of its whole batch.
-        self._keys.append(pa.concat_arrays([keys]))
-        self._bytes += keys.nbytes
+    def add(self, column: pa.Array) -> None:
+        """Raises `SourceError` at the first key that an earlier row has. A null is left for the node to refuse."""
+        column = (column.storage if isinstance(column, pa.ExtensionArray) else column).drop_null()
+        for start in range(0, len(column), _KEYS_AT_ONCE):
+            keys = [it if isinstance(it, bytes) else str(it) for it in column.slice(start, _KEYS_AT_ONCE).to_pylist()]
+            known = self._database.total_changes
+            try:
+                self._database.executemany("INSERT INTO keys VALUES (?)", zip(keys))
+            except sqlite3.IntegrityError:
+                key = keys[self._database.total_changes - known]
+                fix = "make the keys unique, or pass allow_duplicates=True to keep the last row"
+                raise SourceError(f"two rows have the key {key[:200]!r}: {fix}") from None
 
-    def count(self) -> int:
-        if self._keys:
-            keys = pa.chunked_array(self._keys)
-            distinct = spawn(partial(pyarrow.compute.unique, keys))
-            while not poll([distinct]):
-                pass
-            # Only the warning depends on this, and the rows may be stored already.
-            with suppress(MemoryError, pa.ArrowException):
-                self._count += len(keys) - len(distinct.result())
-        self._keys = []
-        self._bytes = 0
-        return self._count
+    def close(self) -> None:
+        self._database.close()
 
 
 def _library_of(data: object) -> str:

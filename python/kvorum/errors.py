@@ -123,7 +123,3 @@ class Incomplete(OutcomeUnknown):
 
 class DataWarning(UserWarning):
     """Some values were changed or counted as null, or a result is an estimate, partial or not of one moment."""
-
-
-class DuplicateKeyWarning(UserWarning):
-    """Rows of a load replaced earlier rows of that load, which had the same key."""

@@ -262,21 +262,25 @@ def plan(settings: Settings, command: Mapping[str, object]) -> Dataset:
     return Dataset(info.schema, shards, snapshot_command)
 
 
-def load(settings: Settings, command: Mapping[str, object], data: object, ttl: Seconds | None) -> int:
+def load(
+    settings: Settings, command: Mapping[str, object], data: object, ttl: Seconds | None, allow_duplicates: bool
+) -> int:
     """Uploads a table, and returns the number of its rows."""
     default_key = "key" if command.get("raw") else "_key"
-    upload = Upload(data.to_reader() if isinstance(data, Dataset) else data, str(command.get("key") or default_key))
+    unique_key = None if allow_duplicates else str(command.get("key") or default_key)
+    try:
+        upload = Upload(data.to_reader() if isinstance(data, Dataset) else data, unique_key)
+    except SourceError as error:
+        raise errors.InvalidRequest(f"{error}; no row was stored") from None
     command = _with_zone(settings, command)
     descriptor = _descriptor({**command, "ttl_ms": None if ttl is None else round(seconds(ttl) * 1_000)})
     try:
-        rows = on_any(settings, settings.endpoints, partial(_put, descriptor, upload))
+        return on_any(settings, settings.endpoints, partial(_put, descriptor, upload))
     except errors.KvorumError as failure:
         if not upload.is_resumed:
             raise
         message = f"a node stopped after storing the first {upload.rows_skipped} rows, and the rest failed: {failure}"
         raise _unknown(message, failure.reason) from failure.__cause__
-    upload.warn_of_replaced_rows(rows)
-    return rows
 
 
 def _unknown(message: str, reason: str) -> errors.OutcomeUnknown:

@@ -191,8 +191,7 @@ def test_load_stores_json_or_bytes_and_the_last_duplicate_wins(client: Client, s
     expected = {"id": "load/a", "small": 255, "x": 1e300, "price": -0.05, "day": "2013-07-04T00:00:00Z"}
     expected |= {"at": "2013-07-04T10:00:00.000005Z", "kind": 'é"\n', "nested": {"list": [True, None]}}
     for data in (pa.table(columns), polars.DataFrame(pa.table(columns))):
-        with pytest.warns(kvorum.DuplicateKeyWarning, match="^1 of 3 rows replaced"):
-            assert store.load(data, key="id", ttl=3_600) == 3
+        assert store.load(data, key="id", ttl=3_600, allow_duplicates=True) == 3
         entry = store.entry("load/a")
         assert entry is not None and entry.expires is not None and json.loads(entry.value) == expected
         store.delete("load/a")
@@ -202,10 +201,15 @@ def test_load_stores_json_or_bytes_and_the_last_duplicate_wins(client: Client, s
     assert leaderless.to_arrow(raw=True)["value"].to_pylist() == [b"\x00"] * 200
 
 
-def test_load_counts_keys_that_repeat_across_batches(store: Keyspace) -> None:
+def test_load_refuses_keys_that_repeat_across_batches(store: Keyspace) -> None:
     part = pa.table({"key": [f"repeated/{number}" for number in range(10)], "value": ["v"] * 10})
-    with pytest.warns(kvorum.DuplicateKeyWarning, match="^13 of 23 rows replaced"):
-        assert store.load(pa.concat_tables([part, part, part.slice(7)]), raw=True) == 23
+    table = pa.concat_tables([part, part.slice(7)])
+    with pytest.raises(kvorum.InvalidRequest, match=r"'repeated/7'.*allow_duplicates.*no row was stored"):
+        store.load(table, raw=True)
+    assert store.get("repeated/0") is None
+    with pytest.raises(kvorum.OutcomeUnknown, match=r"'repeated/7'.*earlier rows may be stored"):
+        store.load(table.to_reader(), raw=True)
+    assert store.load(table, raw=True, allow_duplicates=True) == 13
 
 
 def test_types_that_json_lacks_are_stored_as_text(store: Keyspace) -> None:
