@@ -58,10 +58,7 @@ pub fn effective(
 ) -> Result<Table, ConfigError> {
     let mut table = match file {
         None => Table::new(),
-        Some(text) => text.parse::<Table>().map_err(|error| ConfigError::Syntax {
-            line: error.span().map_or(1, |span| 1 + text[..span.start].matches('\n').count()),
-            why: error.message().replace('\n', ", "),
-        })?,
+        Some(text) => text.parse::<Table>().map_err(|error| syntax_error(text, &error))?,
     };
     check(&table)?;
     for (name, text) in environment {
@@ -74,6 +71,22 @@ pub fn effective(
     super::sizing::fill_budgets(&mut table, cgroup_limit)?;
     fill_defaults(&mut table);
     Ok(table)
+}
+
+/// Names what pasting from a web page leaves behind, which the parser describes as a missing quote or `=`.
+fn syntax_error(text: &str, error: &toml::de::Error) -> ConfigError {
+    let index = error.span().map_or(0, |span| text[..span.start].matches('\n').count());
+    let line = text.lines().nth(index).unwrap_or_default();
+    let why = if line.trim_start().starts_with("```") {
+        "this is a Markdown fence: remove it, and the one at the end".to_owned()
+    } else if line.contains('\u{a0}') {
+        "there is a no-break space: type a plain space instead".to_owned()
+    } else if line.contains(['\u{2018}', '\u{2019}', '\u{201c}', '\u{201d}']) {
+        "there is a typographic quote: type a plain quote instead".to_owned()
+    } else {
+        error.message().replace('\n', ", ")
+    };
+    ConfigError::Syntax { line: index + 1, why }
 }
 
 /// Prints the effective configuration, without the secrets of sinks.
@@ -235,6 +248,14 @@ mod tests {
     fn syntax_error_names_its_line() {
         let error = effective(Some("[node]\nid = \n"), []).unwrap_err();
         assert!(matches!(error, ConfigError::Syntax { line: 2, .. }), "{error}");
+        for (text, cause) in [
+            ("[node]\nzone =\u{a0}\"west\"\n", "no-break space"),
+            ("[node]\nzone = \u{201c}west\u{201d}\n", "typographic quote"),
+            ("```toml\n[node]\n```\n", "Markdown fence"),
+        ] {
+            let error = effective(Some(text), []).unwrap_err().to_string();
+            assert!(error.contains(cause), "{error}");
+        }
     }
 
     #[test]
