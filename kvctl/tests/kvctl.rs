@@ -391,6 +391,16 @@ fn import_reads_json_lines_from_stdin() {
 }
 
 #[test]
+fn last_row_of_a_pipe_decides_the_types_as_that_of_a_file_does() {
+    let fake = Fake::start(1);
+    let rows: String = (0..20).map(|row| format!("r{row};1.200;{}\n", "x".repeat(1_000_000))).collect();
+    let text = format!("id;total;note\n{rows}broken\nlast;2.500,75;x\n");
+    let run = kvctl_with_input(&fake, &["import", "-", "--key", "{id}"], text.as_bytes());
+    assert!(run.err.contains("line 22: 1 fields") && run.err.contains("21 imported"), "{}", run.err);
+    assert!(fake.value("r0").unwrap().starts_with(r#"{"id":"r0","total":1200,"#));
+}
+
+#[test]
 fn import_refuses_a_template_with_an_unknown_column() {
     let fake = Fake::start(1);
     let run = kvctl_with_input(&fake, &["import", "-", "--key", "{carrier}/{day}"], FLIGHTS.as_bytes());
@@ -411,7 +421,7 @@ fn last_row_of_a_key_wins_despite_concurrency_and_retries() {
         fake.fault(0, Fault::ApplyThenLose);
         fake.fault(0, Fault::Lose);
     }
-    let args = ["import", "-", "--key", "{key}", "--batch", "3", "--concurrency", "16"];
+    let args = ["import", "-", "--key", "{key}", "--batch", "3", "--concurrency", "16", "--allow-duplicates"];
     let run = kvctl_with_input(&fake, &args, rows.as_bytes());
     assert_eq!(run.code, 0, "{}", run.err);
     for key in 0..7 {
@@ -469,21 +479,28 @@ fn export_and_import_round_trip() {
     let binary = b"{\"key_base64\":\"/wA=\",\"value\":\"\"}\n";
     assert_eq!(kvctl_with_input(&from, &["import", "-"], binary).code, 0);
     kvctl(&from, &["put", "fleeting", "v", "--ttl", "1h"]);
-    let exported = kvctl(&from, &["export"]);
+    let exported = kvctl(&from, &["export", "--per-shard"]);
     assert_eq!((exported.code, exported.out.lines().count()), (0, 4), "{}", exported.err);
     let folder = TempDir::new().unwrap();
-    for name in ["plain.jsonl", "packed.jsonl.gz", "rows.csv", "rows.TSV.gz", "rows.parquet"] {
+    for name in ["plain.jsonl", "packed.jsonl.gz"] {
         let path = folder.path().join(name);
         let path = path.to_str().unwrap();
-        let written = kvctl(&from, &["export", path, "-o", "json"]);
+        let written = kvctl(&from, &["export", "--per-shard", path, "-o", "json"]);
         assert_eq!(written.json()["rows"], json!(4));
-        assert_eq!(written.err.contains("will hold JSON Lines"), name.starts_with("rows"), "{}", written.err);
         let taken = kvctl(&to, &["import", path]);
         assert_eq!(taken.code, 0, "{}", taken.err);
-        assert_eq!(kvctl(&to, &["export", "--prefix", "b"]).out, kvctl(&from, &["export", "--prefix", "b"]).out);
+        assert_eq!(
+            kvctl(&to, &["export", "--per-shard", "--prefix", "b"]).out,
+            kvctl(&from, &["export", "--per-shard", "--prefix", "b"]).out
+        );
+    }
+    for name in ["rows.csv", "rows.TSV.gz", "rows.parquet", "rows.jsonl.zst"] {
+        let path = folder.path().join(name);
+        let run = kvctl(&from, &["export", "--per-shard", path.to_str().unwrap()]);
+        assert!(run.code == 2 && run.err.contains("JSON Lines") && !path.exists(), "{}", run.err);
     }
     let kept = |line: &&str| !line.contains("fleeting");
-    let again = kvctl(&to, &["export"]).out;
+    let again = kvctl(&to, &["export", "--per-shard"]).out;
     assert!(again.lines().filter(kept).eq(exported.out.lines().filter(kept)), "{again}");
     assert!(again.contains("\"fleeting\",\"value\":\"v\",\"expires_ms\":17"), "{again}");
     // Expired entries are not imported.
@@ -494,7 +511,7 @@ fn export_and_import_round_trip() {
 
 /// The fake cluster takes no snapshots, and answers a read at a moment with the present, which must not be printed.
 #[test]
-fn only_a_default_snapshot_is_given_up_with_a_warning() {
+fn read_fails_without_its_snapshot() {
     let fake = Fake::start(1);
     kvctl(&fake, &["put", "k", "v"]);
     let reads: [&[&str]; 5] = [&["get", "k"], &["scan"], &["export"], &["aggregate", "count()"], &["correlate"]];
@@ -506,9 +523,34 @@ fn only_a_default_snapshot_is_given_up_with_a_warning() {
         }
     }
     let export = kvctl(&fake, &["export", "-q"]);
-    assert_eq!((export.code, export.out.lines().count()), (0, 1), "{}", export.err);
-    assert!(export.err.starts_with("warning: without a snapshot"), "{}", export.err);
-    assert!(!kvctl(&fake, &["export", "--level", "local"]).err.contains("without a snapshot"));
+    assert!(export.code != 0 && export.out.is_empty() && export.err.contains("--per-shard"), "{}", export.err);
+    for flag in ["--per-shard", "--level=local"] {
+        assert_eq!(kvctl(&fake, &["export", flag]).out.lines().count(), 1, "{flag}");
+    }
+}
+
+/// The next scan ends after some rows, and the one that continues it is denied.
+fn break_scan_for_good(fake: &Fake) {
+    fake.fault(0, Fault::BreakScan);
+    fake.fault(0, rejection(Code::PermissionDenied, "none", "never"));
+}
+
+#[test]
+fn failed_export_keeps_the_last_file_and_fails_the_reader_of_its_pipe() {
+    let fake = Fake::start(1);
+    for key in ["a", "b", "c", "d"] {
+        kvctl(&fake, &["put", key, "v"]);
+    }
+    let folder = TempDir::new().unwrap();
+    let path = folder.path().join("a.jsonl");
+    std::fs::write(&path, "the last good export").unwrap();
+    break_scan_for_good(&fake);
+    assert_eq!(kvctl(&fake, &["export", "--per-shard", "--overwrite", path.to_str().unwrap()]).code, 8);
+    assert_eq!(std::fs::read_to_string(&path).unwrap(), "the last good export");
+    break_scan_for_good(&fake);
+    let piped = kvctl(&fake, &["export", "--per-shard"]);
+    let import = kvctl_with_input(&fake, &["import", "-"], piped.out.as_bytes());
+    assert!(import.code == 1 && import.err.contains("the export failed"), "{}", import.err);
 }
 
 /// A scan that breaks midway leaves a checkpoint to resume from.
@@ -520,20 +562,20 @@ fn interrupted_export_resumes() {
     }
     let folder = TempDir::new().unwrap();
     let path = folder.path().join("a.jsonl");
-    let export = ["export", path.to_str().unwrap()];
-    fake.fault(0, Fault::BreakScan);
+    let export = ["export", "--per-shard", path.to_str().unwrap()];
+    break_scan_for_good(&fake);
     let broken = kvctl(&fake, &export);
-    assert_eq!(broken.code, 6, "{}", broken.err);
-    assert!(broken.err.contains("--resume"), "{}", broken.err);
+    assert_eq!(broken.code, 8, "{}", broken.err);
+    assert!(broken.err.contains("--resume") && !path.exists(), "{}", broken.err);
     let again = kvctl(&fake, &export);
     assert!(again.code == 2 && again.err.contains("--overwrite"), "{}", again.err);
-    let other = kvctl(&fake, &["export", export[1], "--resume", "--from", "b"]);
+    let other = kvctl(&fake, &["export", "--per-shard", export[2], "--resume", "--from", "b"]);
     assert!(other.code == 2 && other.err.contains("other bounds"), "{}", other.err);
-    assert_eq!(kvctl(&fake, &["export", export[1], "--resume"]).code, 0);
-    assert_eq!(std::fs::read_to_string(&path).unwrap(), kvctl(&fake, &["export"]).out);
-    let whole = kvctl(&fake, &["export", export[1], "--resume"]);
+    assert_eq!(kvctl(&fake, &["export", "--per-shard", export[2], "--resume"]).code, 0);
+    assert_eq!(std::fs::read_to_string(&path).unwrap(), kvctl(&fake, &["export", "--per-shard"]).out);
+    let whole = kvctl(&fake, &["export", "--per-shard", export[2], "--resume"]);
     assert!(whole.code == 2 && whole.err.contains("is complete"), "{}", whole.err);
-    assert_eq!(kvctl(&fake, &["export", "--resume"]).code, 2);
+    assert_eq!(kvctl(&fake, &["export", "--per-shard", "--resume"]).code, 2);
 }
 
 /// An import resumes after its checkpoint, unless the file has changed.
@@ -612,17 +654,17 @@ fn export_that_cannot_start_leaves_existing_file_intact() {
     for name in ["a.jsonl", "a.jsonl.gz"] {
         let path = folder.path().join(name);
         let shown = path.to_str().unwrap();
-        assert_eq!(kvctl(&fake, &["export", shown]).code, 0);
+        assert_eq!(kvctl(&fake, &["export", "--per-shard", shown]).code, 0);
         let whole = std::fs::read(&path).unwrap();
-        let again = kvctl(&fake, &["export", shown]);
+        let again = kvctl(&fake, &["export", "--per-shard", shown]);
         assert!(again.code == 2 && again.err.contains("--overwrite"), "{}", again.err);
-        let bounds = kvctl(&fake, &["export", shown, "--prefix", "a", "--overwrite"]);
+        let bounds = kvctl(&fake, &["export", "--per-shard", shown, "--prefix", "a", "--overwrite"]);
         assert!(bounds.code == 2 && bounds.err.contains("--full-scan"), "{}", bounds.err);
         fake.fault(0, rejection(Code::PermissionDenied, "none", "never"));
-        assert_eq!(kvctl(&fake, &["export", shown, "--overwrite"]).code, 8);
+        assert_eq!(kvctl(&fake, &["export", "--per-shard", shown, "--overwrite"]).code, 8);
         assert_eq!(std::fs::read(&path).unwrap(), whole);
         kvctl(&fake, &["put", "b", "2"]);
-        assert_eq!(kvctl(&fake, &["export", shown, "--overwrite"]).code, 0);
+        assert_eq!(kvctl(&fake, &["export", "--per-shard", shown, "--overwrite"]).code, 0);
         assert!(std::fs::read(&path).unwrap() != whole);
         kvctl(&fake, &["del", "b"]);
     }

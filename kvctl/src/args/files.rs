@@ -7,7 +7,7 @@ use std::{ffi::OsString, path::PathBuf};
 
 #[derive(Debug, Args)]
 pub struct Export {
-    /// The output file, gzipped if the name ends in `.gz`; `-` is stdout
+    /// The output file of JSON Lines, gzipped if the name ends in `.gz`; `-` is stdout
     #[arg(default_value = "-")]
     pub file: PathBuf,
     /// Only keys that begin with this
@@ -22,6 +22,9 @@ pub struct Export {
     /// Allow bounds on a hash-sharded keyspace, by reading every shard
     #[arg(long)]
     pub full_scan: bool,
+    /// Take no snapshot: read each shard at its own moment, which may show part of a transaction (cp)
+    #[arg(long, conflicts_with_all = ["at", "snapshot"])]
+    pub per_shard: bool,
     /// Resume an interrupted export into this file
     #[arg(long)]
     pub resume: bool,
@@ -47,6 +50,12 @@ pub struct Import {
     /// Store only the keys that do not exist, and leave the others as they are (cp)
     #[arg(long, conflicts_with = "ack")]
     pub if_absent: bool,
+    /// Let rows have the same key: the last one wins, or with --if-absent the first
+    #[arg(long, requires = "key")]
+    pub allow_duplicates: bool,
+    /// From Redis, also copy a replica that has lost its primary, and a large collection that changes meanwhile
+    #[arg(long)]
+    pub allow_stale: bool,
     /// Rows per request
     #[arg(long, value_name = "ROWS", default_value_t = 256, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub batch: u16,
@@ -56,7 +65,7 @@ pub struct Import {
     /// Concurrent requests
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=256))]
     pub concurrency: u16,
-    /// Exit with 0 even if rows were rejected
+    /// Exit with 0 even if rows were rejected or evicted
     #[arg(long)]
     pub lenient: bool,
     /// Write rejected rows to this file as JSON Lines; overwrites only a file of that form

@@ -164,6 +164,31 @@ async fn import_reports_bad_rows_by_line_and_imports_the_rest() {
 }
 
 #[tokio::test]
+async fn import_fails_if_rows_share_a_key() {
+    let cluster = Cluster::start(1).await;
+    let path = file(&cluster, "orders.csv");
+    fs::write(&path, "customer,item\nada,kettle\nbob,toaster\nada,teapot\n").unwrap();
+    let import = ["import", &path, "--key", "{customer}"];
+    let run = kvctl(&cluster, &import).await;
+    assert!(run.code == 1 && run.err.contains("line 4 has the key of line 2"), "{run:?}");
+    assert_eq!(kvctl_json(&cluster, &[&import[..], &["--allow-duplicates"]].concat()).await["replaced"], 1);
+    assert!(kvctl(&cluster, &["get", "ada"]).await.ok().out.contains("teapot"));
+}
+
+#[tokio::test]
+async fn null_condition_is_refused() {
+    let cluster = Cluster::start(1).await;
+    kvctl(&cluster, &["put", "seat", "ada"]).await.ok();
+    let path = file(&cluster, "book.jsonl");
+    fs::write(&path, r#"{"op":"put","key":"seat","value":"bob","if_version":null}"#).unwrap();
+    for command in ["txn", "batch"] {
+        kvctl(&cluster, &[command, &path]).await.refused(&["line 1", "null", "if_absent"]);
+    }
+    kvctl(&cluster, &["put", "seat", "bob", "--if-version", ""]).await.refused(&["--if-version"]);
+    assert_eq!(kvctl(&cluster, &["get", "seat"]).await.ok().out, "ada\n");
+}
+
+#[tokio::test]
 async fn invalid_request_exits_with_2_and_names_the_problem() {
     let cluster = three_nodes().await;
     kvctl(&cluster, &["-k", "nowhere", "get", "k"]).await.refused(&["unknown keyspace", "nowhere", "default"]);

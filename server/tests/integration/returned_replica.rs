@@ -48,7 +48,7 @@ async fn removals_cover_the_writes_that_their_coordinator_missed() {
 }
 
 #[tokio::test]
-async fn export_reads_a_quorum_or_warns() {
+async fn export_reads_a_quorum_or_fails() {
     let before =
         ["keyspace create carts --mode ap --shard-by hash:2 --read-level session", "-k carts put deleted 1 --ack all"];
     let missed = ["-k carts del deleted", "-k carts put live 2"];
@@ -58,7 +58,7 @@ async fn export_reads_a_quorum_or_warns() {
     assert!(export.out == expected && !export.err.contains("warning"), "{export:?}");
 
     cluster.node(2).kill();
-    let alone = kvctl_on(&mut cluster, 3, "-k carts export -q").await.ok();
-    assert!(alone.out == expected && alone.err.contains("warning: no quorum"), "{alone:?}");
-    kvctl_on(&mut cluster, 3, "-k carts export --level quorum --timeout 1s").await.code_is(6);
+    let alone = kvctl_on(&mut cluster, 3, "-k carts export -q --timeout 2s").await;
+    assert!(alone.code == 6 && alone.out.is_empty() && alone.err.contains("--level one"), "{alone:?}");
+    assert_eq!(kvctl_on(&mut cluster, 3, "-k carts export --level one").await.ok().out, expected);
 }

@@ -77,13 +77,15 @@ async fn resume_before_and_after_release(cluster: &Cluster, id: &str, whole: &st
         checkpoint["rows"] = json!(1);
         checkpoint["bytes"] = json!(first.len());
         checkpoint["last_key"] = json!(BASE64_STANDARD.encode(&first_key));
-        let path = file(cluster, "out.jsonl", first);
+        checkpoint["format"] = json!(3);
+        let path = file(cluster, "out.jsonl", "the last good export");
+        file(cluster, "out.jsonl.partial", first);
         file(cluster, "out.jsonl.resume", &checkpoint.to_string());
         let run = kvctl(cluster, &[&["-k", "bank", "export", &path, "--resume"], flags].concat()).await;
         (run, fs::read_to_string(&path).unwrap())
     };
-    let default = json!({ "format": 1, "snapshot": id });
-    let requested = json!({ "format": 2, "snapshot": id, "at": "-60000ms" });
+    let default = json!({ "snapshot": id });
+    let requested = json!({ "snapshot": id, "at": "-60000ms" });
     for (checkpoint, flags) in [(&default, &[][..]), (&requested, &[][..]), (&requested, &["--at", "-1m"][..])] {
         let (run, exported) = resume(checkpoint.clone(), flags).await;
         assert!(!run.ok().err.contains("warning"));
@@ -93,9 +95,12 @@ async fn resume_before_and_after_release(cluster: &Cluster, id: &str, whole: &st
 
     kvctl(cluster, &["snapshot", "release", id]).await.ok();
     resume(requested, &[]).await.0.refused(&["--overwrite"]);
-    for checkpoint in [default, json!({ "format": 1 })] {
-        let (run, exported) = resume(checkpoint, &[]).await;
-        assert!(run.ok().err.contains("warning: without a snapshot, the rows after"));
+    let (run, exported) = resume(default.clone(), &[]).await;
+    run.refused(&["--overwrite", "--per-shard"]);
+    assert_eq!(exported, "the last good export");
+    for (checkpoint, flags) in [(default, &["--per-shard"][..]), (json!({}), &[])] {
+        let (run, exported) = resume(checkpoint, flags).await;
+        assert!(run.ok().err.contains("the level holds per shard"));
         assert!(exported.contains("\"value\":\"1\""), "{exported}");
     }
 }

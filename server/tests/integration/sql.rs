@@ -56,13 +56,14 @@ async fn analyst_queries_equal_duckdb_from_the_file_and_from_a_keyspace() {
         )
         .await
         .ok();
-        kvctl(&cluster, &["-k", name, "import", file, "--key", "{time_hour}/{carrier}{flight}/{origin}"]).await.ok();
+        let key = "{time_hour}/{carrier}{flight}/{origin}";
+        kvctl(&cluster, &["-k", name, "import", file, "--key", key, "--null", "NA"]).await.ok();
     }
     let statements = fs::read_to_string(directory.join("statements.sql")).unwrap();
     assert!(statements.lines().count() == answers.len() && answers.len() >= 50);
     for (statement, expected) in statements.lines().zip(&answers) {
         let from = |table: &str| statement.replace("FROM flights", &format!("FROM {table}"));
-        let of_file = local(&["query", &from(&format!("'{file}'")), "--as", "csv"]).ok();
+        let of_file = local(&["query", &from(&format!("'{file}'")), "--as", "csv", "--null", "NA"]).ok();
         assert_rows(&of_file.out, expected, statement);
         for (keyspace, executor) in [("flights", "scalar"), ("mirrored", "cpu")] {
             let run = kvctl(&cluster, &["query", &from(keyspace), "--as", "csv", "--executor", executor]).await.ok();
@@ -96,8 +97,7 @@ async fn exact_aggregates_become_marked_estimates_beyond_the_memory_limit() {
     let cluster = Cluster::start_with(1, |_| "[query]\nmemory_max = \"256KiB\"\n".to_owned()).await;
     let file = cluster.root().join("ids.csv");
     fs::write(&file, (1..=9_000).fold("id\n".to_owned(), |text, id| format!("{text}{id}\n")) + "7\n").unwrap();
-    let imported = kvctl(&cluster, &["import", file.to_str().unwrap(), "--key", "{id}"]).await.ok();
-    assert!(imported.err.contains("1 replaced an earlier row"), "{imported:?}");
+    kvctl(&cluster, &["import", file.to_str().unwrap(), "--key", "{id}", "--allow-duplicates"]).await.ok();
     let ask = async |filter| {
         let statement = format!("select count(distinct id) as n, median(id) as m from default where {filter}");
         kvctl(&cluster, &["query", &statement, "-q", "-o", "json"]).await.ok()

@@ -28,6 +28,9 @@ use std::borrow::Cow;
 /// Maximum line length: the largest key and value with every byte JSON-escaped.
 pub const LINE_BYTES_MAX: usize = 6 * (limits::VALUE_BYTES_CEILING + limits::KEY_BYTES_MAX) + 1_024;
 
+/// JSON values in one line. Each takes far more memory parsed than as text. A set of the largest size has fewer.
+const LINE_VALUES_MAX: usize = 750_000;
+
 /// One line of an export.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ExportedEntry {
@@ -109,8 +112,15 @@ pub fn push(text: &mut Vec<u8>, entry: &ExportedEntry) {
 }
 
 pub fn parse(line: &[u8]) -> Result<ExportedEntry, String> {
-    let line: Line<'_> = serde_json::from_slice(line)
-        .map_err(|error| format!("no line of an export: {error}; rows of another kind need --key"))?;
+    if line.len() > 2 * LINE_VALUES_MAX && count_values(line) > LINE_VALUES_MAX {
+        return Err(format!("the line has more than the limit of {LINE_VALUES_MAX} values: split it into parts"));
+    }
+    let line: Line<'_> = serde_json::from_slice(line).map_err(|error| {
+        if error.is_eof() {
+            return "the line is cut off: the export failed, or its file is truncated".to_owned();
+        }
+        format!("no line of an export: {error}; rows of another kind need --key")
+    })?;
     let part = part_of(&line)?;
     let key = decode("key", line.key, line.key_base64)?;
     if let Some(part) = part {
@@ -132,6 +142,22 @@ pub fn parse(line: &[u8]) -> Result<ExportedEntry, String> {
         return Err("the list of values is empty: leave the line out".to_owned());
     }
     Ok(ExportedEntry { key, values, expires_ms: line.expires_ms })
+}
+
+/// The commas and opening brackets outside strings.
+fn count_values(json: &[u8]) -> usize {
+    let mut count = 0;
+    let mut is_quoted = false;
+    let mut bytes = json.iter();
+    while let Some(byte) = bytes.next() {
+        match (byte, is_quoted) {
+            (b'"', _) => is_quoted = !is_quoted,
+            (b'\\', true) => _ = bytes.next(),
+            (b',' | b'[' | b'{', false) => count += 1,
+            _ => {}
+        }
+    }
+    count
 }
 
 /// `None` if the line is not a collection's.
@@ -258,6 +284,13 @@ mod tests {
         for line in lines {
             assert!(parse(line.as_bytes()).is_err(), "{line}");
         }
+    }
+
+    #[test]
+    fn line_with_too_many_values_is_refused_before_it_is_parsed() {
+        let items = "\"\",".repeat(LINE_VALUES_MAX);
+        assert!(parse(format!(r#"{{"key":"a","values":[{items}""]}}"#).as_bytes()).unwrap_err().contains("limit"));
+        assert!(parse(serde_json::json!({ "key": "a", "value": items }).to_string().as_bytes()).is_ok());
     }
 
     #[test]

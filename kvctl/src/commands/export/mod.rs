@@ -1,7 +1,8 @@
 //! `kvctl export`: writes keys and values as JSON Lines, in placement order. Keys with a lease are left out, as in a
 //! backup: no client would hold the lease in a copy.
 //!
-//! A file is written in parts. Each is synced and then checkpointed in `FILE.resume`, which is removed at the end.
+//! A file is written in parts. Each is synced to `FILE.partial` and then checkpointed in `FILE.resume`. At the end, the
+//! first replaces the file, and the second is removed.
 //!
 //! **Invariant.** `import` restores the entries unchanged. An interrupted export to a file resumes after the last
 //! checkpointed row. The result equals an uninterrupted export if its snapshot lasted until then.
@@ -14,13 +15,14 @@ mod sink;
 mod source;
 pub mod spool;
 
-use super::{analytics::warn, keyspace::target, snapshot};
+use super::{keyspace::target, snapshot};
 use crate::{
     TIMEOUT_LONG,
     args::{Export, Globals, OutputFormat, parse},
     client,
     exit::{INTERRUPTED, Usage, print_stderr},
-    output::{Output, Stdout, scope_json, scope_text},
+    output::{Output, scope_json, scope_text},
+    overwrite,
 };
 use anyhow::Context as _;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
@@ -34,13 +36,13 @@ use kvorum_client::{Client, ClientError, ReadAt, ReadScope};
 use line::{ExportedEntry, Values};
 use serde_json::json;
 use sidecar::Sidecar;
-use sink::{ExportCheckpoint, PartWriter, Scope, Sink};
+use sink::{ExportCheckpoint, PartWriter, Scope, Sink, StreamWriter};
 use source::{Source, Start};
 use std::{ffi::OsString, fs, path::Path, process::ExitCode, time::Duration};
 use tokio::time::{Instant, timeout};
 
-/// The format of the checkpoint that is written. Format 1 is the same without a requested moment, and is read too.
-const FORMAT: u32 = 2;
+/// The format of the checkpoint.
+const FORMAT: u32 = 3;
 
 /// How long an export that stops waits for the renewal of its snapshot.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -59,6 +61,9 @@ pub async fn run(globals: &Globals, output: &Output, export: Export) -> anyhow::
     }
     if is_stdout && output.format == OutputFormat::Json {
         return Err(Usage("stdout carries the lines already: -o json is for an export to a file".to_owned()).into());
+    }
+    if !is_stdout {
+        check_name(&export.file)?;
     }
     let client = client(globals, TIMEOUT_LONG)?;
     let keyspace = match target(&client.admin(), &globals.keyspace).await {
@@ -79,19 +84,16 @@ pub async fn run(globals: &Globals, output: &Output, export: Export) -> anyhow::
     // The file is not touched until the cluster has responded.
     let mut source = Source::new(&client, globals, &export, &keyspace);
     match source.start(start).await {
-        Err(error) if is_continued && snapshot::has_ended(&error) => {
-            return Err(cannot_continue(&export, error.into()));
-        }
+        Err(error) if is_continued && has_lost_snapshot(&error) => return Err(cannot_continue(&export, error)),
         outcome => outcome?,
     }
     let mut sink = match checkpoint {
-        None => Sink::Stdout(Stdout::new()),
+        None => Sink::Stdout(StreamWriter::new()),
         Some(mut checkpoint) => {
             checkpoint.snapshot = source.scope().snapshot.as_ref().map(ToString::to_string);
             Sink::File(Box::new(PartWriter::open(&export.file, sidecar_of(&export), checkpoint)?))
         }
     };
-    warn_of_extension(&export.file);
     let rows = match copy(&mut source, &mut sink, output, is_stdout).await {
         Ok(CopyOutcome::Complete(rows)) => rows,
         Ok(CopyOutcome::Interrupted) => {
@@ -101,11 +103,12 @@ pub async fn run(globals: &Globals, output: &Output, export: Export) -> anyhow::
             return Ok(ExitCode::from(INTERRUPTED));
         }
         Err(error) => {
-            let Some(saved) = sink.interrupt()? else { return Err(error) };
-            if error.downcast_ref::<ClientError>().is_some_and(snapshot::has_ended) {
+            let saved = sink.interrupt()?;
+            if has_lost_snapshot(&error) {
                 return Err(cannot_continue(&export, error));
             }
-            print_stderr(&format!("{} holds {saved} saved rows: use --resume to continue", export.file.display()));
+            let Some(saved) = saved else { return Err(error) };
+            print_stderr(&format!("{saved} rows for {} are saved: use --resume to continue", export.file.display()));
             keep_for_resume(&client, source.scope()).await;
             return Err(error);
         }
@@ -122,16 +125,18 @@ pub async fn run(globals: &Globals, output: &Output, export: Export) -> anyhow::
     Ok(ExitCode::SUCCESS)
 }
 
-fn warn_of_extension(path: &Path) {
+fn check_name(path: &Path) -> Result<(), Usage> {
+    let shown = path.display();
+    if overwrite::is_stream(path) {
+        return Err(Usage(format!("{shown} is not a regular file: name one, or redirect `kvctl export -`")));
+    }
     let name = path.to_string_lossy().to_lowercase();
-    if let Some((_, extension)) = name.trim_end_matches(".gz").rsplit_once('.')
-        && OTHER_EXTENSIONS.contains(&extension)
-    {
-        warn(&format!(
-            "{} will hold JSON Lines, not {extension}: name an export .jsonl or .jsonl.gz, or use kvctl query --as for \
-             another format",
-            path.display()
-        ));
+    match name.trim_end_matches(".gz").rsplit_once('.') {
+        Some((_, extension)) if OTHER_EXTENSIONS.contains(&extension) => Err(Usage(format!(
+            "{shown}: an export is JSON Lines, not {extension}: name it .jsonl or .jsonl.gz, or use kvctl query --as for \
+             another format"
+        ))),
+        _ => Ok(()),
     }
 }
 
@@ -156,8 +161,17 @@ async fn keep_for_resume(client: &Client, scope: &ReadScope) {
     }
 }
 
+fn has_lost_snapshot(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<ClientError>().is_some_and(snapshot::has_ended)
+}
+
 fn cannot_continue(export: &Export, error: anyhow::Error) -> anyhow::Error {
-    error.context(format!("{} cannot be completed at its moment, and --overwrite starts over", export.file.display()))
+    let weaker = "--per-shard needs no snapshot, and may show part of a transaction";
+    if export.file.as_os_str() == "-" {
+        return error.context(format!("the export cannot be completed at its moment. {weaker}"));
+    }
+    let name = export.file.display();
+    error.context(format!("{name} cannot be completed at its moment, and --overwrite starts over. {weaker}"))
 }
 
 /// A moment as `--at` takes it.
@@ -200,9 +214,6 @@ async fn copy(
             }
             next = source.next() => next?,
         };
-        if source.scope().snapshot.is_none() {
-            sink.forget_snapshot();
-        }
         match next {
             None => break,
             Some(ExportRow::Collection(collection)) => sink.push_collection(&collection)?,
@@ -248,7 +259,7 @@ fn load_checkpoint(keyspace: &KeyspaceDescription, export: &Export) -> anyhow::R
             );
             return Err(Usage(problem).into());
         }
-        Some(checkpoint) if !(1..=FORMAT).contains(&checkpoint.format) => {
+        Some(checkpoint) if checkpoint.format != FORMAT => {
             return Err(Usage(format!(
                 "{sidecar_path} was written by another version of kvctl: use --overwrite to start over"
             ))
@@ -266,9 +277,9 @@ fn load_checkpoint(keyspace: &KeyspaceDescription, export: &Export) -> anyhow::R
             return Err(Usage(format!("{shown} was begun with {problem}: use --overwrite to start over")).into());
         }
         // Without a moment, `--resume` continues at the saved one.
-        Some(checkpoint) if at.is_some() && at != checkpoint.at => {
+        Some(checkpoint) if (at.is_some() || export.per_shard) && at != checkpoint.at => {
             let begun = checkpoint.at.map_or("without --at or --snapshot".to_owned(), |at| format!("with --at {at}"));
-            let fix = "leave the moment out to continue, or use --overwrite to start over";
+            let fix = "leave the moment and --per-shard out to continue, or use --overwrite to start over";
             return Err(Usage(format!("{shown} was begun {begun}: {fix}")).into());
         }
         Some(checkpoint) => checkpoint,

@@ -1,7 +1,8 @@
 //! Export output: stdout, or a plain or gzipped file written in checkpointed parts.
 //!
 //! **Invariant.** A checkpoint records a file length that ends on a whole row (and a whole gzip member). Parts end at
-//! fixed row numbers and after large collections, so a resumed export has the same bytes as an uninterrupted one.
+//! fixed row numbers and after large collections, so a resumed export has the same bytes as an uninterrupted one. An
+//! unfinished export never looks whole: a file gets its name only at the end, and stdout ends within a line until then.
 
 use super::{
     collection::WholeCollection,
@@ -14,9 +15,9 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use flate2::{Compression, write::GzEncoder};
 use serde::{Deserialize, Serialize};
 use std::{
-    fs::File,
-    io::{Seek as _, SeekFrom, Write as _},
-    path::Path,
+    fs::{self, File},
+    io::{self, Seek as _, SeekFrom, Write as _},
+    path::{Path, PathBuf},
 };
 
 /// Rows per part.
@@ -57,13 +58,42 @@ pub struct ExportCheckpoint {
 }
 
 pub enum Sink {
-    Stdout(Stdout),
+    Stdout(StreamWriter),
     File(Box<PartWriter>),
+}
+
+/// Writes to stdout, and holds back the end of the last line. If the export fails or is killed, the reader of its
+/// pipe gets invalid JSON and fails too, although a shell ignores the exit code of the export there.
+pub struct StreamWriter {
+    stdout: Stdout,
+    text: Vec<u8>,
+}
+
+impl StreamWriter {
+    const LINE_END: &[u8] = b"}\n";
+
+    pub fn new() -> StreamWriter {
+        StreamWriter { stdout: Stdout::new(), text: Vec::new() }
+    }
+
+    fn push(&mut self, entry: &ExportedEntry) -> anyhow::Result<()> {
+        push(&mut self.text, entry);
+        if self.text.len() >= BUFFER_BYTES { self.flush(false) } else { Ok(()) }
+    }
+
+    fn flush(&mut self, is_complete: bool) -> anyhow::Result<()> {
+        let length = self.text.len().saturating_sub(if is_complete { 0 } else { Self::LINE_END.len() });
+        self.stdout.write(self.text.drain(..length).as_slice())?;
+        self.stdout.flush()
+    }
 }
 
 /// Writes a file part by part.
 pub struct PartWriter {
     file: File,
+    /// Where the file is written, and where it is moved once it is whole.
+    partial: PathBuf,
+    path: PathBuf,
     name: String,
     sidecar: Sidecar,
     checkpoint: ExportCheckpoint,
@@ -78,11 +108,18 @@ pub struct PartWriter {
 }
 
 impl PartWriter {
-    /// Opens the file and truncates it to the checkpointed length.
+    /// Opens the partial file and truncates it to the checkpointed length.
     pub fn open(path: &Path, sidecar: Sidecar, checkpoint: ExportCheckpoint) -> anyhow::Result<Self> {
-        let name = path.display().to_string();
-        let open = || -> std::io::Result<(File, u64)> {
-            let mut file = File::options().create(true).read(true).write(true).truncate(false).open(path)?;
+        let is_gzip = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("gz"));
+        // A symbolic link stays, and its target is replaced.
+        let path = fs::canonicalize(path).or_else(|_| std::path::absolute(path))?;
+        let partial = path.with_added_extension("partial");
+        let name = partial.display().to_string();
+        let open = || -> io::Result<(File, u64)> {
+            let mut file = File::options().create(true).read(true).write(true).truncate(false).open(&partial)?;
+            if let Ok(replaced) = fs::metadata(&path) {
+                file.set_permissions(replaced.permissions())?;
+            }
             let length = file.metadata()?.len();
             if length >= checkpoint.bytes {
                 file.set_len(checkpoint.bytes)?;
@@ -97,13 +134,14 @@ impl PartWriter {
                 checkpoint.bytes
             );
         }
-        let is_gzip = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("gz"));
         sidecar.write(&checkpoint)?;
         let rows = checkpoint.rows;
         let bytes = checkpoint.bytes;
         let last_key = checkpoint.last_key.clone();
         Ok(PartWriter {
             file,
+            partial,
+            path,
             name,
             sidecar,
             checkpoint,
@@ -174,16 +212,22 @@ impl PartWriter {
         };
         self.sidecar.write(&self.checkpoint)
     }
+
+    fn finish(&mut self) -> anyhow::Result<()> {
+        self.end_part()?;
+        let rename = || {
+            fs::rename(&self.partial, &self.path)?;
+            File::open(self.path.parent().unwrap_or(&self.path))?.sync_all()
+        };
+        rename().with_context(|| format!("cannot write {}", self.path.display()))?;
+        self.sidecar.remove()
+    }
 }
 
 impl Sink {
     pub fn push(&mut self, entry: &ExportedEntry) -> anyhow::Result<()> {
         match self {
-            Sink::Stdout(stdout) => {
-                let mut text = Vec::new();
-                push(&mut text, entry);
-                stdout.write(&text)
-            }
+            Sink::Stdout(writer) => writer.push(entry),
             Sink::File(writer) => writer.push(entry),
         }
     }
@@ -210,28 +254,18 @@ impl Sink {
         }
     }
 
-    /// Makes the later checkpoints name no snapshot.
-    pub fn forget_snapshot(&mut self) {
-        if let Sink::File(writer) = self {
-            writer.checkpoint.snapshot = None;
-        }
-    }
-
     /// Completes the export and removes its checkpoint.
     pub fn finish(&mut self) -> anyhow::Result<()> {
         match self {
-            Sink::Stdout(stdout) => stdout.flush(),
-            Sink::File(writer) => {
-                writer.end_part()?;
-                writer.sidecar.remove()
-            }
+            Sink::Stdout(writer) => writer.flush(true),
+            Sink::File(writer) => writer.finish(),
         }
     }
 
     /// Flushes stdout, or returns the number of checkpointed rows of a file.
     pub fn interrupt(&mut self) -> anyhow::Result<Option<u64>> {
         match self {
-            Sink::Stdout(stdout) => stdout.flush().map(|()| None),
+            Sink::Stdout(writer) => writer.flush(false).map(|()| None),
             Sink::File(writer) => Ok(Some(writer.checkpoint.rows)),
         }
     }
@@ -279,7 +313,9 @@ mod tests {
             write(&once, empty_checkpoint(), 3 * PART_ROWS + 5, true);
             // Interrupted in the middle of a part, and in the middle of a row.
             write(&twice, empty_checkpoint(), 2 * PART_ROWS + 100, false);
-            File::options().append(true).open(&twice).unwrap().write_all(b"{\"key\":\"half a").unwrap();
+            assert!(!twice.exists());
+            let partial = twice.with_added_extension("partial");
+            File::options().append(true).open(partial).unwrap().write_all(b"{\"key\":\"half a").unwrap();
             let sidecar = Sidecar::beside(&twice, "resume");
             let saved: ExportCheckpoint = sidecar.read().unwrap().unwrap();
             assert_eq!((saved.rows, saved.last_key.clone()), (2 * PART_ROWS, Some("MDAwMDgxOTE=".to_owned())));
@@ -295,12 +331,6 @@ mod tests {
             }
             assert_eq!(text.lines().count() as u64, 3 * PART_ROWS + 5);
         }
-    }
-
-    #[test]
-    fn released_checkpoint_is_read() {
-        let text = r#"{"format":1,"scope":{"keyspace":"k","keyspace_id":7,"start":"","end":""},"rows":0,"bytes":0,"last_key":null}"#;
-        assert_eq!(serde_json::from_str::<ExportCheckpoint>(text).unwrap(), empty_checkpoint());
     }
 
     #[test]

@@ -1,43 +1,17 @@
 //! The scan behind an export: its snapshot and its read level.
 //!
-//! **Invariant.** Without `--level`, the rows include every write that a majority acknowledged before the export
-//! began, and in a CP keyspace they are of one moment; or a warning says from which key on that may not hold. A moment
-//! that the command line asks for is never given up.
+//! **Invariant.** Unless `--level` or `--per-shard` asks for less, the rows include every write that a majority
+//! acknowledged before the export began, and in a CP keyspace they are of one moment. Otherwise the export fails.
 
 use super::collection::{ExportRow, RowReader};
 use crate::{
-    TIMEOUT_DEFAULT,
     args::{Export, Globals, parse},
     commands::{keyspace::is_leaderless, snapshot},
-    exit::print_stderr,
-    output::escaped,
     session::with_level,
 };
 use bytes::Bytes;
 use kvorum_api::proto::KeyspaceDescription;
 use kvorum_client::{Client, ClientError, FailureKind, ReadAt, ReadLevel, ReadScope, Scan, ScanStream, SnapshotId};
-
-/// How the next scan is opened.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Attempt {
-    /// At `--level`, or else the keyspace's level. A failure ends the export.
-    AsGiven,
-    /// At this level instead of the keyspace's, with a short timeout, so that a missing majority delays little.
-    Raised(ReadLevel),
-    /// The same with the full timeout, after a failure that did not show whether there is a majority.
-    RaisedAgain(ReadLevel),
-}
-
-/// The moment that the next scan reads.
-#[derive(Clone, Debug)]
-enum Moment {
-    /// Each shard at its own.
-    Present,
-    /// If it fails, the export goes on in the present.
-    Default(SnapshotId),
-    /// If it fails, the export does.
-    Requested(ReadAt),
-}
 
 /// Where an export begins or continues.
 #[derive(Debug, Default)]
@@ -56,11 +30,8 @@ pub struct Source<'a> {
     globals: &'a Globals,
     export: &'a Export,
     keyspace: &'a KeyspaceDescription,
-    attempt: Attempt,
-    moment: Moment,
-    /// Why the default snapshot was given up, until a scan of the present has started.
-    snapshot_failure: Option<String>,
-    /// Of all rows so far.
+    /// `None` reads each shard at its own moment.
+    moment: Option<ReadAt>,
     scope: ReadScope,
     stream: Option<ScanStream>,
     /// The last key that was returned or checkpointed.
@@ -79,6 +50,14 @@ fn raised_level(keyspace: &KeyspaceDescription) -> Option<ReadLevel> {
     }
 }
 
+fn is_unavailable(error: &ClientError) -> bool {
+    error.failure().is_some_and(|failure| failure.kind == FailureKind::Unavailable)
+}
+
+fn lacks_majority(error: &ClientError) -> bool {
+    error.failure().is_some_and(|failure| matches!(failure.reason.as_str(), "NO_QUORUM" | "NOT_LEADER"))
+}
+
 impl<'a> Source<'a> {
     pub fn new(
         client: &'a Client,
@@ -86,18 +65,12 @@ impl<'a> Source<'a> {
         export: &'a Export,
         keyspace: &'a KeyspaceDescription,
     ) -> Self {
-        let attempt = match raised_level(keyspace) {
-            Some(level) if globals.level.is_none() => Attempt::Raised(level),
-            Some(_) | None => Attempt::AsGiven,
-        };
         Source {
             client,
             globals,
             export,
             keyspace,
-            attempt,
-            moment: Moment::Present,
-            snapshot_failure: None,
+            moment: None,
             scope: ReadScope::default(),
             stream: None,
             after: None,
@@ -106,100 +79,82 @@ impl<'a> Source<'a> {
     }
 
     /// Chooses the moment, and returns once the cluster has responded.
-    pub async fn start(&mut self, start: Start) -> Result<(), ClientError> {
-        let keyspace = self.keyspace;
+    pub async fn start(&mut self, start: Start) -> anyhow::Result<()> {
         self.after = start.after;
         let is_linearizable = self.globals.level.is_none_or(|level| level == ReadLevel::Linearizable);
-        match (start.requested, start.snapshot) {
-            (Some(_), Some(id)) => self.moment = Moment::Requested(id.into()),
-            (Some(at), None) => self.moment = Moment::Requested(at),
-            (None, _) if is_leaderless(keyspace) || !is_linearizable => {}
-            (None, _) if self.after.is_none() => {
-                match snapshot::take_default(self.client, self.globals, keyspace).await {
-                    Ok(id) => self.moment = Moment::Default(id),
-                    Err(error) => self.snapshot_failure = Some(error.to_string()),
-                }
-            }
-            (None, Some(id)) => self.moment = Moment::Default(id),
-            (None, None) => self.snapshot_failure = Some("the saved rows are not of a snapshot".to_owned()),
-        }
+        let takes_snapshot = is_linearizable && !self.export.per_shard && !is_leaderless(self.keyspace);
+        self.moment = match (start.requested, start.snapshot) {
+            (Some(_), Some(id)) => Some(id.into()),
+            (Some(at), None) => Some(at),
+            (None, _) if !takes_snapshot => None,
+            (None, _) if self.after.is_none() => Some(self.take_snapshot().await?.into()),
+            (None, saved) => saved.map(ReadAt::from),
+        };
         self.open().await
     }
 
+    async fn take_snapshot(&self) -> anyhow::Result<SnapshotId> {
+        let error = match snapshot::take_default(self.client, self.globals, self.keyspace).await {
+            Ok(id) => return Ok(id),
+            Err(error) => error,
+        };
+        if error.failure().is_some_and(|failure| failure.reason == "UNKNOWN_KEYSPACE") {
+            return Err(error.into());
+        }
+        Err(anyhow::Error::new(error).context(
+            "cannot take a snapshot. --per-shard exports without one, and may show part of a transaction; --level \
+             local needs no majority either, and may lack acknowledged writes",
+        ))
+    }
+
     /// Starts a scan after the last key.
-    async fn open(&mut self) -> Result<(), ClientError> {
+    async fn open(&mut self) -> anyhow::Result<()> {
         self.has_progressed = false;
         // Once a scan has ended, the client refuses to resume it in another order of the keys.
         self.stream = None;
-        let stream = loop {
-            match Box::pin(self.scan().without_leased()).await {
-                Ok(stream) => break stream,
-                Err(error) => self.choose_next_attempt(error)?,
-            }
-        };
-        let mut warning = self.scope.warning.take();
-        // Only now, because an export that fails anyway keeps its snapshot for `--resume`.
-        if let Some(cause) = self.snapshot_failure.take() {
-            let text = snapshot::per_shard_warning(&self.rows_text(), &cause);
-            print_stderr(&format!("warning: {text}"));
-            warning = Some(text);
-        }
+        let stream = Box::pin(self.scan().without_leased()).await.map_err(|error| self.explain(error))?;
         self.scope = stream.scope().clone();
-        self.scope.warning = warning;
         self.stream = Some(stream);
         Ok(())
     }
 
-    /// Whether the rows so far are of one moment. Its warning has been printed.
+    /// Whether the rows are of one moment.
     pub fn scope(&self) -> &ReadScope {
         &self.scope
     }
 
-    /// The rows that remain, for a warning.
-    fn rows_text(&self) -> String {
-        self.after.as_ref().map_or("the rows".to_owned(), |key| format!("the rows after {}", escaped(key)))
-    }
-
-    /// The next row; `None` at the end. If the scan has to start again, so has a collection that was being read.
+    /// The next row; `None` at the end.
     pub async fn next(&mut self) -> anyhow::Result<Option<ExportRow>> {
         let reader = RowReader { client: self.client, globals: self.globals, keyspace: self.keyspace };
         while let Some(stream) = &mut self.stream {
             match stream.next().await {
                 Ok(None) => break,
                 Ok(Some(entry)) => {
-                    let key = entry.key.clone();
-                    match reader.read(entry, self.scope.snapshot.as_ref()).await {
-                        Ok(row) => {
-                            self.after = Some(key);
-                            self.has_progressed = true;
-                            if row.is_some() {
-                                return Ok(row);
-                            }
-                            continue;
-                        }
-                        Err(error) if self.is_default_snapshot_lost(error.downcast_ref()) => {
-                            self.give_up_snapshot(format!("{error:#}"));
-                        }
-                        Err(error) => return Err(error),
+                    self.after = Some(entry.key.clone());
+                    self.has_progressed = true;
+                    if let Some(row) = reader.read(entry, self.scope.snapshot.as_ref()).await? {
+                        return Ok(Some(row));
                     }
                 }
-                Err(error) => self.choose_next_attempt(error)?,
+                // The node that served the scan may be the only one that failed. A scan at a snapshot has tried the
+                // others already.
+                Err(error) if self.moment.is_none() && self.has_progressed && is_unavailable(&error) => {
+                    self.open().await?;
+                }
+                Err(error) => return Err(self.explain(error)),
             }
-            self.open().await?;
         }
         Ok(None)
     }
 
     fn scan(&self) -> Scan {
         let mut scan = with_level(self.client.keyspace(&self.globals.keyspace), self.globals).scan();
-        scan = match (&self.moment, self.attempt, self.globals.request_level()) {
-            (Moment::Default(id), ..) => scan.at(id.clone()),
-            (Moment::Requested(at), ..) => scan.at(at.clone()),
-            (_, Attempt::AsGiven, None) => scan,
-            (_, Attempt::AsGiven, Some(level)) | (_, Attempt::RaisedAgain(level), _) => scan.level(level),
-            (_, Attempt::Raised(level), _) => {
-                scan.level(level).timeout(self.globals.timeout.unwrap_or(TIMEOUT_DEFAULT))
-            }
+        let level =
+            if self.globals.level.is_some() { self.globals.request_level() } else { raised_level(self.keyspace) };
+        scan = match (self.moment.clone(), level) {
+            (Some(at), _) => scan.at(at),
+            (None, Some(level)) => scan.level(level),
+            (None, None) => scan,
         };
         if let Some(prefix) = self.export.prefix.clone() {
             scan = scan.prefix(parse::key(prefix));
@@ -219,42 +174,14 @@ impl<'a> Source<'a> {
         scan
     }
 
-    /// Whether the export can go on in the present after this error.
-    fn is_default_snapshot_lost(&self, error: Option<&ClientError>) -> bool {
-        let Some(error) = error else { return false };
-        let is_unavailable = error.failure().is_some_and(|failure| failure.kind == FailureKind::Unavailable);
-        matches!(self.moment, Moment::Default(_)) && (is_unavailable || snapshot::has_ended(error))
-    }
-
-    fn give_up_snapshot(&mut self, cause: String) {
-        self.moment = Moment::Present;
-        self.snapshot_failure = Some(cause);
-    }
-
-    /// Decides how to go on after a failed scan, or returns its error.
-    fn choose_next_attempt(&mut self, error: ClientError) -> Result<(), ClientError> {
-        if self.is_default_snapshot_lost(Some(&error)) {
-            self.give_up_snapshot(error.to_string());
-            return Ok(());
+    /// Names the level that needs no majority, if that is what the scan lacks.
+    fn explain(&self, error: ClientError) -> anyhow::Error {
+        if !lacks_majority(&error) || self.export.moment.at().is_some() {
+            return error.into();
         }
-        let unavailable = error.failure().filter(|failure| failure.kind == FailureKind::Unavailable);
-        let (Moment::Present, Some(failure)) = (&self.moment, unavailable) else { return Err(error) };
-        let lacks_majority = matches!(failure.reason.as_str(), "NO_QUORUM" | "NOT_LEADER");
-        self.attempt = match self.attempt {
-            Attempt::AsGiven => return Err(error),
-            // The node that served the scan may be the only one that failed.
-            Attempt::Raised(level) | Attempt::RaisedAgain(level) if self.has_progressed => Attempt::Raised(level),
-            Attempt::Raised(level) if !lacks_majority && self.globals.timeout.is_none() => Attempt::RaisedAgain(level),
-            Attempt::Raised(level) | Attempt::RaisedAgain(level) => {
-                let rows = self.rows_text();
-                print_stderr(&format!(
-                    "warning: no quorum of replicas answers, so {rows} are read from one replica, and may lack \
-                     acknowledged writes and deletes: use --level {level} to fail instead ({})",
-                    failure.message
-                ));
-                Attempt::AsGiven
-            }
-        };
-        Ok(())
+        let level = if is_leaderless(self.keyspace) { ReadLevel::One } else { ReadLevel::Local };
+        anyhow::Error::new(error).context(format!(
+            "too few replicas answer. --level {level} exports from one, and may lack acknowledged writes and deletes"
+        ))
     }
 }

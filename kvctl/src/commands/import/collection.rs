@@ -7,12 +7,12 @@ use super::{
     rows::{Row, RowCollection},
     workers::{ImportContext, is_row_error},
 };
-use crate::output::escaped;
+use crate::{commands::export::elements::to_record, output::escaped};
 use kvorum_client::{
     ClientError, Condition, Delete, ReadLevel, Version,
     collections::{CollectionError, Element, Part},
 };
-use kvorum_collections::Collection;
+use kvorum_collections::{Collection, Kind, StreamRecord};
 use std::slice;
 
 /// What became of a collection.
@@ -21,6 +21,15 @@ enum Outcome {
     Expired,
     Existed,
     Rejected(String),
+}
+
+/// Whether a key holds the first parts of its collection, which `--if-absent` must not take for the whole.
+enum Leftover {
+    None,
+    /// The checkpoint says that an interrupted import wrote them.
+    Own,
+    /// There is no checkpoint to tell.
+    Possible(String),
 }
 
 /// The part that replaces what the row's key holds.
@@ -94,8 +103,12 @@ impl Writer<'_> {
             return Ok(Outcome::Expired);
         }
         let mut first = first_part(self.row, self.collection);
-        if context.is_if_absent && !self.is_own_leftover().await? {
-            first = first.if_absent();
+        if context.is_if_absent {
+            match self.find_leftover().await? {
+                Leftover::None => first = first.if_absent(),
+                Leftover::Own => {}
+                Leftover::Possible(problem) => return Ok(Outcome::Rejected(problem)),
+            }
         }
         self.version = write(context, vec![first]).await?;
         let Some(mut version) = self.version else { return Ok(Outcome::Existed) };
@@ -112,36 +125,54 @@ impl Writer<'_> {
         Ok(Outcome::Stored)
     }
 
-    /// Whether the key holds parts that an interrupted import wrote, which `--if-absent` must not keep. If the key is
-    /// absent, the checkpoint notes that this import is about to write them.
-    async fn is_own_leftover(&self) -> Result<bool, ClientError> {
+    /// If the key is absent, the checkpoint notes that this import is about to write its parts.
+    async fn find_leftover(&self) -> Result<Leftover, ClientError> {
         let elements = &self.collection.elements;
         if elements.part_count() == 1 {
-            return Ok(false);
+            return Ok(Leftover::None);
         }
         let key = &self.row.key;
         let checkpointer = &self.context.checkpointer;
         let stored = self.context.keyspace.get(key.clone()).level(ReadLevel::Linearizable).await?;
         let Some(entry) = stored.entry else {
             checkpointer.begin_collection(key);
-            return Ok(false);
+            return Ok(Leftover::None);
         };
         let total = self.collection.total.unwrap_or(elements.count());
         let found = entry.descriptor().and_then(|descriptor| Collection::open(&entry.value, &descriptor).ok());
         let Some(shorter) = found.filter(|it| it.kind() == elements.kind && it.element_count() < total) else {
-            return Ok(false);
+            return Ok(Leftover::None);
         };
         if checkpointer.is_unfinished(key) {
-            return Ok(true);
+            return Ok(Leftover::Own);
         }
-        self.context.report.warn(&format!(
-            "the {} {} exists with {} elements, not {total}: if an interrupted import left it, delete it and import \
-             again",
-            shorter.kind(),
-            escaped(key),
-            shorter.element_count()
-        ));
-        Ok(false)
+        let count = shorter.element_count();
+        Ok(match self.ends_a_part(count) {
+            Ok(false) => Leftover::None,
+            Ok(true) => Leftover::Possible(format!(
+                "the {} {} exists with {count} elements, as an interrupted import would leave it: delete it and import \
+                 again, or keep it with --lenient",
+                shorter.kind(),
+                escaped(key),
+            )),
+            Err(error) => Leftover::Possible(format!("{error:#}")),
+        })
+    }
+
+    /// Whether the collection has `count` elements after one of its parts before the last.
+    fn ends_a_part(&self, count: u64) -> anyhow::Result<bool> {
+        let elements = &self.collection.elements;
+        // A stream counts only its entries.
+        let is_counted =
+            |it: &&Element| elements.kind != Kind::Stream || matches!(to_record(it), Ok(StreamRecord::Entry(_)));
+        let mut written = 0;
+        for index in 0..elements.part_count() - 1 {
+            written += elements.part(index)?.iter().filter(is_counted).count() as u64;
+            if written >= count {
+                break;
+            }
+        }
+        Ok(written == count)
     }
 
     async fn explain_change(&self) -> Result<Outcome, ClientError> {

@@ -9,13 +9,28 @@ use std::{
 };
 use xxhash_rust::xxh3::xxh3_128;
 
-/// Hashes that are sorted in memory and written as one run: 4 MiB.
+/// Hashes that are sorted in memory and written as one run: 6 MiB.
 const RUN_HASHES: usize = 1 << 18;
 
 /// Hashes of each run that the merge reads at once.
 const READ_HASHES: usize = 64;
 
-const HASH_BYTES: usize = 16;
+/// A key's hash, and then the line of its row, so that the rows of one key sort by line.
+const HASH_BYTES: usize = 24;
+
+const KEY_HASH_BYTES: usize = 16;
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Repeats {
+    /// The keys that were added, less the distinct ones.
+    pub count: u64,
+    /// The lines of an earlier row, and of the first row that repeats a key.
+    pub first_lines: Option<[u64; 2]>,
+}
+
+fn line_of(hash: &[u8; HASH_BYTES]) -> u64 {
+    u64::from_be_bytes(*hash.last_chunk().expect("it ends with the line"))
+}
 
 #[derive(Default)]
 pub struct Duplicates {
@@ -26,8 +41,11 @@ pub struct Duplicates {
 }
 
 impl Duplicates {
-    pub fn add(&mut self, key: &[u8]) {
-        self.hashes.push(xxh3_128(key).to_le_bytes());
+    pub fn add(&mut self, key: &[u8], line: u64) {
+        let mut hash = [0; HASH_BYTES];
+        hash[..KEY_HASH_BYTES].copy_from_slice(&xxh3_128(key).to_le_bytes());
+        hash[KEY_HASH_BYTES..].copy_from_slice(&line.to_be_bytes());
+        self.hashes.push(hash);
         if self.hashes.len() == RUN_HASHES {
             self.error = self.error.take().or_else(|| self.spill().err());
             self.hashes.clear();
@@ -40,8 +58,7 @@ impl Duplicates {
         self.runs.insert(file).write_all(self.hashes.as_flattened())
     }
 
-    /// The keys that were added, less the distinct ones.
-    pub fn count(mut self) -> io::Result<u64> {
+    pub fn count(mut self) -> io::Result<Repeats> {
         if let Some(error) = self.error.take() {
             return Err(error);
         }
@@ -57,12 +74,17 @@ impl Duplicates {
             heads.extend(run.next().transpose()?.map(|hash| Reverse((hash, index))));
         }
         let mut last = None;
-        let mut count = 0;
+        let mut repeats = Repeats::default();
         while let Some(Reverse((hash, index))) = heads.pop() {
-            count += u64::from(last.replace(hash) == Some(hash));
+            if let Some(earlier) = last.replace(hash).filter(|it| it[..KEY_HASH_BYTES] == hash[..KEY_HASH_BYTES]) {
+                repeats.count += 1;
+                if repeats.first_lines.is_none_or(|[_, later]| line_of(&hash) < later) {
+                    repeats.first_lines = Some([line_of(&earlier), line_of(&hash)]);
+                }
+            }
             heads.extend(runs[index].next().transpose()?.map(|hash| Reverse((hash, index))));
         }
-        Ok(count)
+        Ok(repeats)
     }
 }
 
@@ -85,10 +107,12 @@ mod tests {
         for (keys, distinct) in [(0, 1), (10, 7), (2 * RUN_HASHES + 5, RUN_HASHES + 1_000)] {
             let mut duplicates = Duplicates::default();
             for key in 0..keys {
-                duplicates.add(&(key % distinct).to_be_bytes());
+                duplicates.add(&(key % distinct).to_be_bytes(), key as u64);
             }
             assert!(duplicates.hashes.capacity() <= RUN_HASHES);
-            assert_eq!(duplicates.count().unwrap(), keys.saturating_sub(distinct) as u64);
+            let count = keys.saturating_sub(distinct) as u64;
+            let first_lines = if count > 0 { Some([0, distinct as u64]) } else { None };
+            assert_eq!(duplicates.count().unwrap(), Repeats { count, first_lines });
         }
     }
 }

@@ -1,11 +1,24 @@
 //! Counts the rows that a bounded keyspace evicts during an import, which may be the imported ones.
 
-use crate::{args::parse, commands::analytics::warn};
+use crate::{TIMEOUT_DEFAULT, args::parse, commands::analytics::warn};
 use indicatif::HumanCount;
 use kvorum_client::{
     Client,
     admin::{Admin, BoundDescription},
 };
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// How often a keyspace is asked whether its shards have counted their rows.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(Default)]
+pub struct Evictions {
+    /// `None` if they could not be counted.
+    pub count: Option<u64>,
+    /// Why imported rows may be missing, and what to do.
+    pub problem: Option<String>,
+}
 
 pub struct EvictionCounter {
     admin: Admin,
@@ -21,30 +34,45 @@ impl EvictionCounter {
         EvictionCounter { admin, keyspace: keyspace.to_owned(), before }
     }
 
-    /// The evictions since the start, or `None` if they could not be counted. Warns unless there were none.
-    pub async fn finish(&self) -> Option<u64> {
-        if self.before.as_ref().is_some_and(|before| before.settings.max_bytes == 0) {
-            return Some(0);
+    /// The evictions since the start.
+    pub async fn finish(&self) -> Evictions {
+        let is_unbounded =
+            |bound: &Option<BoundDescription>| bound.as_ref().is_some_and(|it| it.settings.max_bytes == 0);
+        let after = if is_unbounded(&self.before) { self.before.clone() } else { self.settled().await };
+        if is_unbounded(&after) {
+            return Evictions { count: Some(0), problem: None };
         }
         let name = &self.keyspace;
-        let after = Box::pin(self.admin.describe_bound(name)).await.ok();
-        if after.as_ref().is_some_and(|after| after.settings.max_bytes == 0) {
-            return Some(0);
-        }
-        let (Some(before), Some(after)) = (self.before.clone().filter(is_complete), after.filter(is_settled)) else {
-            warn(&format!("could not check whether the rows fit into {name}: see kvctl keyspace describe {name}"));
-            return None;
+        let unknown = format!("could not check whether the rows fit into {name}: see kvctl keyspace describe {name}");
+        let (before, after) = match (&self.before, after) {
+            (Some(before), Some(after)) if is_complete(before) && is_settled(&after) => (before, after),
+            // Nothing shows that the keyspace has a bound.
+            (None, None) => {
+                warn(&unknown);
+                return Evictions::default();
+            }
+            _ => return Evictions { count: None, problem: Some(unknown) },
         };
-        let evicted = after.evictions.saturating_sub(before.evictions);
-        if evicted > 0 {
-            warn(&format!(
-                "{name} evicted {} rows during the import to stay within {}, so imported rows may be missing: raise \
-                 the bound with kvctl keyspace alter {name} --max-bytes SIZE, and import again",
-                HumanCount(evicted),
-                parse::bytes(after.settings.max_bytes)
-            ));
+        let count = after.evictions.saturating_sub(before.evictions);
+        let problem = format!(
+            "{name} evicted {} rows during the import to stay within {}, so imported rows may be missing: raise the \
+             bound with kvctl keyspace alter {name} --max-bytes SIZE and import again",
+            HumanCount(count),
+            parse::bytes(after.settings.max_bytes)
+        );
+        Evictions { count: Some(count), problem: if count > 0 { Some(problem) } else { None } }
+    }
+
+    /// The bound once all shards have counted their rows, or as it is after a few seconds.
+    async fn settled(&self) -> Option<BoundDescription> {
+        let deadline = Instant::now() + TIMEOUT_DEFAULT;
+        loop {
+            let bound = Box::pin(self.admin.describe_bound(&self.keyspace)).await.ok()?;
+            if bound.settings.max_bytes == 0 || is_settled(&bound) || Instant::now() >= deadline {
+                return Some(bound);
+            }
+            sleep(POLL_INTERVAL).await;
         }
-        Some(evicted)
     }
 }
 

@@ -39,9 +39,9 @@ use crate::{
 use anyhow::Context as _;
 use checkpoint::{Checkpointer, Checksum, ImportPosition, Scope};
 use clock::Clock;
-use evictions::EvictionCounter;
+use evictions::{EvictionCounter, Evictions};
 use indicatif::HumanCount;
-use kvorum_api::{MergeRule, proto::KeyspaceDescription};
+use kvorum_api::{MergeRule, limits::VALUE_BYTES_CEILING, proto::KeyspaceDescription};
 use kvorum_client::{Client, Pacer};
 use report::{Input, Report};
 use rows::{Chunk, Rows};
@@ -66,6 +66,9 @@ pub async fn run(globals: &Globals, output: &Output, import: Import) -> anyhow::
     if let Some(url) = from_redis::url_of(&import.file) {
         return Box::pin(from_redis::run(globals, output, &import, url)).await;
     }
+    if import.allow_stale {
+        return Err(Usage("--allow-stale is for a copy from Redis: leave it out".to_owned()).into());
+    }
     let mut rows = Rows::open(&import)?;
     // A checkpoint lies beside its file, where a glob would match it.
     let is_one_file = rows.reader.files() == std::slice::from_ref(&import.file);
@@ -79,12 +82,13 @@ pub async fn run(globals: &Globals, output: &Output, import: Import) -> anyhow::
     let input = Input::File { bytes_total: rows.reader.bytes_total(), bytes_read: rows.reader.bytes_read() };
     let report = Report::start(output, input, import.errors.as_deref())?;
     let target = Target::find(globals).await?;
-    rows.set_merge_rule(rule_of(target.described.as_ref()));
+    rows.set_keyspace(rule_of(target.described.as_ref()), target.value_bytes_max());
     let (checkpointer, from) = open_checkpointer(globals, &import, file_bytes, target.described.as_ref())?;
-    let context = target.context(globals, &import, report, checkpointer.clone())?;
+    let context = target.context(globals, &import, report, checkpointer)?;
     let (chunks, parsed) = mpsc::channel::<Chunk>(CHUNKS_WAITING_MAX);
     let name = name_of(&import.file);
-    let reader = tokio::task::spawn_blocking(move || read(rows, from, &checkpointer, &chunks, &name));
+    let shared = context.clone();
+    let reader = tokio::task::spawn_blocking(move || read(rows, from, &shared, &chunks, &name));
     load(&target, &context, &import, output, parsed, async { reader.await? }).await
 }
 
@@ -101,6 +105,11 @@ impl Target {
         let name = &globals.keyspace;
         let (described, evictions) = tokio::join!(describe(&client, name), EvictionCounter::start(&client, name));
         Ok(Target { client, described, evictions })
+    }
+
+    fn value_bytes_max(&self) -> u64 {
+        let spec = self.described.as_ref().and_then(|described| described.spec.as_ref());
+        spec.map_or(VALUE_BYTES_CEILING as u64, |spec| spec.value_bytes_max)
     }
 
     fn context(
@@ -152,11 +161,11 @@ async fn load(
         }
     };
     let read = reader.await;
-    let mut summary = context.report.finish()?;
+    let mut summary = context.report.finish();
     // Neither Ctrl-C nor a failed cluster waits for another request.
-    if !is_interrupted && sent.is_ok() {
-        summary.evicted = target.evictions.finish().await;
-    }
+    let evictions =
+        if !is_interrupted && sent.is_ok() { target.evictions.finish().await } else { Evictions::default() };
+    summary.evicted = evictions.count;
     summary.print(output)?;
     if is_interrupted || sent.is_err() || read.is_err() {
         checkpointer.save();
@@ -173,6 +182,13 @@ async fn load(
         return Ok(ExitCode::from(INTERRUPTED));
     }
     checkpointer.remove()?;
+    context.report.check_errors_file()?;
+    if import.key.is_some() && !import.allow_duplicates {
+        summary.check_duplicates()?;
+    }
+    if let Some(problem) = evictions.problem.filter(|_| !import.lenient) {
+        anyhow::bail!("{problem}, or accept that with --lenient");
+    }
     let is_clean = checkpointer.completed().rejected == 0 || import.lenient;
     Ok(if is_clean { ExitCode::SUCCESS } else { ExitCode::from(LOCAL) })
 }
@@ -302,7 +318,7 @@ async fn stop(lanes: Lanes) -> anyhow::Result<Result<(), kvorum_client::ClientEr
 fn read(
     mut rows: Rows,
     from: ImportPosition,
-    checkpointer: &Checkpointer,
+    context: &ImportContext,
     chunks: &mpsc::Sender<Chunk>,
     name: &str,
 ) -> anyhow::Result<()> {
@@ -310,10 +326,13 @@ fn read(
         let problem = format!("{name} has changed: its first {} rows differ. Import it without --resume", from.rows);
         anyhow::Error::from(Usage(problem))
     };
+    let checkpointer = &context.checkpointer;
     let mut checksum = Checksum::default();
     let mut count = 0;
     while let Some(mut chunk) = rows.next_chunk()? {
         checksum.add(&chunk);
+        // A row may repeat the key of one that an interrupted import has stored.
+        context.report.add_keys(&chunk);
         count += chunk.len() as u64;
         if count <= from.rows {
             if count == from.rows && checksum.sum() != from.checksum {

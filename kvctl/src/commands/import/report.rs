@@ -1,7 +1,7 @@
 //! Import reporting: progress, rejected rows and the final summary.
 
 use super::{
-    duplicates::Duplicates,
+    duplicates::{Duplicates, Repeats},
     is_json,
     rows::{Bad, Chunk, Row},
 };
@@ -11,7 +11,7 @@ use crate::{
     output::{Output, escaped},
     overwrite,
 };
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow, bail};
 use indicatif::{HumanBytes, HumanCount, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use parking_lot::Mutex;
 use serde_json::json;
@@ -58,13 +58,13 @@ struct Rejections {
 }
 
 /// The totals of an import.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Debug)]
 pub struct Summary {
     pub rows: u64,
     pub imported: u64,
     pub rejected: u64,
-    /// Imported rows whose key an earlier one had; `None` if they could not be counted.
-    pub replaced: Option<u64>,
+    /// The rows whose key an earlier one had.
+    pub repeats: std::io::Result<Repeats>,
     /// Rows that had already expired and were not stored.
     pub expired: u64,
     /// Rows that `--if-absent` left out.
@@ -116,6 +116,14 @@ impl Report {
         });
     }
 
+    /// Notes the keys of a chunk, to find those that repeat.
+    pub fn add_keys(&self, chunk: &Chunk) {
+        let mut duplicates = self.duplicates.lock();
+        for row in &chunk.rows {
+            duplicates.add(&row.key, row.line);
+        }
+    }
+
     pub fn warn(&self, text: &str) {
         self.bar.suspend(|| warn(text));
     }
@@ -124,9 +132,7 @@ impl Report {
     pub fn stored<'a>(&self, rows: impl IntoIterator<Item = &'a Row>) {
         let mut count = 0_u64;
         let mut bytes = 0_usize;
-        let mut duplicates = self.duplicates.lock();
         for row in rows {
-            duplicates.add(&row.key);
             count += 1;
             bytes += row.bytes();
         }
@@ -173,24 +179,23 @@ impl Report {
         }
     }
 
-    pub fn finish(&self) -> anyhow::Result<Summary> {
+    /// Fails if the file of `--errors` lacks rejected rows.
+    pub fn check_errors_file(&self) -> anyhow::Result<()> {
+        self.rejections.lock().file_error.take().map_or(Ok(()), Err).context("the file of --errors is incomplete")
+    }
+
+    pub fn finish(&self) -> Summary {
         self.bar.finish_and_clear();
         let mut rejections = self.rejections.lock();
         if rejections.count > SHOWN_MAX {
             let rest = rejections.count - SHOWN_MAX;
             print_stderr(&format!("and {rest} more rejected rows: --errors FILE writes all of them"));
         }
-        let flushed = match &mut rejections.file {
-            Some(file) => file.flush(),
-            None => Ok(()),
-        };
-        if let Some(error) = rejections.file_error.take().or(flushed.err()) {
-            print_stderr(&format!("warning: the file of rejected rows is not complete: {error}"));
+        if let Some(Err(error)) = rejections.file.as_mut().map(BufWriter::flush) {
+            rejections.file_error = Some(error);
         }
-        let replaced = std::mem::take(&mut *self.duplicates.lock()).count();
-        let replaced = replaced.inspect_err(|error| warn(&format!("repeated keys were not counted: TMPDIR: {error}")));
-        Ok(Summary {
-            replaced: replaced.ok(),
+        Summary {
+            repeats: std::mem::take(&mut *self.duplicates.lock()).count(),
             evicted: None,
             rows: self.rows.load(Ordering::Relaxed),
             imported: self.imported.load(Ordering::Relaxed),
@@ -199,11 +204,28 @@ impl Report {
             existed: self.existed.load(Ordering::Relaxed),
             bytes: self.bytes.load(Ordering::Relaxed),
             elapsed: self.started.elapsed(),
-        })
+        }
     }
 }
 
 impl Summary {
+    /// Fails if rows were lost because another row has their key.
+    pub fn check_duplicates(&self) -> anyhow::Result<()> {
+        let repeats = self.repeats.as_ref().map_err(|error| {
+            anyhow!("cannot check for repeated keys: {error}: set TMPDIR to a folder with space, or --allow-duplicates")
+        })?;
+        let Some([earlier, later]) = repeats.first_lines else { return Ok(()) };
+        bail!(
+            "only one row of each key is stored, and line {later} has the key of line {earlier} ({} in all). \
+             Add columns to --key, or accept that with --allow-duplicates",
+            HumanCount(repeats.count)
+        )
+    }
+
+    fn replaced(&self) -> Option<u64> {
+        Some(self.repeats.as_ref().ok()?.count)
+    }
+
     fn rows_per_second(&self) -> f64 {
         self.imported as f64 / self.elapsed.as_secs_f64().max(0.001)
     }
@@ -215,7 +237,7 @@ impl Summary {
                 "rows": self.rows,
                 "imported": self.imported,
                 "rejected": self.rejected,
-                "replaced": self.replaced,
+                "replaced": self.replaced(),
                 "expired": self.expired,
                 "existed": self.existed,
                 "evicted": self.evicted,
@@ -224,13 +246,13 @@ impl Summary {
                 "rows_per_second": self.rows_per_second(),
             }));
         }
-        let replaced = self.replaced.filter(|count| *count > 0).map(HumanCount);
+        let replaced = self.replaced().filter(|count| *count > 0).map(HumanCount);
         print_stderr(&format!(
             "{} rows: {} imported, {} rejected{}{}{}; {} of keys and values in {:.1} s, {} rows/s",
             HumanCount(self.rows),
             HumanCount(self.imported),
             HumanCount(self.rejected),
-            replaced.map(|count| format!(", {count} replaced an earlier row with the same key")).unwrap_or_default(),
+            replaced.map(|count| format!(", {count} with the key of an earlier row")).unwrap_or_default(),
             if self.expired > 0 { format!(", {} expired", HumanCount(self.expired)) } else { String::new() },
             if self.existed > 0 { format!(", {} existed", HumanCount(self.existed)) } else { String::new() },
             HumanBytes(self.bytes),

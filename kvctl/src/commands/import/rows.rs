@@ -20,8 +20,8 @@ use crate::{
     output::escaped,
 };
 use bytes::Bytes;
-use kvorum_analytics::reader::{Cells, ColumnType, Format, ReadError, Reader, Record, for_each_field};
-use kvorum_api::MergeRule;
+use kvorum_analytics::reader::{Cells, ColumnType, Format, LoadError, ReadError, Reader, Record, for_each_field};
+use kvorum_api::{MergeRule, Refused};
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 /// Rows of one chunk.
@@ -146,9 +146,9 @@ struct Encoder {
     places: BTreeMap<String, usize>,
     /// Each column's `"name":` as JSON, and its type.
     columns: Vec<(String, ColumnType)>,
-    nulls: Vec<String>,
     /// Of the keyspace.
     rule: MergeRule,
+    value_bytes_max: u64,
 }
 
 /// The entry that a template means by `wanted`: names match as they are, else without regard to case.
@@ -170,7 +170,7 @@ impl Rows {
         options.row_bytes_max = if template.is_none() { Some(LINE_BYTES_MAX) } else { None };
         let mut reader = Reader::open(&path, &options).map_err(|error| read_error(error, &path, false))?;
         let conversions = [
-            ("--null", !options.nulls.is_empty()),
+            ("--null", options.nulls.iter().any(|null| null != "NaN")),
             ("--schema", options.schema.is_some()),
             ("--date-format", options.date_format.is_some()),
         ];
@@ -199,18 +199,22 @@ impl Rows {
                 places.insert(column.to_owned(), place);
             }
         }
-        let (types, warnings) = reader.infer_types().map_err(|error| read_error(error, &path, true))?;
+        let (types, warnings) = reader.infer_types().map_err(|error| {
+            let is_usage = matches!(error, ReadError::Load(LoadError::NoColumn { .. }));
+            read_error(error, &path, is_usage)
+        })?;
         for warning in &warnings {
             warn(&warning.message);
         }
         let columns = names.into_iter().map(|name| format!("{}:", serde_json::Value::from(name))).zip(types).collect();
-        let encoder = Encoder { template, places, columns, nulls: options.nulls, rule: MergeRule::Lww };
+        let encoder = Encoder { template, places, columns, rule: MergeRule::Lww, value_bytes_max: u64::MAX };
         Ok(Rows { reader, path, encoder, assembly: Assembly::default(), error: None })
     }
 
-    /// Sets the merge rule that the lines of an export must fit.
-    pub fn set_merge_rule(&mut self, rule: MergeRule) {
+    /// Sets what the rows must fit.
+    pub fn set_keyspace(&mut self, rule: MergeRule, value_bytes_max: u64) {
         self.encoder.rule = rule;
+        self.encoder.value_bytes_max = value_bytes_max;
     }
 
     /// The next rows; `None` at the end.
@@ -220,7 +224,10 @@ impl Rows {
             match self.reader.next_record().map(|found| found.map(|(line, record)| self.encoder.row(line, record))) {
                 Ok(Some(Ok(Parsed::Row(row)))) => {
                     self.assembly.end(&mut chunk);
-                    chunk.push(row);
+                    match self.encoder.check_size(&row) {
+                        Ok(()) => chunk.push(row),
+                        Err(bad) => chunk.bad.push(bad),
+                    }
                 }
                 Ok(Some(Ok(Parsed::Part(part)))) => self.assembly.add(part, &mut chunk)?,
                 Ok(Some(Err(bad))) => chunk.bad.push(bad),
@@ -233,9 +240,6 @@ impl Rows {
         }
         if chunk.len() > 0 {
             return Ok(Some(chunk));
-        }
-        for warning in self.reader.warnings() {
-            warn(&warning.message);
         }
         match self.error.take() {
             Some(error) => Err(read_error(error, &self.path, false)),
@@ -269,6 +273,22 @@ impl Encoder {
         }
     }
 
+    /// A node would refuse the value too, but until then every lane could hold several of that size.
+    fn check_size(&self, row: &Row) -> Result<(), Bad> {
+        if row.value.len() as u64 <= self.value_bytes_max {
+            return Ok(());
+        }
+        let refusal = Refused::OverLimit {
+            field: "value",
+            actual: row.value.len() as u64,
+            limit: "value_bytes_max",
+            max: self.value_bytes_max,
+            fix: "raise it with `kvctl keyspace alter --value-bytes-max`",
+        };
+        let text = String::from_utf8_lossy(&row.value[..row.value.len().min(SHOWN_CHARS_MAX)]).into_owned();
+        Err(Bad { line: row.line, problem: refusal.to_string(), text })
+    }
+
     /// Fits a line of an export to the keyspace's merge rule.
     fn row_of_entry(&self, line: u64, entry: ExportedEntry) -> Result<Parsed, String> {
         let rule = self.rule;
@@ -299,11 +319,13 @@ impl Encoder {
     }
 
     fn key_of_cells(&self, template: &Template, cells: &Cells) -> Result<String, String> {
-        template.render(|name| match cells.get(self.places[name]) {
-            cell if cell.is_empty() || self.nulls.iter().any(|null| null == cell) => {
-                Err(format!("column {name} is empty, and the key needs it"))
+        template.render(|name| {
+            let (_, column) = &self.columns[self.places[name]];
+            let cell = cells.get(self.places[name]);
+            if column.is_null(cell) || cell.trim_ascii().is_empty() {
+                return Err(format!("column {name} is empty, and the key needs it"));
             }
-            cell => Ok(cell),
+            Ok(column.key_text(cell))
         })
     }
 
@@ -387,12 +409,42 @@ mod tests {
                     1, 01067, 0.30000000000000004, TRUE, 31.01.2024, NA, \"a \"\"b\"\", c\",,\r\n\
                     2, 1067, NA, false, 01.02.2024, N1,\"two\nlines\",,\r\n,,,,,,,,\r\n";
         let expected = [
-            r#"1 = {"Id":1,"zip":"01067","x":0.30000000000000004,"ok":true,"day":"2024-01-31","tail":null,"note":"a \"b\", c"}"#,
-            r#"2 = {"Id":2,"zip":1067,"x":null,"ok":false,"day":"2024-02-01","tail":"N1","note":"two\nlines"}"#,
+            r#"1 = {"Id":1,"zip":"01067","x":0.30000000000000004,"ok":true,"day":"2024-01-31","tail":"NA","note":"a \"b\", c"}"#,
+            r#"2 = {"Id":2,"zip":"1067","x":null,"ok":false,"day":"2024-02-01","tail":"N1","note":"two\nlines"}"#,
         ];
         assert_eq!(read("f.csv", text.as_bytes(), &["--key", "{id}"]).unwrap(), expected);
         let declared = read("f.csv", b"zip,country\n1067,NA\n", &["--key", "{zip}", "--schema", "zip:text"]);
         assert_eq!(declared.unwrap(), [r#"1067 = {"zip":"1067","country":"NA"}"#]);
+    }
+
+    #[test]
+    fn text_is_stored_as_it_stands() {
+        let text = "code,name,part,grade,age\nNA,  padded ,12E3,t, 41 \nDE,NULL,7,f,NA\nUS,5,1E2,f,NULL\n";
+        let expected = [
+            r#"NA = {"code":"NA","name":"  padded ","part":"12E3","grade":"t","age":41}"#,
+            r#"DE = {"code":"DE","name":"NULL","part":"7","grade":"f","age":null}"#,
+            r#"US = {"code":"US","name":"5","part":"1E2","grade":"f","age":null}"#,
+        ];
+        assert_eq!(read("f.csv", text.as_bytes(), &["--key", "{code}"]).unwrap(), expected);
+        let flags = ["--key", "{age}", "--trim", "--null", "NA", "--null", "NULL", "--schema", "grade:bool,part:f64"];
+        let asked = read("f.csv", text.as_bytes(), &flags).unwrap();
+        assert_eq!(asked[0], r#"41 = {"code":null,"name":"padded","part":12E3,"grade":true,"age":41}"#);
+        let by_age = read("f.csv", text.as_bytes(), &["--key", "{age}"]).unwrap();
+        assert!(by_age[0].starts_with("41 = ") && by_age[1].starts_with("line 3: column age is empty"), "{by_age:?}");
+    }
+
+    #[test]
+    fn ambiguous_file_is_refused_before_its_first_row() {
+        for (text, flags, row) in [
+            ("id;n\n1;1.200\n", &["--decimal-comma"][..], r#"1 = {"id":1,"n":1200}"#),
+            ("id,n\n1,\"1,200\"\n", &["--decimal-point"], r#"1 = {"id":1,"n":1200}"#),
+            ("id,n\n1,02/03/2024\n", &["--date-format", "%d/%m/%Y"], r#"1 = {"id":1,"n":"2024-03-02"}"#),
+            ("id,n\n1,5\nTotal,5\n", &["--total-rows", "skip"], r#"1 = {"id":1,"n":5}"#),
+        ] {
+            let error = read("f.csv", text.as_bytes(), &["--key", "{id}"]).unwrap_err().to_string();
+            assert!(error.contains(flags[0]), "{error}");
+            assert_eq!(read("f.csv", text.as_bytes(), &[&["--key", "{id}"], flags].concat()).unwrap(), [row]);
+        }
     }
 
     #[test]

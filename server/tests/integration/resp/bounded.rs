@@ -179,9 +179,10 @@ async fn import_reports_the_rows_that_it_evicted() {
     let rows: Vec<String> = (0..2_000).map(|id| id.to_string()).collect();
     fs::write(&path, format!("id\n{}\n", rows.join("\n"))).unwrap();
     let import = format!("-k cache import {} --key {{id}} --batch 32 -o json", path.display());
-    let first = run(&cluster, &import).await.ok();
-    assert!(first.err.contains("imported rows may be missing"), "{first:?}");
+    let first = run(&cluster, &import).await;
+    assert!(first.code == 1 && first.err.contains("imported rows may be missing"), "{first:?}");
     assert_eq!(first.json()["evicted"], 2_000 - count_keys(&client, "cache").await);
+    run(&cluster, &format!("{import} --lenient")).await.ok();
 
     run(&cluster, "keyspace alter cache --max-bytes 1MiB").await.ok();
     let second = run(&cluster, &import).await.ok();

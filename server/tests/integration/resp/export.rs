@@ -157,6 +157,24 @@ async fn import_completes_a_collection_after_it_and_the_leader_are_killed() {
 }
 
 #[tokio::test]
+async fn if_absent_does_not_take_the_first_parts_of_a_collection_for_the_whole() {
+    let cluster = start(1).await;
+    let queue = numbers(15_000);
+    let whole = write_file(&cluster, "whole.jsonl", &lines("queue", "list", &queue, 1_000));
+    let weights = queue.iter().scan(0, |sum, element| {
+        *sum += element.as_str().unwrap().len() + 80;
+        Some(*sum)
+    });
+    let first_part = weights.take_while(|weight| *weight <= 1 << 20).count();
+    for (length, code) in [(first_part, 1), (first_part - 1, 0)] {
+        let shorter = write_file(&cluster, "shorter.jsonl", &lines("queue", "list", &queue[..length], 1_000));
+        kvctl(&cluster, &["import", &shorter]).await.ok();
+        let run = kvctl(&cluster, &["import", &whole, "--if-absent"]).await;
+        assert_eq!((run.code, run.err.contains("interrupted import")), (code, code == 1), "{run:?}");
+    }
+}
+
+#[tokio::test]
 async fn collection_that_keeps_changing_is_exported_in_one_state() {
     let cluster = start(1).await;
     let mut ring = numbers(8_000);

@@ -191,6 +191,27 @@ async fn keys_that_change_during_the_copy_are_of_one_state() {
 
 #[tokio::test]
 #[ignore = "needs Valkey: ./dev test"]
+async fn replica_is_copied_only_while_it_follows_its_primary() {
+    let cluster = start(1).await;
+    let primary = Source::start(&cluster, |_| "--repl-diskless-sync-delay 0".to_owned()).await;
+    primary.connect().expect("SET balance 100", "+OK");
+    let flags = format!("--replicaof 127.0.0.1 {} --masterauth {PASSWORD}", primary.ports.redis);
+    let replica = Source::start(&cluster, |_| flags.clone()).await;
+    let mut follower = replica.connect();
+    follower.wait_until("INFO replication", |info| info.contains("master_link_status:up"));
+    assert_run(&kvctl(&cluster, &["import", &replica.url()]).await, 0, &["1 imported"]);
+    drop(primary);
+    follower.wait_until("INFO replication", |info| info.contains("master_link_status:down"));
+    assert_run(&kvctl(&cluster, &["import", &replica.url()]).await, 1, &["without a link", "--allow-stale"]);
+    assert_run(&kvctl(&cluster, &["import", &replica.url(), "--allow-stale"]).await, 0, &["1 imported"]);
+
+    let full = Source::start(&cluster, |_| String::new()).await;
+    full.connect().pipeline(&["SET job 1", "CONFIG SET maxmemory 1"]);
+    assert_run(&kvctl(&cluster, &["import", &full.url()]).await, 0, &["1 imported"]);
+}
+
+#[tokio::test]
+#[ignore = "needs Valkey: ./dev test"]
 async fn source_may_have_users_tls_or_several_primaries() {
     let cluster = start(1).await;
     let root = cluster.root().display().to_string();

@@ -49,6 +49,8 @@ pub struct Copier {
     context: Arc<ImportContext>,
     chunks: mpsc::Sender<Chunk>,
     value_bytes_max: u64,
+    /// Whether a large collection that keeps changing is copied as a scan finds it.
+    allows_stale: bool,
     chunk: Chunk,
     /// Keys that the scans have returned.
     scanned: u64,
@@ -66,8 +68,22 @@ struct PartialRead {
 }
 
 impl Copier {
-    pub fn new(context: Arc<ImportContext>, chunks: mpsc::Sender<Chunk>, value_bytes_max: u64) -> Self {
-        Copier { context, chunks, value_bytes_max, chunk: Chunk::default(), scanned: 0, sent: 0, changed: Vec::new() }
+    pub fn new(
+        context: Arc<ImportContext>,
+        chunks: mpsc::Sender<Chunk>,
+        value_bytes_max: u64,
+        allows_stale: bool,
+    ) -> Self {
+        Copier {
+            context,
+            chunks,
+            value_bytes_max,
+            allows_stale,
+            chunk: Chunk::default(),
+            scanned: 0,
+            sent: 0,
+            changed: Vec::new(),
+        }
     }
 
     pub async fn copy(&mut self, server: &Server) -> anyhow::Result<()> {
@@ -101,7 +117,8 @@ impl Copier {
                 }
                 let at_once_bytes_max = if attempt == 0 { PIPELINE_BYTES_MAX } else { AT_ONCE_BYTES_MAX };
                 if let Some(kind) = sized.kind.filter(|_| sized.bytes > at_once_bytes_max) {
-                    let row = Box::pin(self.read_in_parts(connection, &sized, kind, attempt > 0)).await?;
+                    let takes_changes = attempt > 0 && self.allows_stale;
+                    let row = Box::pin(self.read_in_parts(connection, &sized, kind, takes_changes)).await?;
                     self.record(connection, &sized.key, row).await?;
                     continue;
                 }
@@ -116,7 +133,8 @@ impl Copier {
             page = mem::take(&mut self.changed);
         }
         for key in page {
-            let problem = format!("it changed each of the {ATTEMPTS} times that it was read: stop its writers");
+            let weaker = if self.allows_stale { "" } else { ", or pass --allow-stale for a hash, set or sorted set" };
+            let problem = format!("it changed each of the {ATTEMPTS} times that it was read: stop its writers{weaker}");
             self.skip(&key, Skip::Rejected(problem));
         }
         Ok(())
@@ -186,19 +204,20 @@ impl Copier {
         Ok(elements)
     }
 
-    /// Reads each key and its expiry in a transaction of its own: one for all would not work in a cluster.
+    /// Reads each key and its expiry under a watch of its own: one for all would not work in a cluster. The reads are
+    /// not within the transaction, because Redis 7.0 refuses to queue any command once its memory is full.
     async fn read_whole(&mut self, connection: &mut Connection, group: Vec<SizedKey>) -> anyhow::Result<()> {
         let mut reads = Pipeline::new();
         for SizedKey { key, kind, .. } in &group {
-            reads.cmd("MULTI").add_command(keys::value_command(key, *kind)).add_command(key.command("PTTL"));
-            reads.cmd("EXEC");
+            reads.add_command(key.command("WATCH")).add_command(keys::value_command(key, *kind));
+            reads.add_command(key.command("PTTL")).cmd("MULTI").cmd("EXEC");
         }
         let mut replies = connection.pipeline(&reads).await?.into_iter();
         let now_ms = self.context.clock.now_ms().await?;
         let mut collections = Vec::new();
         let mut field_checks = Pipeline::new();
         for SizedKey { key, kind, .. } in group {
-            let (value, expires_ms) = match value_and_expiry(replies.by_ref().take(4).collect(), now_ms) {
+            let (value, expires_ms) = match value_and_expiry(replies.by_ref().take(5).collect(), now_ms) {
                 Ok(read) => read,
                 Err(skip) => {
                     self.skip(&key, skip);
@@ -238,14 +257,14 @@ impl Copier {
         self.send_if_full(connection).await
     }
 
-    /// Reads a large collection, and learns from `WATCH` whether the parts are of one state. If they are not, a
-    /// repeated attempt settles for what a scan promises, which a list does not have.
+    /// Reads a large collection, and learns from `WATCH` whether the parts are of one state. If they are not,
+    /// `takes_changes` settles for what a scan promises, which a list does not have.
     async fn read_in_parts(
         &mut self,
         connection: &mut Connection,
         sized: &SizedKey,
         kind: Kind,
-        is_repeated: bool,
+        takes_changes: bool,
     ) -> anyhow::Result<Result<Row, Skip>> {
         let key = &sized.key;
         let mut begin = Pipeline::new();
@@ -256,7 +275,7 @@ impl Copier {
             [] => return Err(connection.unexpected("WATCH")),
         };
         // By rank a sorted set arrives in the order of its scores, which is faster to store.
-        let is_by_rank = kind == Kind::List || (kind == Kind::SortedSet && !is_repeated);
+        let is_by_rank = kind == Kind::List || (kind == Kind::SortedSet && !takes_changes);
         let mut read = PartialRead { elements: Spool::new(kind), cursor: None };
         if !is_by_rank {
             read.cursor = Some(b"0".to_vec());
@@ -276,7 +295,7 @@ impl Copier {
             (Err(skip), _) | (_, Err(skip)) => return Ok(Err(skip)),
         };
         let is_unchanged = matches!(executed, Value::Array(_));
-        if read.elements.count() == 0 || (!is_unchanged && (is_by_rank || !is_repeated)) {
+        if read.elements.count() == 0 || (!is_unchanged && (is_by_rank || !takes_changes)) {
             return Ok(Err(Skip::Changed));
         }
         let mut collection = RowCollection { elements: read.elements, total: Some(length) };
@@ -369,6 +388,7 @@ impl Copier {
     async fn send(&mut self, connection: &mut Connection) -> anyhow::Result<()> {
         let mut chunk = mem::take(&mut self.chunk);
         self.sent += chunk.len() as u64;
+        self.context.report.add_keys(&chunk);
         self.context.checkpointer.read(&mut chunk, self.sent, 0);
         loop {
             match timeout(PING_INTERVAL, self.chunks.reserve()).await {
@@ -406,15 +426,13 @@ pub async fn one_reply(connection: &mut Connection, command: Cmd) -> anyhow::Res
     Ok(connection.pipeline(&pipeline).await?.pop().unwrap_or_default())
 }
 
-/// Reads the replies to `MULTI`, a key's value, `PTTL` and `EXEC`.
-fn value_and_expiry(mut replies: Vec<Value>, now_ms: u64) -> Result<(Value, Option<u64>), Skip> {
-    // The first error says why a transaction was aborted.
+/// Reads the replies to `WATCH`, a key's value, `PTTL`, `MULTI` and `EXEC`.
+fn value_and_expiry(replies: Vec<Value>, now_ms: u64) -> Result<(Value, Option<u64>), Skip> {
     if let Some(error) = replies.iter().find(|reply| matches!(reply, Value::ServerError(_))) {
         return Err(Skip::of(error));
     }
-    let Some(Value::Array(mut results)) = replies.pop() else { return Err(Skip::Changed) };
-    let expires_ms = keys::expires_ms(&results.pop().unwrap_or_default(), now_ms)?;
-    Ok((results.pop().unwrap_or_default(), expires_ms))
+    let Ok([_, value, ttl, _, Value::Array(_)]) = <[Value; 5]>::try_from(replies) else { return Err(Skip::Changed) };
+    Ok((value, keys::expires_ms(&ttl, now_ms)?))
 }
 
 fn collection_row(key: &Key, collection: RowCollection, expires_ms: Option<u64>) -> Row {

@@ -1,12 +1,12 @@
 //! `kvctl import redis://`: copies one database of a running Redis or Valkey, or all primaries of a cluster.
 //!
 //! ```text
-//!   SCAN ─▶ TYPE ─▶ length and size ─▶ MULTI · value · PTTL · EXEC ─▶ rows ─▶ the lanes of an import
+//!   SCAN ─▶ TYPE ─▶ length and size ─▶ WATCH · value · PTTL · EXEC ─▶ rows ─▶ the lanes of an import
 //!   └ each step is one pipeline for a page of keys ┘    a large collection: WATCH · part · part … EXEC
 //! ```
 //!
 //! **Invariant.** The source is only read. A key that exists throughout is copied or reported. Each key is of one
-//! moment, unless a warning names it; different keys are of different moments.
+//! moment, unless `--allow-stale` is given; different keys are of different moments.
 
 mod cluster;
 mod connection;
@@ -29,7 +29,7 @@ use crate::{
 };
 use connection::{Connection, Server};
 use copier::Copier;
-use kvorum_api::{MergeRule, limits::VALUE_BYTES_CEILING};
+use kvorum_api::MergeRule;
 use std::{path::Path, process::ExitCode, sync::Arc};
 use tokio::{sync::mpsc, task::JoinSet};
 
@@ -48,6 +48,11 @@ pub async fn run(globals: &Globals, output: &Output, import: &Import, url: &str)
     let server = Server::parse(url, globals.timeout.unwrap_or(TIMEOUT_LONG))?;
     let mut connection = Connection::open(&server).await?;
     let primaries = cluster::primaries(&mut connection).await?;
+    // Of a cluster only the primaries are read.
+    let checks_link = primaries.is_none() && !import.allow_stale;
+    if checks_link {
+        check_link(&mut connection).await?;
+    }
     let mut keys = 0;
     let mut servers = Vec::new();
     match &primaries {
@@ -71,20 +76,21 @@ pub async fn run(globals: &Globals, output: &Output, import: &Import, url: &str)
         let name = &globals.keyspace;
         return Err(Usage(format!("{name} merges by {rule}: copy a Redis into a keyspace of mode cp")).into());
     }
-    let spec = target.described.as_ref().and_then(|described| described.spec.as_ref());
-    let value_bytes_max = spec.map_or(VALUE_BYTES_CEILING as u64, |spec| spec.value_bytes_max);
     let report = Report::start(output, Input::Redis { keys }, import.errors.as_deref())?;
     let checkpointer = Arc::new(Checkpointer::begin(None, ImportPosition::default()));
     let context = target.context(globals, import, report, checkpointer)?;
 
     let (chunks, parsed) = mpsc::channel(CHUNKS_WAITING_MAX);
     let watched = chunks.clone();
-    let mut copier = Copier::new(context.clone(), chunks, value_bytes_max);
+    let mut copier = Copier::new(context.clone(), chunks, target.value_bytes_max(), import.allow_stale);
     let mut reader = JoinSet::new();
     reader.spawn(async move {
         let copy = async {
             for server in &servers {
                 copier.copy(server).await?;
+            }
+            if checks_link {
+                check_link(&mut Connection::open(&server).await?).await?;
             }
             cluster::check_unchanged(&server, primaries).await
         };
@@ -109,6 +115,18 @@ fn check_flags(import: &Import) -> Result<(), Usage> {
         None => return Ok(()),
     };
     Err(Usage(format!("{flag} is for files, and keys from Redis are copied as they are: leave it out")))
+}
+
+/// Fails if the server is a replica that does not follow its primary, and so may have old keys or none.
+async fn check_link(connection: &mut Connection) -> anyhow::Result<()> {
+    let info = connection.text(&["INFO", "replication"]).await?;
+    let is_stale = info.lines().any(|line| matches!(line, "master_link_status:down" | "master_sync_in_progress:1"));
+    anyhow::ensure!(
+        !is_stale,
+        "the Redis is a replica without a link to its primary, so its keys may be old or missing: name the primary, \
+         repeat this once the link is up, or accept that with --allow-stale"
+    );
+    Ok(())
 }
 
 /// The number of keys in a database. Mentions the other databases that have keys.
