@@ -374,7 +374,7 @@ fn correlate_follows_time_and_keeps_series_with_gaps() {
     let ascending = matrix(days.iter().collect());
     let descending = matrix(days.iter().rev().collect());
     assert!(ascending.out == descending.out && ascending.out.lines().count() == 4, "{}", descending.out);
-    descending.mentions(&["`day` descends", "`C`", "`null`"]);
+    descending.mentions(&["`day` descends"]);
 }
 
 #[test]

@@ -49,8 +49,9 @@ struct Row {
 }
 
 fn is_padded(line: &[u8], delimiter: u8) -> bool {
-    let line = line.trim_ascii_end();
-    let line = line.strip_suffix(&[delimiter]).unwrap_or(line);
+    // Spreadsheets add empty cells at the end.
+    let last = line.iter().rposition(|byte| *byte != delimiter && !byte.is_ascii_whitespace());
+    let line = &line[..last.map_or(0, |last| last + 1)];
     let has_space = |at: usize| line[..at].ends_with(b" ") || line.get(at + 1) == Some(&b' ');
     line.contains(&delimiter) && memchr::memchr_iter(delimiter, line).all(has_space)
 }
