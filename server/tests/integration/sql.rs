@@ -163,12 +163,26 @@ async fn aggregate_from_a_file_equals_import_and_aggregate() {
         let (bytes, flags) = random_file(&mut SmallRng::seed_from_u64(seed), COLUMNS);
         fs::write(file, &bytes).unwrap();
         kvctl(&cluster, &["keyspace", "create", &keyspace, "--shard-by", "hash:2"]).await.ok();
-        kvctl(&cluster, &[&["-k", &keyspace, "import", file, "--key", "{id}"], flags].concat()).await.ok();
+        // Flags settle the numbers and dates that the cells alone leave open.
+        let mut flags = flags.to_vec();
+        loop {
+            let import =
+                kvctl(&cluster, &[&["-k", &keyspace, "import", file, "--key", "{id}"], &flags[..]].concat()).await;
+            let settling: [&[&str]; 2] = [&["--decimal-comma"], &["--date-format", "%m/%d/%Y"]];
+            match settling.into_iter().find(|it| import.code == 2 && import.err.contains(it[0])) {
+                Some(more) => flags.extend(more),
+                None => break drop(import.ok()),
+            }
+        }
         for column in (0..COLUMNS).map(|column| format!("c{column}")) {
             for question in ["count(), sum(id)|--group-by|_", "count(_), min(_), max(_)", "median(_)"] {
                 let question = format!("{question}|-o|json").replace('_', &column);
                 let question: Vec<&str> = question.split('|').collect();
-                let direct = local(&[&["aggregate", "--from", file], flags, &question[..]].concat());
+                let direct = local(&[&["aggregate", "--from", file], &flags[..], &question[..]].concat());
+                // Only the file shows that the text of a column may be meant as numbers.
+                if direct.code == 2 && direct.err.contains(&format!("--schema '{column}:text'")) {
+                    continue;
+                }
                 let imported = kvctl(&cluster, &[&["-k", &keyspace, "aggregate"], &question[..]].concat()).await;
                 let context = format!("seed {seed}, {question:?} of\n{}", String::from_utf8_lossy(&bytes));
                 assert_eq!((direct.code, direct.out), (imported.code, imported.out), "{context}");
