@@ -89,7 +89,8 @@ fn nested_rows_are_assembled_in_every_layout() {
     let fields = "
         optional group items (LIST) { repeated group list { optional group element {
             required binary sku (STRING); repeated double sizes; } } }
-        optional group prices (MAP) { repeated group key_value { required double key; optional binary value (STRING); } }
+        optional group prices (MAP) { repeated group key_value {
+            required double key; optional binary value (STRING); } }
         required group old (LIST) { repeated binary array (STRING); }";
     let columns: [Column<'_>; 5] = [
         (values("a b"), &[3, 2, 3, 1, 0], &[0, 1, 1, 0, 0]),

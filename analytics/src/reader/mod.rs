@@ -7,7 +7,8 @@
 //! ```
 //!
 //! **Invariant.** No row is dropped or merged in silence: it is returned, or reported as bad with its line, or the
-//! reading ends with an error. What has two readings is an error that names the flag for each. Memory is bounded by the limit on one row.
+//! reading ends with an error. What has two readings is an error that names the flag for each. Memory is
+//! bounded by the limit on one row.
 
 mod delimited;
 mod dialect;

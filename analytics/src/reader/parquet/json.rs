@@ -153,7 +153,7 @@ impl Leaf {
         }
     }
 
-    /// The text of an integer that stands for a timestamp, a time or a duration; the library leaves those to its caller.
+    /// The text of an integer that stands for a timestamp, a time or a duration, which the library leaves open.
     fn temporal_text(&self, number: i64) -> Option<String> {
         match &self.annotation {
             Some(LogicalType::Timestamp(time)) if time.unit == TimeUnit::NANOS => Some(nanos_text(number)),

@@ -23,7 +23,7 @@ pub const USUAL_PAGE_BYTES_MAX: u64 = 2 << 20;
 /// The compression ratio up to which a page is of the usual size. It keeps their sum proportional to the file.
 const USUAL_RATIO_MAX: u64 = 16;
 
-/// In Thrift's compact protocol, the tag of an `i32` that is the next field.
+/// In the compact encoding of a page's header, the tag of an `i32` that is the next field.
 const NEXT_I32: u8 = 0x15;
 
 /// The type of a dictionary page.
