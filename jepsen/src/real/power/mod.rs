@@ -19,7 +19,7 @@ use anyhow::{Context, Result, bail};
 use content::{SECTOR_BYTES, Survival, UnsyncedChanges};
 use rand::rngs::SmallRng;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     ffi::OsStr,
     fs::{self, OpenOptions},
     io,
@@ -60,7 +60,8 @@ pub fn lose(data: &Path, home: &Path, loses_all: bool, rng: &mut SmallRng) -> Re
     let records = read_log(&home.join(LOG))?;
     let of_names = names::renumber_reused_inodes(&records);
     let (undone, unsynced) = names::lose(&of_names, loses_all, rng);
-    let mut tree = Tree { data: data.to_owned(), held: home.join(HELD), paths: BTreeMap::new() };
+    let mut tree =
+        Tree { data: data.to_owned(), held: home.join(HELD), paths: BTreeMap::new(), recreated: BTreeSet::new() };
     for at in &undone {
         tree.undo(&of_names[*at]).with_context(|| format!("{:?} cannot be undone", records[*at]))?;
     }
@@ -147,12 +148,13 @@ struct Tree {
     data: PathBuf,
     held: PathBuf,
     paths: BTreeMap<Inode, PathBuf>,
+    /// The new inodes of the directories whose removal was undone. In the log, such a number means another directory.
+    recreated: BTreeSet<Inode>,
 }
 
 impl Tree {
     fn scan(&mut self) -> io::Result<()> {
-        // A removed directory that was recreated has a new inode, so keep the entry for its old one. If the new inode
-        // is that of a directory whose creation was undone, no older record refers to that directory.
+        // A removed directory that was recreated has a new inode, so keep the entry for its old one.
         self.paths.retain(|_, path| path.is_dir());
         let mut to_visit = vec![self.data.clone()];
         while let Some(path) = to_visit.pop() {
@@ -160,7 +162,9 @@ impl Tree {
             if found.is_dir() {
                 to_visit.extend(fs::read_dir(&path)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?);
             }
-            self.paths.insert(found.ino(), path);
+            if !self.recreated.contains(&found.ino()) {
+                self.paths.insert(found.ino(), path);
+            }
         }
         Ok(())
     }
@@ -189,6 +193,7 @@ impl Tree {
                 Some(path) if path.exists() => Ok(()),
                 Some(path) if *is_directory => {
                     fs::create_dir(&path)?;
+                    self.recreated.insert(fs::metadata(&path)?.ino());
                     self.paths.insert(*file, path);
                     Ok(())
                 }
@@ -238,6 +243,18 @@ mod tests {
     use rand::SeedableRng as _;
 
     const FILES: u8 = 4;
+
+    #[test]
+    fn recreated_directory_is_not_taken_for_an_earlier_one_with_its_inode() {
+        let root = tempfile::tempdir().unwrap();
+        let data = root.path().to_owned();
+        let directory = fs::metadata(&data).unwrap().ino();
+        let mut tree = Tree { held: data.join(HELD), data, paths: BTreeMap::new(), recreated: BTreeSet::new() };
+        tree.undo(&Record::Removed { directory, name: b"db".into(), file: 1, is_directory: true }).unwrap();
+        let reused = fs::metadata(root.path().join("db")).unwrap().ino();
+        assert_eq!(tree.path_of(reused, b"x").unwrap(), None);
+        assert_eq!(tree.path_of(1, b"x").unwrap(), Some(root.path().join("db/x")));
+    }
 
     #[derive(Clone, Debug)]
     enum FileOp {
