@@ -14,6 +14,16 @@ use std::{fmt, str::FromStr, time::Duration};
 use thiserror::Error;
 use xxhash_rust::xxh3::xxh3_64;
 
+/// The end of the message of a scan that has taken a snapshot by itself, and cannot get or keep it.
+pub const PER_SHARD_ADVICE: &str = "A linearizable scan of several shards or pages needs a snapshot. To read each at its \
+                                    own moment instead, set per_shard (in kvctl, --per-shard)";
+
+/// A scan with at most this limit first tries whether its first shard has all its rows, and so needs no snapshot.
+pub const FIRST_SHARD_ROWS_MAX: u64 = 1_024;
+
+/// The bytes of keys and values that such a try may hold in memory.
+pub const FIRST_SHARD_BYTES_MAX: usize = 1 << 20;
+
 const PREFIX: &str = "snap-";
 const FORMAT: u8 = 1;
 

@@ -93,8 +93,8 @@ pub use kv::scan::{Scan, ScanStream};
 pub use kv::session::Session;
 pub use kv::write::{Batch, Write};
 pub use kvorum_api::{
-    Effect, LogPosition, NodeId, OperatorId, ReadAt, ReadLevel, Receipt, Refused, Retry, ShardId, SnapshotId, Stamp,
-    Version, WriteAck, collection::Kind as CollectionKind,
+    Effect, KeyspaceId, LogPosition, NodeId, OperatorId, ReadAt, ReadLevel, Receipt, Refused, Retry, ShardId,
+    SnapshotId, Stamp, Version, WriteAck, collection::Kind as CollectionKind,
 };
 pub use options::{Options, Routing, Transport};
 pub use retry::request_id::{ParseRequestIdError, RequestId};

@@ -404,19 +404,25 @@ class Keyspace(Resource[_native.Keyspace]):
         parameters: Parameters = None,
         select: Sequence[str] = (),
         at: Moment | None = None,
+        per_shard: bool = False,
+        after_keyspace: int = 0,
     ) -> _native.Stream[Entry | ReadScope | ScanWarnings]:
         """Iterates over entries: in key order, unless the keyspace is sharded by hash, where it reads every shard.
 
         `end` is exclusive, and `after` resumes behind the last key of an earlier scan. `where` is an SQL condition on
         JSON fields, with `parameters` as in `query`, and `select` replaces each value by an object of those fields.
-        Only with `at`, such as "now", are all shards read at one moment.
+
+        A linearizable scan is of one moment, or fails; with `per_shard` it reads each shard at its own. If `after` is
+        from another process, pass the id that the keyspace had there as `after_keyspace`, so that a conversion which
+        has reordered the keys is noticed.
         """
         _check_bounds(prefix, start, end)
         bounds = (prefix, start, end, after)
         if parameters and not where:
             raise ValueError("parameters belong to where: give a condition such as 'day = ?'")
         condition = (where, _parameters.encode(parameters))
-        return self._reader(at).scan(bounds, _limit(limit), (reverse, keys_only), condition, _listed(select))
+        flags = (reverse, keys_only, per_shard, after_keyspace)
+        return self._reader(at).scan(bounds, _limit(limit), flags, condition, _listed(select))
 
     def _watch(
         self,

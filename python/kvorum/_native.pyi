@@ -91,7 +91,12 @@ class Keyspace:
     def remove(self, key: Data, element: Data) -> Op[str]: ...
     def put_many(self, pairs: list[tuple[Data, Data]], ttl: Seconds | None) -> Op[None]: ...
     def scan(
-        self, bounds: _Bounds, limit: int, flags: tuple[bool, bool], filter: tuple[str, _Parameters], select: list[str]
+        self,
+        bounds: _Bounds,
+        limit: int,
+        flags: tuple[bool, bool, bool, int],
+        filter: tuple[str, _Parameters],
+        select: list[str],
     ) -> Stream[Entry | ReadScope | ScanWarnings]: ...
     def watch(
         self, key: Data, start: str, flags: list[bool]

@@ -13,7 +13,7 @@ use crate::{
 };
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use kvorum_client::{
-    Ap, ClientError, Cp, Effect, Entry, Put, ReadAt, ReadScope, Scan, Session, Write, WriteAck, Written,
+    Ap, ClientError, Cp, Effect, Entry, KeyspaceId, Put, ReadAt, ReadScope, Scan, Session, Write, WriteAck, Written,
     query::{Aggregated, FilteredStream, Parameter, Value},
 };
 use pyo3::prelude::*;
@@ -230,14 +230,14 @@ impl Keyspace {
         &self,
         bounds: Bounds,
         limit: u64,
-        flags: (bool, bool),
+        flags: (bool, bool, bool, u32),
         filter: (String, Parameters),
         select: Vec<String>,
     ) -> PyResult<Stream> {
         let (prefix, start, end, after) = bounds;
-        let (reverse, keys_only) = flags;
+        let (reverse, keys_only, per_shard, after_keyspace) = flags;
         let (filter, parameters) = filter;
-        let mut scan = self.handle()?.scan().full_scan().limit(limit);
+        let mut scan = self.handle()?.scan().full_scan().limit(limit).after_keyspace(KeyspaceId(after_keyspace));
         let setters: [fn(Scan, bytes::Bytes) -> Scan; 4] = [Scan::prefix, Scan::start, Scan::end, Scan::after];
         for (set, bound) in setters.into_iter().zip([prefix, start, end, after]) {
             if let Some(bound) = bound {
@@ -249,6 +249,9 @@ impl Keyspace {
         }
         if keys_only {
             scan = scan.keys_only();
+        }
+        if per_shard {
+            scan = scan.per_shard();
         }
         if let Some(at) = self.at.clone() {
             scan = scan.at(at);

@@ -155,7 +155,7 @@ impl<M> Keyspace<M> {
         Get::new(self.read_context(), key.into_bytes())
     }
 
-    /// Reads many keys, in placement order.
+    /// Reads many keys, in placement order. At `linearizable`, all of them are of one moment.
     ///
     /// ```no_run
     /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {

@@ -9,6 +9,9 @@
 //! would mix positions, so the error goes to the caller, who can resume from [`ScanStream::position`]. A scan at a
 //! snapshot resumes by itself, on any replica. A scan fails if its keyspace is converted or re-created.
 //!
+//! A linearizable scan of several shards takes a snapshot, or it could show half a transaction. One with a small limit
+//! first reads its first shard into memory, and needs none if that has enough rows.
+//!
 //! Shards are not read in parallel, because placement order is what makes a scan resumable. The only read-ahead is the
 //! connection's flow-control window.
 
@@ -26,7 +29,7 @@ use crate::{
     retry::{Attempt, Call, RetryPolicy, run, state::RetryState},
     routing::{
         selector::Route,
-        shard_map::{Address, Target},
+        shard_map::{Address, KeyspaceMap, Target},
         zones::{LocalDefaults, mark_local},
     },
     snapshot::{
@@ -37,7 +40,8 @@ use crate::{
 use bytes::Bytes;
 use futures::Stream;
 use kvorum_api::{
-    Effect, KeyspaceId, PlacementRange, ReadAt, ReadLevel, Receipt, Refused, Sharding, limits, prefix_end, proto,
+    Effect, KeyspaceId, Mode, PlacementRange, ReadAt, ReadLevel, Receipt, Refused, Sharding, limits, prefix_end, proto,
+    snapshot::{FIRST_SHARD_BYTES_MAX, FIRST_SHARD_ROWS_MAX, PER_SHARD_ADVICE},
 };
 use std::{collections::VecDeque, future::IntoFuture, pin::Pin, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};
@@ -79,10 +83,25 @@ impl Scan {
     /// Resumes after `key`, where an earlier scan with the same bounds and direction stopped
     /// ([`ScanStream::position`]). The key need not still exist.
     ///
-    /// After a conversion between range and hash sharding, the scan fails with `MALFORMED` and must start again. That
-    /// is detected only for a key at which one of this client's last 2,000 scans stopped.
+    /// After a conversion between range and hash sharding, the scan fails with `MALFORMED` and must start again. If
+    /// the key is not from one of this client's last 2,000 scans, also pass [`Scan::after_keyspace`].
     pub fn after(mut self, key: impl IntoBytes) -> Self {
         self.request.after = key.into_bytes();
+        self
+    }
+
+    /// Names the [keyspace](ScanStream::keyspace_id) of the scan that stopped at [`Scan::after`], and so the order of
+    /// its keys. Without it, a key from another client is refused for 15 minutes after a conversion between range and
+    /// hash sharding, and is later taken to be in the new order.
+    pub fn after_keyspace(mut self, keyspace: KeyspaceId) -> Self {
+        self.request.after_keyspace = keyspace.0;
+        self
+    }
+
+    /// Reads each shard at its own moment, so that a transaction may show in part. By default, a linearizable scan of
+    /// several shards takes a snapshot, and fails if that is refused, as on a full disk, or lost.
+    pub fn per_shard(mut self) -> Self {
+        self.request.per_shard = true;
         self
     }
 
@@ -110,7 +129,7 @@ impl Scan {
         self
     }
 
-    /// Sets the read level, which applies per shard.
+    /// Sets the read level. Below `linearizable`, each shard is read at its own moment.
     pub fn level(mut self, level: ReadLevel) -> Self {
         self.context.set_level(level);
         self
@@ -169,8 +188,38 @@ impl Scan {
                            them, or scan without bounds";
             return Err(Refused::Malformed { field: "start", problem: problem.to_owned() }.into());
         }
-        let moment = ReadMoment::new(self.moment().await?);
-        let mut stream = ScanStream {
+        let mut stream = self.stream(sharding, skips_leased);
+        if self.at.is_some() || self.request.per_shard {
+            if self.at == Some(ReadAt::NewSnapshot) {
+                stream.moment = ReadMoment::new(Some(self.new_snapshot().await?));
+            }
+            stream.open_next().await?;
+            return Ok(stream);
+        }
+        let is_small = (1..=FIRST_SHARD_ROWS_MAX).contains(&self.request.limit);
+        if is_small || !self.is_linearizable() || !stream.spans_shards() {
+            stream.open_next().await?;
+            // The cached level and shards may have been outdated, so the first shard's reply decides.
+            let is_linearizable = self.is_linearizable()
+                || stream.receipts.iter().any(|receipt| receipt.level == Some(ReadLevel::Linearizable));
+            if !is_linearizable || stream.cursor == Cursor::End || is_small && stream.read_shard_to_limit().await {
+                return Ok(stream);
+            }
+            stream = self.stream(sharding, skips_leased);
+        }
+        let snapshot = self.new_snapshot().await.map_err(|error| match error.failure() {
+            Some(failure) => advise_per_shard(failure.clone()).into(),
+            None => error,
+        })?;
+        stream.moment = ReadMoment::new(Some(snapshot));
+        stream.has_own_snapshot = true;
+        stream.open_next().await?;
+        Ok(stream)
+    }
+
+    /// A stream that has opened no shard yet.
+    fn stream(&self, sharding: Sharding, skips_leased: bool) -> ScanStream {
+        ScanStream {
             cursor: Cursor::begin(self, sharding),
             remaining: if self.request.limit > 0 { Some(self.request.limit) } else { None },
             request: self.request.clone(),
@@ -182,25 +231,32 @@ impl Scan {
             receipts: Vec::new(),
             position: ScanPosition::new(&self.context, self.request.after.clone()),
             skips_leased,
-            moment,
+            moment: ReadMoment::new(self.at.clone()),
+            has_own_snapshot: false,
+        }
+    }
+
+    fn is_linearizable(&self) -> bool {
+        let is_linearizable = |map: &KeyspaceMap| {
+            map.mode == Mode::Cp && self.context.level.or(map.read_level) == Some(ReadLevel::Linearizable)
         };
-        stream.open_next().await?;
-        Ok(stream)
+        self.context.inner.pool.cache.read(&self.context.keyspace, is_linearizable) == Some(true)
     }
 
     /// A new snapshot is taken by a request of its own, which may take longer than one attempt to open a shard.
-    async fn moment(&self) -> Result<Option<ReadAt>, ClientError> {
-        if self.at != Some(ReadAt::NewSnapshot) {
-            return Ok(self.at.clone());
-        }
+    async fn new_snapshot(&self) -> Result<ReadAt, ClientError> {
         let client = Client { inner: self.context.inner.clone() };
         let create = client.create_snapshot([&*self.context.keyspace]).transient().keep(READ_KEEP);
-        Ok(Some(create.timeout(self.context.timeout).await?.id.into()))
+        Ok(create.timeout(self.context.timeout).await?.id.into())
     }
 
     fn is_bounded(&self) -> bool {
         !self.request.start.is_empty() || !self.request.end.is_empty()
     }
+}
+
+fn advise_per_shard(failure: Failure) -> Failure {
+    Failure { message: format!("{}. {PER_SHARD_ADVICE}", failure.message), effect: Effect::None, ..failure }
 }
 
 fn check_bound(field: &'static str, key: &[u8]) -> Result<(), Refused> {
@@ -318,6 +374,8 @@ pub struct ScanStream {
     position: ScanPosition,
     skips_leased: bool,
     moment: ReadMoment,
+    /// Whether it has taken a snapshot that the caller did not ask for.
+    has_own_snapshot: bool,
 }
 
 /// The shard that is being read.
@@ -398,9 +456,36 @@ impl ScanStream {
         self.position.key()
     }
 
+    /// The id of the keyspace that is read. Store it with a [`ScanStream::position`] that another client resumes.
+    #[must_use]
+    pub fn keyspace_id(&self) -> Option<KeyspaceId> {
+        self.keyspace
+    }
+
     /// The entries as a [`Stream`].
     pub fn into_stream(self) -> impl Stream<Item = Result<Entry, ClientError>> + Send {
         futures::stream::try_unfold(self, |mut scan| async move { Ok(scan.next().await?.map(|entry| (entry, scan))) })
+    }
+
+    fn spans_shards(&mut self) -> bool {
+        let first = self.cursor.clone();
+        self.shard_at_cursor();
+        std::mem::replace(&mut self.cursor, first) != Cursor::End
+    }
+
+    /// Buffers the open shard's entries. Returns whether they reach the limit, and fit into memory.
+    async fn read_shard_to_limit(&mut self) -> bool {
+        while self.remaining.is_some_and(|limit| (self.ready.len() as u64) < limit) {
+            let bytes: usize = self.ready.iter().map(|entry| entry.key.len() + entry.value.len()).sum();
+            let Some(open) = self.open.as_mut().filter(|_| bytes <= FIRST_SHARD_BYTES_MAX) else { return false };
+            let Ok(Ok(Some(message))) = timeout(self.context.timeout, open.messages.message()).await else {
+                return false;
+            };
+            if self.accept_message(message).is_err() {
+                return false;
+            }
+        }
+        true
     }
 
     /// Opens the shard at the cursor and advances the cursor.
@@ -417,6 +502,9 @@ impl ScanStream {
         if let Some(position) = self.position.key() {
             request.after = position.clone();
         }
+        if let Some(keyspace) = self.position.keyspace().filter(|_| request.after_keyspace == 0) {
+            request.after_keyspace = keyspace.0;
+        }
         let call = ShardScan {
             origin: Origin::Own(&self.context),
             target,
@@ -429,7 +517,7 @@ impl ScanStream {
             Ok(response) => response,
             Err(error) => {
                 self.stop();
-                return Err(Failure { effect: Effect::None, ..error.failure }.into());
+                return Err(self.with_advice(Failure { effect: Effect::None, ..error.failure }));
             }
         };
         let served_at = response.served_at();
@@ -530,7 +618,12 @@ impl ScanStream {
         if !failure.is_snapshot_not_found() && !failure.is_history_unavailable() {
             message.push_str(": restart it, or resume after its last key");
         }
-        Failure { effect: Effect::None, message, ..failure }.into()
+        self.with_advice(Failure { effect: Effect::None, message, ..failure })
+    }
+
+    fn with_advice(&self, failure: Failure) -> ClientError {
+        let is_lost = failure.is_snapshot_not_found() || failure.is_history_unavailable();
+        if self.has_own_snapshot && is_lost { advise_per_shard(failure).into() } else { failure.into() }
     }
 }
 

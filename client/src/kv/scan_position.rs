@@ -91,6 +91,11 @@ impl ScanPosition {
         }
     }
 
+    /// The keyspace in whose order the position is, if that is known.
+    pub(crate) fn keyspace(&self) -> Option<KeyspaceId> {
+        self.order.map(|order| order.keyspace)
+    }
+
     /// The last key returned.
     pub(crate) fn key(&self) -> Option<&Bytes> {
         self.last.as_ref()

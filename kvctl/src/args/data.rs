@@ -183,6 +183,9 @@ pub struct Scan {
     /// Allow bounds on a hash-sharded keyspace, by reading every shard
     #[arg(long)]
     pub full_scan: bool,
+    /// Take no snapshot, and read each shard at its own moment, so that a transaction may show in part
+    #[arg(long, conflicts_with_all = ["at", "snapshot"])]
+    pub per_shard: bool,
     /// Only rows whose JSON fields pass this SQL expression, evaluated on the nodes: "origin = 'JFK' and user.age > 30"
     #[arg(long = "where", value_name = "EXPRESSION", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub filter: Option<String>,

@@ -168,7 +168,8 @@ impl Deleter {
 
     async fn page(&self, level: ReadLevel) -> Result<Vec<Bytes>, ClientError> {
         let [prefix, start, end] = &self.bounds;
-        let mut scan = self.access.scan().level(level).keys_only().limit(PAGE_KEYS);
+        // A snapshot would be refused on a full disk, which a delete must be able to empty.
+        let mut scan = self.access.scan().per_shard().level(level).keys_only().limit(PAGE_KEYS);
         scan = if prefix.is_empty() { scan.start(start.clone()).end(end.clone()) } else { scan.prefix(prefix.clone()) };
         if self.full_scan {
             scan = scan.full_scan();

@@ -39,6 +39,9 @@ pub async fn run(globals: &Globals, output: &Output, scan: Scan) -> anyhow::Resu
     if scan.full_scan {
         request = request.full_scan();
     }
+    if scan.per_shard {
+        request = request.per_shard();
+    }
     let parts = if scan.keys_only {
         Parts::Keys
     } else if scan.values_only {

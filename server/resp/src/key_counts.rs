@@ -119,7 +119,7 @@ async fn count_keys(
     progress: &watch::Sender<Progress>,
 ) -> Result<KeyCount, ClientError> {
     let keyspace = frontend.forwarder.client(&frontend.router.table())?.keyspace(keyspace);
-    let mut entries = keyspace.scan().keys_only().await?;
+    let mut entries = keyspace.scan().per_shard().keys_only().await?;
     let mut count = KeyCount::default();
     while let Some(entry) = entries.next().await? {
         consume_budget().await;

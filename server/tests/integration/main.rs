@@ -70,6 +70,7 @@ mod rocks_raft;
 mod rocks_salvage;
 mod rocks_shard;
 mod rolling_upgrade;
+mod scan_moments;
 mod secure_cli;
 mod shell;
 mod sinks;

@@ -51,7 +51,7 @@ async fn every_kind_of_read_stays_at_its_snapshot_until_it_is_released() {
     Box::pin(check_reads(&client, &snapshot)).await;
     let present = bank.aggregate("sum(_value)").await.unwrap();
     assert_eq!((present.rows[0][0].as_i64(), present.scope.across_shards), (Some(79), true));
-    assert!(!bank.scan().await.unwrap().scope().across_shards);
+    assert!(!bank.scan().per_shard().await.unwrap().scope().across_shards);
     let fresh = bank.scan().at(ReadAt::NewSnapshot).await.unwrap();
     assert!(fresh.scope().across_shards && fresh.scope().time_ms >= Some(snapshot.time_ms), "{:?}", fresh.scope());
 

@@ -181,7 +181,12 @@ impl ClusterClient {
     }
 
     async fn scan(&self, keyspace: Sharding, at: ReadAt) -> Result<View, Failure> {
-        let mut scan = self.keyspace(keyspace).scan().at(at).await?;
+        let mut request = self.keyspace(keyspace).scan();
+        // The hash keyspace always has several shards, so a scan of the present must take a snapshot by itself.
+        if keyspace == Sharding::Range || at != ReadAt::NewSnapshot {
+            request = request.at(at);
+        }
+        let mut scan = request.await?;
         let mut rows = Rows::new();
         while let Some(entry) = scan.next().await? {
             rows.extend([row(entry)]);

@@ -189,8 +189,8 @@ pub static ROUTES: &[Route] = &[
     INCREMENT.at(KEY_IN_QUERY), CHANGE_SET.at(KEY_IN_QUERY),
     Route::new("GET", "/v1/keyspaces/{keyspace}/keys", "Kv/Scan", Handler::Scan)
         .about("Scan one page of keys", &[(200, "Page")])
-        .takes(Input::None, "prefix start end limit reverse keys_only full_scan continuation level zone at collections \
-                             streams timeout Kvorum-Session"),
+        .takes(Input::None, "prefix start end limit reverse keys_only full_scan per_shard continuation level zone at \
+                             collections streams timeout Kvorum-Session"),
     Route::new("POST", "/v1/transactions", "Txn/Transact", Handler::Transact)
         .about("Apply all operations or none", &[(200, "Committed")])
         .takes(Input::Json("Transaction", LARGE_JSON_BYTES_MAX),

@@ -1,5 +1,5 @@
 //! Paged scans. The node keeps nothing between pages: the continuation has the last key, and the snapshot if
-//! there is one.
+//! there is one. A linearizable scan whose first page turns out not to be the last reads that again, in a snapshot.
 
 use super::{
     body::{self, Response},
@@ -13,7 +13,7 @@ use super::{
 use bytes::Bytes;
 use futures::{TryStreamExt as _, future::BoxFuture};
 use hyper::HeaderMap;
-use kvorum_api::ReadAt;
+use kvorum_api::{ReadAt, ReadLevel};
 use kvorum_server_core::{
     frontend::{KeyRange, ScanRequest},
     services::{scan, snapshot::Moment},
@@ -63,17 +63,27 @@ fn identity_of(request: &Request<'_>, scan: &ScanRequest) -> ScanRequest {
     identity
 }
 
+/// The result of one try at a page.
+enum Attempt {
+    Page(Response),
+    /// The keyspace was converted while the scan opened.
+    Converted,
+    NeedsSnapshot,
+}
+
 pub async fn page(request: &Request<'_>) -> Result<Response, Problem> {
+    let mut takes_snapshot = false;
     loop {
-        let attempt: BoxFuture<'_, _> = Box::pin(try_page(request));
-        if let Some(response) = attempt.await? {
-            return Ok(response);
+        let attempt: BoxFuture<'_, _> = Box::pin(try_page(request, takes_snapshot));
+        match attempt.await? {
+            Attempt::Page(response) => return Ok(response),
+            Attempt::Converted => takes_snapshot = false,
+            Attempt::NeedsSnapshot => takes_snapshot = true,
         }
     }
 }
 
-/// `None` if the keyspace was converted while the scan opened.
-async fn try_page(request: &Request<'_>) -> Result<Option<Response>, Problem> {
+async fn try_page(request: &Request<'_>, takes_snapshot: bool) -> Result<Attempt, Problem> {
     let limit = request.parse("limit", parse_limit)?.unwrap_or(ENTRIES_DEFAULT);
     let summaries = request.summaries()?;
     let prefix = request.bytes("prefix")?;
@@ -90,9 +100,11 @@ async fn try_page(request: &Request<'_>) -> Result<Option<Response>, Problem> {
         keys_only: request.flag("keys_only")?,
         reverse: request.flag("reverse")?,
         full_scan,
+        per_shard: request.flag("per_shard")?,
         ..Default::default()
     };
     let mut at = request.at()?;
+    let is_named = at.is_some();
     let mut held_until_ms = 0;
     let identity = identity_of(request, &scan);
     if let Some(bytes) = request.parse("continuation", token::decode)? {
@@ -102,20 +114,31 @@ async fn try_page(request: &Request<'_>) -> Result<Option<Response>, Problem> {
         at = continued_at(&continuation, at)?;
         held_until_ms = continuation.held_until_ms;
         scan.after = continuation.after;
+        // The first page has decided whether the scan has a snapshot.
+        scan.per_shard = true;
     }
     if at.is_some() {
         request.caller.include_call("Kv/Scan.at");
     }
-    let (mut replies, moment) = scan::open_at(request.frontend(), &request.caller, scan.clone(), at.as_ref()).await?;
+    if takes_snapshot {
+        at = Some(ReadAt::NewSnapshot);
+    }
+    let advise = |error| match at {
+        Some(ReadAt::NewSnapshot) if takes_snapshot => scan::advise_per_shard(error),
+        Some(_) if !is_named => scan::advise_if_lost(error),
+        _ => error,
+    };
+    let opened = scan::open_at(request.frontend(), &request.caller, scan.clone(), at.as_ref()).await;
+    let (mut replies, moment) = opened.map_err(advise)?;
     if identity_of(request, &scan).header.keyspace != identity.header.keyspace {
-        return Ok(None);
+        return Ok(Attempt::Converted);
     }
     let mut entries = ArrayText::default();
     let mut count: u64 = 0;
     let mut receipts = Vec::new();
     let mut last = Bytes::new();
     let has_more = 'replies: loop {
-        let Some(reply) = replies.try_next().await? else { break false };
+        let Some(reply) = replies.try_next().await.map_err(advise)? else { break false };
         if let Some(receipt) = reply.receipt {
             // A later receipt of a shard covers the earlier ones.
             receipts.pop_if(|earlier: &mut kvorum_api::proto::Receipt| earlier.shard == receipt.shard);
@@ -137,6 +160,10 @@ async fn try_page(request: &Request<'_>) -> Result<Option<Response>, Problem> {
         }
     };
     drop(replies);
+    let is_linearizable = receipts.iter().any(|receipt| receipt.level == ReadLevel::Linearizable.to_string());
+    if has_more && moment.is_none() && is_linearizable && !scan.per_shard {
+        return Ok(Attempt::NeedsSnapshot);
+    }
     let scope = receipt::scope(&moment.as_ref().map(Moment::scope).unwrap_or_default());
     let mut continuation = None;
     if has_more {
@@ -148,7 +175,7 @@ async fn try_page(request: &Request<'_>) -> Result<Option<Response>, Problem> {
     }
     let receipts = receipt::of_shards(request, &receipts);
     let rest = json!({ "continuation": continuation, "receipts": receipts, "scope": scope });
-    Ok(Some(body::response(body::JSON, entries.into_member("entries", &rest), HeaderMap::new())))
+    Ok(Attempt::Page(body::response(body::JSON, entries.into_member("entries", &rest), HeaderMap::new())))
 }
 
 /// The moment of a later page is that of the first. A caller may repeat `at` unchanged, also as `now` or an age.

@@ -214,7 +214,11 @@ impl Forwarder {
             placement: route.row.range.start.clone(),
             level: if snapshot.is_some() { ReadLevel::Linearizable } else { level },
             snapshot,
-            request: proto::ScanRequest { shard: route.row.shard.0, ..to_proto::scan(request) },
+            request: proto::ScanRequest {
+                shard: route.row.shard.0,
+                after_keyspace: resolved.keyspace.row.id.0,
+                ..to_proto::scan(request)
+            },
             skips_leased: request.skips_leased,
         };
         let opened = client.forward_scan(&header, scan, within).await;

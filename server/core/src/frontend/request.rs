@@ -4,7 +4,7 @@ use super::Locality;
 use crate::observability::metrics::Op;
 use bytes::Bytes;
 use kvorum_api::{
-    ReadLevel, SessionToken, ShardId, Stamp, WriteAck,
+    KeyspaceId, ReadLevel, SessionToken, ShardId, Stamp, WriteAck,
     frame::{Condition, Operation},
     prefix_end,
 };
@@ -126,6 +126,11 @@ pub struct ScanRequest {
     pub shard: Option<ShardId>,
     /// Whether keys that are attached to a lease are left out.
     pub skips_leased: bool,
+    /// Whether a linearizable scan may read each shard at its own moment.
+    pub per_shard: bool,
+    /// The keyspace in whose order the caller has got `after`; id 0 if it does not say. `None` if the adapter ties its
+    /// cursors to the keyspace itself.
+    pub after_keyspace: Option<KeyspaceId>,
 }
 
 /// The label of a write of one operation.

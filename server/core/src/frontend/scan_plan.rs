@@ -6,7 +6,7 @@ use super::{
 };
 use bytes::{BufMut as _, Bytes, BytesMut};
 use kvorum_api::{PlacementRange, ReadError, Refused, ShardId, Sharding};
-use kvorum_consensus::metadata::{ClusterMap, KeyspaceRow, ShardStage};
+use kvorum_consensus::metadata::{ClusterMap, KeyspaceRow, Predecessor, ShardStage};
 use kvorum_storage::{cp_shard::ScanRange, txn::Footprint};
 use std::sync::Arc;
 
@@ -199,6 +199,38 @@ pub fn plan(keyspace: &Keyspace, spec: &ScanSpec, only: Option<ShardId>) -> Resu
         parts.reverse();
     }
     Ok(parts)
+}
+
+/// Refuses to resume a scan whose keys were in another order, which would skip and repeat rows.
+///
+/// # Errors
+/// `after` is from a keyspace with another sharding, or may be, because a conversion has just changed that.
+pub fn check_order(request: &ScanRequest, map: &ClusterMap, row: &KeyspaceRow, now_ms: u64) -> Result<(), Refused> {
+    let Some(origin) = request.after_keyspace.filter(|id| !request.after.is_empty() && *id != row.id) else {
+        return Ok(());
+    };
+    let problem = if origin.0 == 0 {
+        let Some(first) = row.options.convert.origin else { return Ok(()) };
+        let was_just_reordered = |source: &KeyspaceRow| {
+            source.options.convert.origin.unwrap_or(source.id) == first
+                && source.sharding != row.sharding
+                && source.options.drop.dropped.as_ref().is_some_and(|drop| now_ms < drop.at_ms + Predecessor::KEEP_MS)
+        };
+        if !map.keyspaces.values().any(was_just_reordered) {
+            return Ok(());
+        }
+        format!(
+            "may be from before keyspace {} was converted to another order of keys: start the scan again, and resume \
+             it with after_keyspace {}",
+            row.name, row.id
+        )
+    } else {
+        if map.keyspaces.get(&origin).is_some_and(|earlier| earlier.sharding == row.sharding) {
+            return Ok(());
+        }
+        format!("is from before keyspace {} was converted or re-created: start the scan again", row.name)
+    };
+    Err(Refused::Malformed { field: "after", problem })
 }
 
 #[cfg(test)]

@@ -15,6 +15,9 @@
 //!
 //! A scan waits out the pause of a conversion. It cannot go on after a swap, which may change the order of the keys.
 //!
+//! A linearizable scan of several shards takes a snapshot, or it could show half a transaction. One with a small limit
+//! first reads its first shard into memory, and needs none if that has enough rows.
+//!
 //! At a moment every replica gives the same rows, so a shard that breaks off goes on at another, after the last key.
 //!
 //! **Invariant.** A stream that ends without an error is complete. If the producer stops early (deadline, shutdown),
@@ -23,7 +26,7 @@
 use super::snapshot::{KeepAlive, Moment, check_level};
 use crate::{
     access::{Caller, Need},
-    error::Error,
+    error::{Error, Reason},
     frontend::{
         Cost, Deadline, Frontend, Intent, OpenRequest, Pass, ResolvedRequest, ScanRequest,
         convert::{response, routing, to_proto, validate},
@@ -35,10 +38,13 @@ use crate::{
     observability::metrics::{self, Op},
 };
 use futures::{
-    StreamExt as _,
+    StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
-use kvorum_api::{Mode, ReadAt, ReadError, ReadLevel, Refused, limits, proto};
+use kvorum_api::{
+    Mode, ReadAt, ReadError, ReadLevel, Refused, limits, proto,
+    snapshot::{FIRST_SHARD_BYTES_MAX, FIRST_SHARD_ROWS_MAX, PER_SHARD_ADVICE},
+};
 use kvorum_client::forward::ForwardedRows;
 use kvorum_consensus::replicator::Rows;
 use std::{collections::VecDeque, slice, sync::Arc, time::Duration};
@@ -111,15 +117,33 @@ struct Resources {
     last_page_bytes: usize,
 }
 
+/// The moment that a scan is opened at.
+#[derive(Clone, Copy)]
+enum Start<'a> {
+    At(&'a ReadAt),
+    /// The present. It may end with the first shard, if the scan has a small limit.
+    Present,
+    /// The present, in a snapshot if the scan needs one.
+    PresentInAllShards,
+}
+
+/// A scan that runs.
+struct Opened {
+    pages: ScanStream,
+    moment: Option<Moment>,
+    /// Whether it reads only the first of its shards.
+    is_cut: bool,
+}
+
 /// Admits a scan, opens its first shard, and spawns the producer task.
 ///
 /// # Errors
-/// The request is refused, or the first shard cannot be read at the requested level.
+/// The request is refused, the first shard cannot be read at the requested level, or no snapshot can be taken.
 pub async fn open(frontend: &Arc<Frontend>, caller: &Caller, request: ScanRequest) -> Result<ScanStream, Error> {
     Ok(open_at(frontend, caller, request, None).await?.0)
 }
 
-/// As [`open`], at a moment if there is one. Returns it resolved, and keeps it alive while the stream runs.
+/// As [`open`], at a moment if there is one. Returns the moment that is read, and keeps it alive while the stream runs.
 ///
 /// # Errors
 /// As [`open`], or the moment is not kept.
@@ -130,38 +154,91 @@ pub async fn open_at(
     at: Option<&ReadAt>,
 ) -> Result<(ScanStream, Option<Moment>), Error> {
     let started = Instant::now();
-    let opened = start(frontend, caller, request, at).await;
+    let opening = async {
+        let mut opened = start(frontend, caller, &request, at.map_or(Start::Present, Start::At)).await?;
+        if opened.is_cut {
+            if let Some(pages) = read_to_limit(opened.pages, request.limit).await {
+                return Ok((stream::iter(pages).map(Ok).boxed(), None));
+            }
+            opened = Box::pin(start(frontend, caller, &request, Start::PresentInAllShards)).await?;
+        }
+        if at.is_none() && opened.moment.is_some() {
+            opened.pages = opened.pages.map_err(advise_if_lost).boxed();
+        }
+        Ok((opened.pages, opened.moment))
+    };
+    let opened = opening.await;
     frontend.metrics.record_result(Op::Scan, started, &opened);
     opened
+}
+
+/// The messages of a scan, if they reach `limit` and fit into memory.
+async fn read_to_limit(mut pages: ScanStream, limit: u64) -> Option<Vec<proto::ScanReply>> {
+    let mut read = Vec::new();
+    let mut rows = 0;
+    let mut bytes = 0;
+    while rows < limit {
+        if bytes > FIRST_SHARD_BYTES_MAX {
+            return None;
+        }
+        let page = pages.next().await?.ok()?;
+        rows += page.entries.len() as u64;
+        bytes += page.entries.iter().map(entry_bytes).sum::<usize>();
+        read.push(page);
+    }
+    Some(read)
+}
+
+/// Adds to the error of a snapshot that the caller did not ask for how to scan without one.
+#[must_use]
+pub fn advise_per_shard(error: Error) -> Error {
+    let message = format!("{}. {PER_SHARD_ADVICE}", error.message());
+    error.with_message(message)
+}
+
+/// As [`advise_per_shard`], only if the error is the loss of the snapshot.
+#[must_use]
+pub fn advise_if_lost(error: Error) -> Error {
+    let is_lost = error.is(&Reason::SnapshotNotFound) || error.is(&Reason::HistoryUnavailable);
+    if is_lost { advise_per_shard(error) } else { error }
 }
 
 async fn start(
     frontend: &Arc<Frontend>,
     caller: &Caller,
-    request: ScanRequest,
-    at: Option<&ReadAt>,
-) -> Result<(ScanStream, Option<Moment>), Error> {
-    let ScanRequest { header, range, .. } = &request;
+    request: &ScanRequest,
+    start: Start<'_>,
+) -> Result<Opened, Error> {
+    let ScanRequest { header, range, .. } = request;
     let intent = Intent::Stream(Need::read_range(&header.keyspace, &range.start, &range.end));
     let OpenRequest { pass, mut resolved, deadline, mut observation } =
         frontend.open(&caller.authorizer()?, Op::Scan, header, intent, Cost::Scan).await?;
     let time_limit = deadline.shard_timeout;
     let mut hold = Deadline::of_stream(Some(time_limit.min(frontend.limits.request_timeout_default)), &frontend.limits);
-    let (mut producer, source, keep_alive) = loop {
+    let (mut producer, source, keep_alive, is_cut) = loop {
         let opening = async {
-            let resolved = resolved.clone();
-            let request = request.clone();
-            let producer = match at {
-                Some(at) => Box::pin(ScanProducer::at(frontend.clone(), resolved, request, at, time_limit)).await?,
-                None => ScanProducer::new(frontend.clone(), resolved, request, time_limit)?,
+            let at_moment =
+                |at| Box::pin(ScanProducer::at(frontend.clone(), resolved.clone(), request.clone(), at, time_limit));
+            let mut producer = match start {
+                Start::At(at) => at_moment(at).await?,
+                _ => ScanProducer::new(frontend.clone(), resolved.clone(), request.clone(), time_limit)?,
             };
+            let mut is_cut = false;
+            if producer.level == ReadLevel::Linearizable && producer.parts.len() > 1 && !request.per_shard {
+                is_cut = matches!(start, Start::Present) && (1..=FIRST_SHARD_ROWS_MAX).contains(&request.limit);
+                if is_cut {
+                    producer.parts.truncate(1);
+                } else {
+                    producer = at_moment(&ReadAt::NewSnapshot).await.map_err(advise_per_shard)?;
+                }
+            }
             // A caller that routes by itself reads shard by shard, and renews its snapshot itself.
-            let is_renewed = producer.request.header.epoch > 0 && matches!(at, Some(ReadAt::Snapshot(_)));
+            let is_renewed = producer.request.header.epoch > 0 && matches!(start, Start::At(ReadAt::Snapshot(_)));
             let keep_alive = producer.moment.as_ref().filter(|_| !is_renewed).map(|moment| moment.keep_alive(frontend));
             let first = producer.parts.front().expect("every range lies in at least one shard");
             observation.shard = Some(first.route.row.shard);
             let source = producer.open_part(first).await?;
-            Ok::<_, Error>((producer, source, keep_alive))
+            Ok::<_, Error>((producer, source, keep_alive, is_cut))
         };
         let error = match opening.await {
             Ok(opened) => break opened,
@@ -177,7 +254,8 @@ async fn start(
     let account = frontend.account(caller).clone();
     producer.resources = Some(Resources { pass, pages: account.charge(0), account, last_page_bytes: 0 });
     frontend.tasks.spawn(producer.run(source, sender, keep_alive));
-    observation.end(Ok((receive(receiver, ReadError::DeadlineExceeded { shard, deadline: time_limit }), moment)))
+    let pages = receive(receiver, ReadError::DeadlineExceeded { shard, deadline: time_limit });
+    observation.end(Ok(Opened { pages, moment, is_cut }))
 }
 
 impl ScanProducer {
@@ -192,6 +270,7 @@ impl ScanProducer {
         let row = &resolved.keyspace.row;
         let level = validate::read_level(request.level, row)?;
         let spec = ScanSpec::from_request(&request, row)?;
+        scan_plan::check_order(&request, &resolved.table.map, row, frontend.node.stamp().ms())?;
         let parts = scan_plan::plan_across_splits(&resolved.table, &resolved.keyspace, &spec, request.shard)?;
         if request.shard.is_some_and(|shard| resolved.table.map.was_split(shard)) {
             // No one node need lead all of its parts, so a redirect cannot help.
@@ -235,7 +314,10 @@ impl ScanProducer {
         check_level(request.level)?;
         // Routed as a read that any replica serves.
         let level = if resolved.keyspace.row.mode == Mode::Cp { Some(ReadLevel::Local) } else { None };
-        let mut producer = ScanProducer::new(frontend, resolved, ScanRequest { level, ..request }, time_limit)?;
+        // A snapshot's id names the keyspace, and with it the order of the keys.
+        let after_keyspace = request.after_keyspace.filter(|_| !matches!(at, ReadAt::Snapshot(_)));
+        let request = ScanRequest { level, after_keyspace, ..request };
+        let mut producer = ScanProducer::new(frontend, resolved, request, time_limit)?;
         producer.request.level = None;
         let keyspaces = slice::from_ref(&producer.resolved.keyspace);
         producer.moment = Some(Moment::resolve(&producer.frontend, at, keyspaces, producer.attempt_timeout()).await?);

@@ -52,7 +52,7 @@ async fn can_make_way(cluster: &Cluster, keyspace: &BackupKeyspace) -> anyhow::R
     let spec = keyspace.settings.as_ref().and_then(|settings| settings.spec.as_ref());
     let level = if spec.is_some_and(|spec| spec.mode == "ap") { ReadLevel::All } else { ReadLevel::Linearizable };
     let handle = cluster.client.keyspace(&keyspace.name);
-    let mut keys = handle.scan().full_scan().keys_only().limit(1).level(level).await?;
+    let mut keys = handle.scan().per_shard().full_scan().keys_only().limit(1).level(level).await?;
     Ok(keys.next().await?.is_none())
 }
 

@@ -226,7 +226,9 @@ class Browser {
     const signal = this.begin("scan");
     const full_scan = prefix !== "" && spec.shard_by === "hash";
     const level = this.level.value;
-    const parameters = { prefix, full_scan, limit: PAGE_KEYS, level, streams: true, continuation: pages.at(-1) };
+    // A snapshot would end while the reader looks at a page.
+    const paging = { limit: PAGE_KEYS, per_shard: true, continuation: pages.at(-1) };
+    const parameters = { prefix, full_scan, level, streams: true, ...paging };
     const page = await get(`${keyspacePath(name)}/keys`, { parameters, signal }).catch((problem) => ({ problem }));
     if (signal.aborted) return;
     [this.pages, this.more] = [pages, page.continuation];

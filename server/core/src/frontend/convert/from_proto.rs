@@ -4,7 +4,7 @@ use super::malformed;
 use crate::frontend::{KeyRange, RequestHeader, ScanRequest};
 use bytes::Bytes;
 use kvorum_api::{
-    Actor, NodeId, ReadLevel, Refused, SessionToken, ShardId, Stamp, StartCount, Version, WriteAck,
+    Actor, KeyspaceId, NodeId, ReadLevel, Refused, SessionToken, ShardId, Stamp, StartCount, Version, WriteAck,
     frame::{Condition, Entry, Operation},
     limits,
     proto::{self, condition, operation, read_level::Kind},
@@ -71,6 +71,8 @@ pub fn scan(request: proto::ScanRequest) -> Result<ScanRequest, Refused> {
         full_scan: request.full_scan,
         shard: if request.shard == 0 { None } else { Some(ShardId(request.shard)) },
         skips_leased: false,
+        per_shard: request.per_shard,
+        after_keyspace: Some(KeyspaceId(request.after_keyspace)),
     })
 }
 

@@ -185,5 +185,7 @@ pub fn scan(request: &ScanRequest) -> proto::ScanRequest {
         full_scan: request.full_scan,
         shard: request.shard.map_or(0, |shard| shard.0),
         at: None,
+        per_shard: request.per_shard,
+        after_keyspace: request.after_keyspace.map_or(0, |keyspace| keyspace.0),
     }
 }

@@ -170,6 +170,7 @@ impl DeadLetters {
             level: Some(self.level),
             keys_only: true,
             full_scan: true,
+            per_shard: true,
             ..ScanRequest::default()
         }
     }

@@ -126,7 +126,7 @@ pub async fn scan(client: &mut Client, args: &[Bytes]) -> Result {
     let store = &mut client.store;
     let mut after = key_of_cursor(store, client.db, pattern, cursor).await?;
     let mut keys = loop {
-        let request = ScanRequest { after: after.clone(), limit: count, ..ScanRequest::default() };
+        let request = ScanRequest { after: after.clone(), limit: count, per_shard: true, ..ScanRequest::default() };
         let keys = Keys::open_typed(store, client.db, pattern, request, wanted_type).await?;
         if after.is_empty() || cursor_of(&after, keys.keyspace.converted_id()) == cursor {
             break keys;
@@ -149,7 +149,7 @@ async fn key_of_cursor(store: &mut Store, db: usize, pattern: &[u8], cursor: u64
     if let Some(key) = store.server.cursors.find(&store.server.frontend, cursor).await {
         return Ok(key);
     }
-    let mut keys = Keys::open(store, db, pattern, ScanRequest::default()).await?;
+    let mut keys = Keys::open(store, db, pattern, ScanRequest { per_shard: true, ..ScanRequest::default() }).await?;
     while let Some(key) = keys.next(store).await? {
         if cursor_of(&key, keys.keyspace.converted_id()) == cursor {
             return Ok(key);
@@ -173,7 +173,7 @@ pub async fn dbsize(client: &mut Client, _: &[Bytes]) -> Result {
 }
 
 pub async fn randomkey(client: &mut Client, _: &[Bytes]) -> Result {
-    let request = ScanRequest { limit: RANDOM_KEY_CANDIDATES, ..ScanRequest::default() };
+    let request = ScanRequest { limit: RANDOM_KEY_CANDIDATES, per_shard: true, ..ScanRequest::default() };
     let mut keys = Keys::open(&client.store, client.db, b"*", request).await?;
     let candidates = keys.matching(&mut client.store, b"*").await?;
     let index = client.store.server.random() as usize % candidates.len().max(1);
@@ -235,7 +235,9 @@ async fn delete_all(store: &mut Store, db: usize, has_deleted: &mut bool) -> Res
 /// Deletes the keys that a scan at `level` finds.
 async fn delete_found(store: &mut Store, db: usize, level: Option<ReadLevel>, has_deleted: &mut bool) -> Result<()> {
     let keyspace = store.keyspace(db).await?;
-    let mut keys = Keys::open(store, db, b"*", ScanRequest { level, ..ScanRequest::default() }).await?;
+    // A snapshot would be refused on a full disk, which a flush must be able to empty.
+    let mut keys =
+        Keys::open(store, db, b"*", ScanRequest { level, per_shard: true, ..ScanRequest::default() }).await?;
     let mut next = keys.next(store).await?;
     while let Some(shard) = next.as_ref().map(|key| shard_of(&keyspace, key)) {
         // Within one shard, a batch needs no transaction.

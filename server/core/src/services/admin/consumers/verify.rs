@@ -167,6 +167,7 @@ impl Verifier<'_> {
             limit: PAGE_ROWS_MAX as u64,
             level: Some(ReadLevel::Linearizable),
             full_scan: true,
+            per_shard: true,
             ..ScanRequest::default()
         };
         let mut replies = Box::pin(scan::open(&self.call.context.frontend, &self.call.caller, request)).await?;
