@@ -26,6 +26,7 @@ pub mod ids;
 pub mod keyspace_options;
 pub mod level;
 pub mod limits;
+pub mod lock_keys;
 pub mod merge;
 #[doc(hidden)]
 pub mod ordered_watch;

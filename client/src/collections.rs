@@ -21,6 +21,7 @@
 //!
 //! **Invariant.** The parts that one reader returns are of one version. A write is applied at most once.
 
+use crate::kv::reply::version_to_proto;
 use crate::{
     ClientError, Cp, Failure, IntoBytes, Keyspace, ReadScope, RequestId,
     client::Inner,
@@ -270,10 +271,6 @@ impl std::fmt::Debug for CollectionReader {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("CollectionReader").field("key", &self.key).field("offset", &self.offset).finish_non_exhaustive()
     }
-}
-
-fn version_to_proto(version: Version) -> proto::Version {
-    proto::Version { stamp: version.stamp.0, node: version.actor.node.0, start: version.actor.start.0 }
 }
 
 fn service(attempt: &Attempt) -> CollectionsClient<Channel> {

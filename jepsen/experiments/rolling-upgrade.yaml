@@ -11,6 +11,7 @@ workloads:
   - {workload: retry, rate: 30}
   - {workload: ap-register, rate: 30}
   - {workload: ap-counter, rate: 30}
+  - {workload: mutex, clients: 3, rate: 15}
   - {workload: snapshot, clients: 3, rate: 30}
 faults:
   - {fault: upgrade, every: 1s, hold: 8s}

@@ -212,6 +212,10 @@ pub(crate) fn entry_from(entry: proto::Entry) -> Entry {
     Entry { key, value, values, version: version_from(version), expires_ms }
 }
 
+pub(crate) fn version_to_proto(version: Version) -> proto::Version {
+    proto::Version { stamp: version.stamp.0, node: version.actor.node.0, start: version.actor.start.0 }
+}
+
 pub(crate) fn version_from(version: Option<proto::Version>) -> Version {
     let version = version.unwrap_or_default();
     Version {

@@ -11,7 +11,7 @@ pub(crate) mod limiter;
 pub(crate) mod outcome;
 pub(crate) mod pool;
 pub(crate) mod progress;
-mod rolling_upgrade;
+pub(crate) mod rolling_upgrade;
 pub(crate) mod send_window;
 pub(crate) mod single_flight;
 pub(crate) mod stream;

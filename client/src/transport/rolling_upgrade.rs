@@ -1,11 +1,32 @@
-//! The metadata that a node of 0.1.1 needs in order to answer as a current node does. Current nodes ignore it.
+//! What makes a node of 0.1.1 answer as a current node does.
 //!
 //! The libraries are upgraded before the nodes, and an upgraded node forwards requests to the others through this
 //! client. The file goes with the release after 0.2.0.
 
-use tonic::metadata::{MetadataMap, MetadataValue};
+use crate::{ClientError, Cp, Failure, Keyspace, kv::reply::version_to_proto};
+use kvorum_api::proto;
+use tonic::{
+    Response, Status,
+    metadata::{MetadataMap, MetadataValue},
+};
 
 /// Without this, such a node gives a new keyspace `spread` leaders instead of the default.
 pub(super) fn accept_auto_leaders(metadata: &mut MetadataMap) {
     metadata.insert("kv-auto-leaders", MetadataValue::from_static("1"));
+}
+
+/// Such a node does not know `keeps_place`, and reports a busy lock as an error.
+pub(crate) fn busy_lock(status: Status) -> Result<Response<proto::LockReply>, Status> {
+    if Failure::from_status(&status, "").is("LOCK_BUSY") { Ok(Response::new(Default::default())) } else { Err(status) }
+}
+
+/// Nor does it send the version of the holder's key.
+pub(crate) async fn add_version_of_lock(
+    keyspace: &Keyspace<Cp>,
+    reply: &mut proto::LockReply,
+) -> Result<(), ClientError> {
+    if reply.token != 0 && reply.version.is_none() {
+        reply.version = keyspace.get(reply.key.clone()).await?.entry.map(|entry| version_to_proto(entry.version));
+    }
+    Ok(())
 }

@@ -106,7 +106,6 @@ pub(super) async fn start(mut transaction: Transaction) -> Result<Committed, Txn
 /// that the caller gave may belong to an attempt in doubt.
 fn is_new_work(transaction: &Transaction) -> bool {
     !transaction.is_read_only()
-        && !transaction.takes_over_lock
         && !matches!(transaction.identity, Identity::Given(_))
         && transaction.reservation.is_none()
         && transaction.operations.iter().all(|operation| operation.lease == 0)

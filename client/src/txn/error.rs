@@ -28,7 +28,7 @@ pub enum TxnError {
         /// How often the closure ran.
         attempts: u32,
     },
-    /// The lock's lease has ended, or may have, or its queue key is gone. Nothing was written.
+    /// The lock's lease has ended, or may have, or its key is gone. Nothing was written.
     #[error("the lease of the lock has ended, or its key was deleted: acquire the lock again")]
     LockLost,
     /// Others held the lock until [`super::LockRequest::wait`] had passed.

@@ -1,13 +1,13 @@
-//! Locks and leader election: a ticket lock whose waiters hold leases. Its keys are in `lock_queue.rs`.
+//! Locks and leader election. Each request has a lease of its own, which holds its place in the queue and then the
+//! lock. The nodes decide whose turn it is; a waiter watches the key before its own, and then asks again.
 //!
-//! **Invariant.** A client that has claimed the lock's name waits for no other: it becomes the holder at once, or ends
-//! its lease and starts again. A holder gives up the lock when its queue key changes.
+//! **Invariant.** A request that gives up ends its lease. A holder gives up the lock when its key changes.
 
 use super::{
     LeaseId, LeaseKeeper, TxnError,
     admission::{Admitted, admit, shards_of},
     lease::LEASE_NOT_FOUND,
-    lock_queue::{Claim, Ownership, Queue, Survey, is_transient, next_change},
+    lock_calls::{LockKey, LockName, Turn, is_transient, next_change},
 };
 use crate::{
     ClientError, Cp, Failure, IntoBytes, Keyspace, failure::DEADLINE_EXCEEDED, options::finite, retry::state::backoff,
@@ -16,14 +16,14 @@ use crate::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_admission::Priority;
-use kvorum_api::{Refused, Stamp, Version};
+use kvorum_api::{Refused, Version};
 use rand::RngExt as _;
 use std::{collections::BTreeSet, future::pending, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 
 const TTL_DEFAULT: Duration = Duration::from_secs(10);
 
-/// The longest time between two reads of a queue key that is watched.
+/// The longest time between two reads of a key that is watched.
 const READ_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
 /// What requests that are under way get after the wait has ended.
@@ -47,19 +47,24 @@ impl Keyspace<Cp> {
 
     /// Campaigns in the election `name`: a lock whose holder publishes `value`, such as its address.
     pub fn elect(&self, name: impl IntoBytes, value: impl IntoBytes) -> LockRequest {
-        LockRequest { queue: Queue::new(self, name), value: value.into_bytes(), ttl: TTL_DEFAULT, wait: Duration::MAX }
+        LockRequest {
+            lock: LockName::new(self, name),
+            value: value.into_bytes(),
+            ttl: TTL_DEFAULT,
+            wait: Duration::MAX,
+        }
     }
 
     /// The leader of an election or the holder of a lock, if there is one.
     pub async fn leader(&self, name: impl IntoBytes) -> Result<Option<Leader>, TxnError> {
-        Queue::new(self, name).leader().await
+        LockName::new(self, name).leader().await
     }
 
     /// Follows the leader of an election.
     pub async fn watch_leader(&self, name: impl IntoBytes) -> Result<LeaderWatch, TxnError> {
-        let queue = Queue::new(self, name);
-        let changes = self.watch_prefix(queue.key("")).keys_only().await?;
-        Ok(LeaderWatch { queue, changes, last: None })
+        let lock = LockName::new(self, name);
+        let changes = lock.watch().await?;
+        Ok(LeaderWatch { lock, changes, last: None })
     }
 }
 
@@ -67,7 +72,7 @@ impl Keyspace<Cp> {
 #[must_use = "a lock is acquired when it is awaited"]
 #[derive(Debug)]
 pub struct LockRequest {
-    queue: Queue,
+    lock: LockName,
     value: Bytes,
     ttl: Duration,
     wait: Duration,
@@ -87,18 +92,13 @@ impl LockRequest {
 
     /// Acquires the lock, unless `cancel` completes first: then it leaves the queue and returns `None`.
     pub async fn unless(self, cancel: impl Future<Output = ()>) -> Result<Option<Lock>, TxnError> {
-        if self.queue.name.is_empty() {
+        if self.lock.name.is_empty() {
             return Err(Refused::Malformed { field: "name", problem: "is empty: name the lock".to_owned() }.into());
         }
-        let mut acquisition = Acquisition {
-            request: &self,
-            started: Instant::now(),
-            pauses: 0,
-            first_survey: None,
-            admitted: Admitted::default(),
-        };
+        let mut acquisition =
+            Acquisition { request: &self, started: Instant::now(), pauses: 0, admitted: Admitted::default() };
         let mut lease = None;
-        let limit = self.wait.max(self.queue.keyspace.read_context().timeout).saturating_add(OVERRUN);
+        let limit = self.wait.max(self.lock.keyspace.read_context().timeout).saturating_add(OVERRUN);
         let outcome = tokio::select! {
             biased;
             () = cancel => Ok(None),
@@ -112,7 +112,7 @@ impl LockRequest {
         }
         drop(acquisition);
         match (outcome, lease) {
-            (Ok(Some(held)), Some(lease)) => Ok(Some(self.hold(held, lease))),
+            (Ok(Some((token, key))), Some(lease)) => Ok(Some(self.hold(token, key, lease))),
             (outcome, lease) => {
                 if let Some(lease) = lease {
                     // If this fails, the lease expires.
@@ -123,18 +123,19 @@ impl LockRequest {
         }
     }
 
-    fn hold(&self, held: Ownership, mut lease: OwnedLease) -> Lock {
-        let queue = self.queue.clone();
+    fn hold(&self, token: u64, key: LockKey, mut lease: OwnedLease) -> Lock {
+        let lock = self.lock.clone();
+        let watched = key.clone();
         let interval = self.read_interval();
         lease.keeper.give_up_after(async move {
             // Without the right to read the key, the lease alone decides.
-            while let Err(error) = Box::pin(queue.until_changed(held.ticket, held.version, interval)).await
+            while let Err(error) = Box::pin(lock.until_changed(&watched, interval)).await
                 && !error.failure().is_some_and(|failure| failure.is(crate::failure::UNKNOWN_KEYSPACE))
             {
                 sleep(interval).await;
             }
         });
-        Lock { key: self.queue.ticket_key(held.ticket), version: held.version, token: held.ticket, lease }
+        Lock { key: key.key, version: key.version, token, lease }
     }
 
     fn read_interval(&self) -> Duration {
@@ -153,100 +154,57 @@ struct Acquisition<'a> {
     request: &'a LockRequest,
     started: Instant,
     pauses: u32,
-    /// The first survey, and the cluster's time before it.
-    first_survey: Option<(Survey, Stamp)>,
     /// Its place among the client's running acquisitions, until it has the lock or waits for another holder.
     admitted: Admitted,
 }
 
 impl Acquisition<'_> {
-    /// Keeps its current lease in `slot`, so that the caller can end it after an error or a cancellation.
-    async fn run(&mut self, slot: &mut Option<OwnedLease>) -> Result<Ownership, TxnError> {
-        let LockRequest { queue, ttl, wait, .. } = self.request;
+    /// Returns the token and the holder's key. Keeps its lease in `slot`, so that the caller can end it after an error
+    /// or a cancellation.
+    async fn run(&mut self, slot: &mut Option<OwnedLease>) -> Result<(u64, LockKey), TxnError> {
+        let LockRequest { lock, ttl, wait, .. } = self.request;
         // A client that polls costs no write while the lock is held.
-        if wait.is_zero() && queue.leader().await?.is_some() {
+        if wait.is_zero() && lock.leader().await?.is_some() {
             return Err(TxnError::LockBusy);
         }
         // The steps are admitted together, because the refusal of a later one would waste the others.
-        let context = queue.keyspace.read_context();
-        let shards = lease_shard(&queue.keyspace);
+        let context = lock.keyspace.read_context();
+        let shards = lease_shard(&lock.keyspace);
         self.admitted = admit(&context.inner.admissions.locks, shards, finite(context.timeout.max(*wait))).await?;
-        loop {
-            // A lease that was granted unnoticed holds nothing, and expires.
-            let granted = queue.keyspace.grant(*ttl).await.map_err(Failure::without_effect)?;
-            let keeper = LeaseKeeper::start(queue.keyspace.clone(), granted);
-            let lease = slot.insert(OwnedLease { keeper, is_revoked: false });
-            let held = tokio::select! {
-                biased;
-                () = lease.keeper.lost() => return Err(TxnError::LockLost),
-                held = self.with_lease(lease.keeper.id()) => held?,
-            };
-            if let Some(held) = held {
-                return Ok(held);
-            }
-            // Only the end of the lease gives up its claim.
-            if let Some(lease) = slot.take() {
-                lease.revoke().await?;
-            }
+        // A lease that was granted unnoticed holds nothing, and expires.
+        let granted = lock.keyspace.grant(*ttl).await.map_err(Failure::without_effect)?;
+        let keeper = LeaseKeeper::start(lock.keyspace.clone(), granted);
+        let lease = slot.insert(OwnedLease { keeper, is_revoked: false });
+        tokio::select! {
+            biased;
+            () = lease.keeper.lost() => Err(TxnError::LockLost),
+            held = self.wait_for_turn(lease.keeper.id()) => held,
         }
     }
 
-    /// `None` if the lock's keys changed in such a way that it must start again.
-    async fn with_lease(&mut self, lease: LeaseId) -> Result<Option<Ownership>, TxnError> {
-        let LockRequest { queue, value, .. } = self.request;
-        let mut may_have_claim = false;
-        let ticket = loop {
-            let now = queue.client().inner.pool.stamp();
-            let survey = match queue.survey().await {
-                Ok(survey) => survey,
+    async fn wait_for_turn(&mut self, lease: LeaseId) -> Result<(u64, LockKey), TxnError> {
+        let LockRequest { lock, value, .. } = self.request;
+        let mut changed = None;
+        loop {
+            let obstacle = match lock.attempt(lease, value).await {
+                Ok(Turn::Held(token, key)) => return Ok((token, key)),
+                Ok(Turn::Waiting(obstacle)) => obstacle,
                 Err(error) => {
                     self.pause_after(error).await?;
                     continue;
                 }
             };
-            let in_use = survey.ticket_in_use(self.first_survey);
-            self.first_survey.get_or_insert((survey, now));
-            if let Some(in_use) = in_use {
-                self.admitted.finish();
-                if self.left().is_zero() {
-                    return Err(TxnError::LockBusy);
-                }
-                // A claim that was sent may still arrive, and would block the tickets before this one.
-                if may_have_claim {
-                    return Ok(None);
-                }
-                match queue.enqueue(&survey, in_use, value, lease).await? {
-                    Some(ticket) => break ticket,
-                    None => continue,
-                }
+            self.admitted.finish();
+            // A key that a user has deleted does not show when its lease ends, so the waiter polls instead.
+            if let Some(key) = obstacle.filter(|key| changed.as_ref() != Some(key))
+                && !self.left().is_zero()
+            {
+                let change = lock.until_changed(&key, self.request.read_interval());
+                timeout(self.left(), change).await.map_err(|_elapsed| TxnError::LockBusy)??;
+                changed = Some(key);
+            } else {
+                self.pause_after(TxnError::LockBusy).await?;
             }
-            may_have_claim = true;
-            match queue.claim(lease).await {
-                Ok(Claim::Granted(now)) => return queue.take_free(&survey, value, lease, now).await,
-                Ok(Claim::Busy) => self.pause_after(TxnError::LockBusy).await?,
-                Err(error) => self.pause_after(error).await?,
-            }
-        };
-        loop {
-            match self.take_turn(ticket, lease).await {
-                Ok(held) => return Ok(held),
-                Err(error) => self.pause_after(error).await?,
-            }
-        }
-    }
-
-    /// Waits until no lower ticket is left, and takes the lock. Each waiter watches only its nearest predecessor.
-    async fn take_turn(&self, ticket: u64, lease: LeaseId) -> Result<Option<Ownership>, TxnError> {
-        let queue = &self.request.queue;
-        while let Some((before, version)) = queue.predecessor(ticket).await? {
-            let gone = queue.until_changed(before, version, self.request.read_interval());
-            timeout(self.left(), gone).await.map_err(|_elapsed| TxnError::LockBusy)??;
-        }
-        match queue.claim(lease).await? {
-            Claim::Granted(_) => queue.take_over(ticket).await,
-            // A later ticket holds the lock. Leaving now keeps tokens rising even if `holder` is deleted again.
-            Claim::Busy if queue.is_overtaken(ticket).await? => Ok(None),
-            Claim::Busy => Err(TxnError::LockBusy),
         }
     }
 
@@ -257,7 +215,7 @@ impl Acquisition<'_> {
         }
         self.admitted = Admitted::default();
         self.pauses += 1;
-        let inner = self.request.queue.client().inner;
+        let inner = self.request.lock.keyspace.read_context().inner;
         let jitter = inner.rng.lock().random();
         let pause = backoff(self.pauses, inner.options.backoff_min, inner.options.backoff_max, jitter);
         sleep(pause.min(self.left())).await;
@@ -356,7 +314,7 @@ impl Lock {
         &self.lease.keeper
     }
 
-    /// As [`LeaseKeeper::is_lost`]. A lock is also lost when its queue key is deleted or overwritten.
+    /// As [`LeaseKeeper::is_lost`]. A lock is also lost when its key is deleted or overwritten.
     #[must_use]
     pub fn is_lost(&self) -> bool {
         self.lease.keeper.is_lost()
@@ -395,7 +353,7 @@ pub struct Leader {
 /// Follows the leader of an election, from [`Keyspace::watch_leader`].
 #[derive(Debug)]
 pub struct LeaderWatch {
-    queue: Queue,
+    lock: LockName,
     changes: WatchStream,
     last: Option<Option<Leader>>,
 }
@@ -405,15 +363,17 @@ impl LeaderWatch {
     /// leader that comes and goes between two calls is skipped.
     pub async fn next(&mut self) -> Result<Option<Leader>, TxnError> {
         loop {
-            match self.queue.leader().await {
+            match self.lock.leader().await {
                 Ok(leader) if self.last.as_ref() != Some(&leader) => return Ok(self.last.insert(leader).clone()),
                 Ok(_) => {
                     if next_change(&mut self.changes).await.is_err() {
                         // A refusal repeats here; a gap in the changes does not matter.
-                        self.changes = self.queue.keyspace.watch_prefix(self.queue.key("")).keys_only().await?;
+                        self.changes = self.lock.watch().await?;
                     }
                 }
-                Err(error) if is_transient(&error) => sleep(self.queue.client().inner.options.backoff_max).await,
+                Err(error) if is_transient(&error) => {
+                    sleep(self.lock.keyspace.read_context().inner.options.backoff_max).await
+                }
                 Err(error) => return Err(error),
             }
         }

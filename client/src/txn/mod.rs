@@ -37,7 +37,7 @@ mod interactive;
 mod keys;
 mod lease;
 mod lock;
-mod lock_queue;
+mod lock_calls;
 mod one_shot;
 mod reply;
 pub(crate) mod rpc;
@@ -50,8 +50,6 @@ pub use keys::{KeyRange, KeyspaceRef};
 pub use kvorum_api::proto::{ListTransactionsReply, PendingTransaction};
 pub use lease::{Lease, LeaseId, LeaseKeeper, ParseLeaseIdError};
 pub use lock::{Leader, LeaderWatch, Lock, LockRequest};
-#[doc(hidden)]
-pub use lock_queue::{queue_key, ticket_of};
 pub use one_shot::Transaction;
 pub use reply::{Committed, TxnResult};
 

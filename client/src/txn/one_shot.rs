@@ -31,8 +31,6 @@ pub struct Transaction {
     pub(super) sessions: Vec<KeyspaceRef>,
     /// The indexes of the operations that check a lock.
     pub(super) lock_checks: Vec<usize>,
-    /// Whether it is the last step of a waiter that has claimed a lock, and so keeps all others from it.
-    pub(super) takes_over_lock: bool,
     pub(super) identity: Identity,
     pub(super) timeout: Duration,
     /// Whether the caller chose `timeout` for this transaction.
@@ -72,7 +70,6 @@ impl Transaction {
         Transaction {
             timeout: inner.options.timeout,
             has_own_timeout: false,
-            takes_over_lock: false,
             inner,
             operations: Vec::new(),
             sessions: Vec::new(),

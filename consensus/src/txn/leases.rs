@@ -1,11 +1,11 @@
 //! Leases: grant, keep-alive, revocation and lease expiry, as transactions over the lease table in a keyspace's first
-//! shard, and the claims of leases on locks.
+//! shard.
 //!
 //! A keep-alive gives the lease's row a new version. A lease expires when the reaper has seen one version for its whole
 //! time to live.
 //!
 //! **Invariant.** A lease's keys are deleted, and its claims pass to others, only after it has ended. The
-//! exception is a lock that it hands over or unlocks, whose queue key and claim change in one transaction.
+//! exception is a lock that it hands over or unlocks, whose key and claim change in one transaction.
 
 use super::{
     TxnError,
@@ -19,15 +19,17 @@ use bytes::Bytes;
 use futures::future::join_all;
 use kvorum_admission::Priority;
 use kvorum_api::{
-    Effect, Expiry, Feature, KeyspaceId, Refused, ShardId, Sharding, Version,
+    Effect, Feature, KeyspaceId, Refused, ShardId, Sharding, Stamp, Version,
     limits::{LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN},
+    lock_keys::{self, Place},
 };
 use kvorum_storage::{
     Condition, Entry, Operation, StorageError,
     command::Previous,
     txn::{
-        Key, Step, StepResult, Table,
-        lease::{self, Checkpoint, Claim, Lease, LeaseId, Release},
+        Key, Span, Step, StepResult, Table,
+        lease::{self, Checkpoint, Claim, Lease, LeaseId},
+        lock_queue,
     },
 };
 use std::{collections::BTreeMap, sync::Arc};
@@ -58,38 +60,19 @@ impl LeaseInfo {
     }
 }
 
-/// One acquisition of a lock.
-#[derive(Clone, Debug)]
-pub struct LockHolder {
-    pub name: Bytes,
-    /// The queue key of its ticket.
-    pub key: Bytes,
-    pub lease: LeaseId,
+/// A key that is attached to a lease.
+pub(super) struct Attachment {
+    pub(super) placed_key: Bytes,
+    /// The version of the put.
+    pub(super) version: Version,
 }
 
-impl LockHolder {
-    /// The checks that it still holds the lock. They read only the lease table, which users cannot change.
-    fn checks(&self, placed_key: &[u8]) -> Vec<Step> {
-        vec![
-            Step::Check(self.lease.open_row(), Condition::Present),
-            Step::Check(Claim::row(&self.name), Condition::Value(Claim(self.lease).encode())),
-            Step::Check(self.lease.attachment_row(placed_key), Condition::Present),
-        ]
+impl Attachment {
+    /// Deletes the key unless it was written again, and then the attachment.
+    pub(super) fn removal(self, lease: LeaseId) -> [Step; 2] {
+        let row = lease.attachment_row(&self.placed_key);
+        [Step::DeleteVersion(Key(Table::Data, self.placed_key), self.version), delete(row, Condition::Always)]
     }
-}
-
-/// What a lease has to do with a lock.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LockState {
-    /// It holds the lock with this token.
-    Held(u64),
-    /// It does not hold the lock.
-    Free {
-        /// The token of its last acquisition that it has unlocked; 0 if there is none.
-        released: u64,
-        /// The version of the row that says so, if there is one.
-        version: Option<Version>,
-    },
 }
 
 /// Keeps the reaper from deleting the keys of a lease until it is dropped. Under load, two deletions of the same keys
@@ -161,132 +144,35 @@ impl Leases {
         Ok(self.run(vec![Step::Touch(id.live_row())]).await?.0)
     }
 
-    /// Reserves the lock `name` for the lease until that ends. Returns the version of the claim, or `None` if another
-    /// lease has it.
-    pub async fn claim(&self, id: LeaseId, name: &[u8]) -> Result<Option<Version>, TxnError> {
-        let map = self.coordinator.router.map();
-        self.shards(&map)?.check_lease_residency(name)?;
-        let mut condition = Condition::Absent;
-        if let Some(row) = self.read(Claim::row(name)).await? {
-            let Claim(holder) = Claim::decode(row.value.unwrap_or_default()).map_err(unreadable)?;
-            if holder == id {
-                return Ok(Some(row.version));
-            }
-            if self.read(holder.live_row()).await?.is_some() {
-                return Ok(None);
-            }
-            condition = Condition::Version(row.version);
-        }
-        let steps = vec![
-            Step::Check(id.open_row(), Condition::Present),
-            Step::Check(Claim::row(name), condition),
-            put(Claim::row(name), Claim(id).encode()),
-            put(id.claimed_row(name), Bytes::new()),
-        ];
-        match self.run(steps).await {
-            Ok((version, _)) => Ok(Some(version)),
-            // Either check fails like this: the lease has ended, or the claim has changed meanwhile.
-            Err(TxnError::NoLease) => {
-                self.get(id).await?;
-                Box::pin(self.claim(id, name)).await
-            }
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Whether the lease holds the lock `name`. `ticket_of` takes the name and a key of the lease.
-    pub async fn lock_state(
-        &self,
-        id: LeaseId,
-        name: &[u8],
-        ticket_of: fn(&[u8], &[u8]) -> Option<u64>,
-    ) -> Result<LockState, TxnError> {
-        self.get(id).await?;
-        let Some(row) = self.read(id.claimed_row(name)).await? else {
-            return Ok(LockState::Free { released: 0, version: None });
-        };
-        let version = Some(row.version);
-        if let Some(value) = row.value.filter(|value| !value.is_empty()) {
-            return Ok(LockState::Free { released: Release::decode(value).map_err(unreadable)?.token, version });
-        }
-        match self.held_ticket(id, name, ticket_of).await? {
-            Some(token) => Ok(LockState::Held(token)),
-            None if self.read(id.claimed_row(name)).await?.map(|row| row.version) == version => {
-                Ok(LockState::Free { released: 0, version })
-            }
-            // The lease has unlocked between the two reads.
-            None => Box::pin(self.lock_state(id, name, ticket_of)).await,
-        }
-    }
-
-    async fn held_ticket(
-        &self,
-        id: LeaseId,
-        name: &[u8],
-        ticket_of: fn(&[u8], &[u8]) -> Option<u64>,
-    ) -> Result<Option<u64>, TxnError> {
+    /// The attached keys that begin with `prefix`.
+    pub(super) async fn attachments_under(&self, id: LeaseId, prefix: &Bytes) -> Result<Vec<Attachment>, TxnError> {
         let sharding = self.sharding()?;
+        let is_ordered = sharding == Sharding::Range;
+        let has_prefix = |attachment: &Attachment| sharding.key(&attachment.placed_key).starts_with(prefix);
         let mut rest = id.attachments();
+        if is_ordered {
+            rest.bounds.start = id.attachment_row(prefix).1;
+        }
+        let mut found = Vec::new();
         loop {
-            let (_, scanned) = self.run(vec![Step::Scan(rest.clone(), KEYS_PER_TRANSACTION as u32)]).await?;
-            let rows: Vec<_> = scanned.into_iter().flat_map(|result| result.rows).collect();
-            let Some(last) = rows.last() else { return Ok(None) };
-            rest.bounds.start = [&last.key[..], &[0]].concat().into();
-            let ticket = rows.iter().find_map(|row| ticket_of(name, &sharding.key(&lease::attached_key(&row.key))));
-            if ticket.is_some() {
-                return Ok(ticket);
+            let page = self.next_attachments(&mut rest).await?;
+            let is_last = page.len() < KEYS_PER_TRANSACTION || is_ordered && !page.iter().all(has_prefix);
+            found.extend(page.into_iter().filter(has_prefix));
+            if is_last {
+                return Ok(found);
             }
         }
     }
 
-    /// Gives a lock's claim and queue key to the lease `to`, which may be the holder's, and sets the key's value. Both
-    /// get a new version, so the end of the former lease deletes neither. `false` if `holder` no longer holds the lock,
-    /// its key is gone, or `to` has ended. If `to` is another lease, also if its [`LockState::Free`] no longer has the
-    /// version `seen`.
-    pub async fn hand_over(
-        &self,
-        holder: &LockHolder,
-        to: LeaseId,
-        seen: Option<Version>,
-        value: Bytes,
-    ) -> Result<bool, TxnError> {
-        let key = self.sharding()?.placement_key(&holder.key);
-        let ttl_ms = Some(Expiry::At(Expiry::LOCK_ROW_MS).ttl_ms());
-        let write =
-            Operation::Put { key: key.clone(), value, ttl_ms, condition: Condition::Present, return_previous: false };
-        let mut steps = holder.checks(&key);
-        if to != holder.lease {
-            steps.push(Step::Check(to.claimed_row(&holder.name), seen.map_or(Condition::Absent, Condition::Version)));
+    /// Reads the first attachments of `rest`, and moves its start past them.
+    async fn next_attachments(&self, rest: &mut Span) -> Result<Vec<Attachment>, TxnError> {
+        let (_, scanned) = self.run(vec![Step::Scan(rest.clone(), KEYS_PER_TRANSACTION as u32)]).await?;
+        let mut page = Vec::new();
+        for row in scanned.into_iter().flat_map(|result| result.rows) {
+            rest.bounds.start = [&row.key[..], &[0]].concat().into();
+            page.push(Attachment { placed_key: lease::attached_key(&row.key), version: row.entry.version });
         }
-        steps.extend([
-            Step::Check(to.open_row(), Condition::Present),
-            put(Claim::row(&holder.name), Claim(to).encode()),
-            put(to.claimed_row(&holder.name), Bytes::new()),
-            put(to.attachment_row(&key), Bytes::new()),
-            Step::Write(Table::Data, write),
-            Step::Attach(Key(Table::Data, key), to.0),
-        ]);
-        self.try_commit(steps).await
-    }
-
-    /// Deletes a lock's claim and queue key, and keeps the lease, which remembers `token` until it ends. `false` if
-    /// `holder` no longer holds the lock.
-    pub async fn unlock(&self, holder: &LockHolder, token: u64) -> Result<bool, TxnError> {
-        let key = self.sharding()?.placement_key(&holder.key);
-        let claimed = holder.lease.claimed_row(&holder.name);
-        let release = if self.coordinator.router.map().has(Feature::LockReleases) {
-            put(claimed, Release { token }.encode())
-        } else {
-            delete(claimed, Condition::Always)
-        };
-        let mut steps = holder.checks(&key);
-        steps.extend([
-            delete(Claim::row(&holder.name), Condition::Always),
-            release,
-            delete(holder.lease.attachment_row(&key), Condition::Always),
-            delete(Key(Table::Data, key), Condition::Always),
-        ]);
-        self.try_commit(steps).await
+        Ok(page)
     }
 
     /// Ends it and deletes its keys.
@@ -320,17 +206,14 @@ impl Leases {
         let mut deletions = BTreeMap::<ShardId, Vec<Step>>::new();
         let mut read = 0;
         while read < KEYS_PER_ROUND_MAX {
-            let (_, scanned) = self.run(vec![Step::Scan(rest.clone(), KEYS_PER_TRANSACTION as u32)]).await?;
-            let rows: Vec<_> = scanned.into_iter().flat_map(|result| result.rows).collect();
-            let is_last = rows.len() < KEYS_PER_TRANSACTION;
-            read += rows.len();
-            for row in rows {
-                rest.bounds.start = [&row.key[..], &[0]].concat().into();
-                let key = lease::attached_key(&row.key);
-                deletions.entry(shards.holding(&key)).or_default().extend([
-                    Step::DeleteVersion(Key(Table::Data, key), row.entry.version),
-                    delete(Key(Table::Leases, row.key), Condition::Always),
-                ]);
+            let page = self.next_attachments(&mut rest).await?;
+            let is_last = page.len() < KEYS_PER_TRANSACTION;
+            read += page.len();
+            for attachment in page {
+                let key = shards.sharding.key(&attachment.placed_key);
+                let steps = deletions.entry(shards.holding(&attachment.placed_key)).or_default();
+                steps.extend(self.lock_cleanup(id, &key, &attachment).await?);
+                steps.extend(attachment.removal(id));
             }
             if is_last {
                 break;
@@ -347,6 +230,18 @@ impl Leases {
             return Box::pin(self.delete_keys(id)).await;
         }
         self.forget(id).await
+    }
+
+    /// What else goes with an attached key, if it is that of a lock's waiter or holder.
+    async fn lock_cleanup(&self, id: LeaseId, key: &[u8], attachment: &Attachment) -> Result<Option<Step>, TxnError> {
+        if let Some((name, place)) = Place::of_key(key).filter(|(_, place)| place.lease == id.0) {
+            return Ok(Some(delete(lock_queue::row(name, place), Condition::Always)));
+        }
+        let Some((name, _)) = lock_keys::holder_of(key) else { return Ok(None) };
+        // A holder's key goes even if a user has overwritten it, because a transaction may check only that it is
+        // present. After a hand-over, the key and the claim are another lease's.
+        let has_claim = self.read(Claim::row(name)).await?.is_some_and(|row| row.value == Some(Claim(id).encode()));
+        Ok(has_claim.then(|| delete(Key(Table::Data, attachment.placed_key.clone()), Condition::Always)))
     }
 
     /// Deletes the claims of an ended lease, and last its own row.
@@ -372,21 +267,40 @@ impl Leases {
         Shards::of(map, self.keyspace).map_err(|refused| plan_error(map, [self.keyspace], refused))
     }
 
-    fn sharding(&self) -> Result<Sharding, TxnError> {
+    pub(super) fn now(&self) -> Stamp {
+        self.coordinator.new_id().0.stamp
+    }
+
+    pub(super) fn has(&self, feature: Feature) -> bool {
+        self.coordinator.router.map().has(feature)
+    }
+
+    /// Refuses a name that the lease table must not hold, because that lies outside the name's region.
+    pub(super) fn check_residency(&self, name: &[u8]) -> Result<(), TxnError> {
+        let map = self.coordinator.router.map();
+        Ok(self.shards(&map)?.check_lease_residency(name)?)
+    }
+
+    pub(super) fn sharding(&self) -> Result<Sharding, TxnError> {
         let map = self.coordinator.router.map();
         Ok(self.shards(&map)?.sharding)
     }
 
-    /// `false` if a condition failed.
-    async fn try_commit(&self, steps: Vec<Step>) -> Result<bool, TxnError> {
+    /// As [`Leases::run`]; `None` if a condition failed.
+    pub(super) async fn try_commit(&self, steps: Vec<Step>) -> Result<Option<(Version, Vec<StepResult>)>, TxnError> {
         match self.run(steps).await {
-            Ok(_) => Ok(true),
-            Err(TxnError::NoLease) => Ok(false),
+            Ok(committed) => Ok(Some(committed)),
+            Err(TxnError::NoLease) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    async fn read(&self, row: Key) -> Result<Option<Entry>, TxnError> {
+    /// Reads one of the user's rows.
+    pub(super) async fn read_key(&self, key: &Bytes) -> Result<Option<Entry>, TxnError> {
+        self.read(Key(Table::Data, self.sharding()?.placement_key(key))).await
+    }
+
+    pub(super) async fn read(&self, row: Key) -> Result<Option<Entry>, TxnError> {
         let (_, mut results) = self.run(vec![Step::Get(row)]).await?;
         match results.pop().map(|result| result.found) {
             Some(Previous::Found(entry)) => Ok(Some(entry)),
@@ -395,7 +309,7 @@ impl Leases {
     }
 
     /// Overload refuses only new leases. Refusing the work of the others would end them, or keep their locks held.
-    async fn run(&self, steps: Vec<Step>) -> Result<(Version, Vec<StepResult>), TxnError> {
+    pub(super) async fn run(&self, steps: Vec<Step>) -> Result<(Version, Vec<StepResult>), TxnError> {
         self.run_with(Priority::Exempt, steps).await
     }
 
@@ -407,13 +321,7 @@ impl Leases {
             let shards = self.shards(&map).map_err(|error| run.fail(error))?;
             let mut parts = Parts::default();
             for (at, step) in (0..).zip(&steps) {
-                let shard = match step {
-                    Step::DeleteVersion(Key(Table::Data, key), _) | Step::Attach(Key(Table::Data, key), _) => {
-                        shards.holding(key)
-                    }
-                    Step::Write(Table::Data, operation) => shards.holding(operation.key()),
-                    _ => shards.lease_home(),
-                };
+                let shard = step.data_key().map_or(shards.lease_home(), |key| shards.holding(key));
                 let part = parts.entry(&map, shard);
                 part.principal.clone_from(&self.principal);
                 part.steps.push((at, step.clone()));
@@ -430,10 +338,10 @@ impl Leases {
     }
 }
 
-fn delete(Key(table, key): Key, condition: Condition) -> Step {
+pub(super) fn delete(Key(table, key): Key, condition: Condition) -> Step {
     Step::Write(table, Operation::Delete { key, condition, return_previous: false })
 }
 
-fn unreadable(error: StorageError) -> TxnError {
+pub(super) fn unreadable(error: StorageError) -> TxnError {
     TxnError::Unavailable { why: error.to_string(), effect: Effect::None }
 }

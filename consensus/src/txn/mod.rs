@@ -13,6 +13,8 @@ mod client_lists;
 pub(crate) mod coordinator;
 mod keyspace_drop;
 mod leases;
+mod locks;
+mod name_counters;
 mod participant;
 pub(crate) mod parts;
 pub(crate) mod plan;
@@ -34,7 +36,8 @@ pub use kvorum_storage::txn::{
     Cause, Failure, Note, PendingState, TxnId,
     lease::{Lease, LeaseId},
 };
-pub use leases::{LeaseInfo, Leases, LockHolder, LockState};
+pub use leases::{LeaseInfo, Leases};
+pub use locks::{Lock, LockKey, LockState, Turn};
 pub use recall::needs_recall;
 
 use crate::{

@@ -15,6 +15,7 @@ mod degraded;
 mod dropping;
 mod eviction;
 mod failed_rebuild;
+mod locks;
 mod moves;
 mod nodes;
 mod recall;

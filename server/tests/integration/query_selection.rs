@@ -277,14 +277,21 @@ async fn check_lock_rows(fixture: &Fixture) {
     let holder = shop.lock("job").await.unwrap();
     let waiter = async { shop.lock("job").await.unwrap() };
     let handover = async {
-        wait_until("the waiter's key", || async { (stored("shop").await.lines().count() == 9).then_some(()) }).await;
+        wait_until("the waiter's key", || async { (stored("shop").await.lines().count() == 7).then_some(()) }).await;
         assert_eq!(count("shop").await, 5);
         holder.release().await.unwrap();
     };
     let (holder, ()) = tokio::join!(waiter, handover);
     let filtered = fixture.run("-k|shop|scan|--where|_key > 'a'|--keys-only|-o|raw").await.ok().out;
     assert_eq!(filtered.lines().count(), 5, "{filtered}");
-    assert!(shop.query("SELECT _key WHERE _key = 'job/holder'").await.unwrap().rows.is_empty());
+    assert!(
+        shop.query("SELECT _key WHERE _key = ?")
+            .param(format!("job/queue/{:020}", holder.token()))
+            .await
+            .unwrap()
+            .rows
+            .is_empty()
+    );
     fixture.run("keyspace|alter|shop|--columnar").await.ok();
     fixture.mirrors_are("shop", 2, "ready").await;
     holder.release().await.unwrap();
@@ -293,11 +300,11 @@ async fn check_lock_rows(fixture: &Fixture) {
     let place = fixture.cluster.root().join("backup").display().to_string();
     fixture.run(&format!("backup|create|{place}")).await.ok();
     fixture.run(&format!("backup|restore|{place}|-k|shop|--as|restored")).await.ok();
-    assert_eq!((stored("restored").await.lines().count(), count("restored").await), (7, 5));
+    assert_eq!((stored("restored").await.lines().count(), count("restored").await), (5, 5));
     let file = fixture.cluster.root().join("shop.jsonl").display().to_string();
     fixture.run(&format!("-k|shop|export|{file}")).await.ok();
     fixture.run(&format!("-k|default|import|{file}")).await.ok();
-    assert_eq!((stored("default").await.lines().count(), count("default").await), (7, 5));
+    assert_eq!((stored("default").await.lines().count(), count("default").await), (5, 5));
 }
 
 #[tokio::test]

@@ -13,6 +13,7 @@
 
 mod footprint;
 pub mod lease;
+pub mod lock_queue;
 pub(crate) mod table;
 pub mod watch;
 

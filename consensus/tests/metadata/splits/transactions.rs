@@ -11,7 +11,7 @@ use kvorum_consensus::{
     Replicator as _, RequestContext, WriteResult,
     metadata::{KeyspaceSpec, MetadataCommand, Origin, ShardStage, SplitMode, SplitRequest},
     snapshot::OpenRequest,
-    txn::{Action, Cause, DropRequest, Lease, Reply, Request, Transactions},
+    txn::{Action, Cause, DropRequest, Lease, Lock, Reply, Request, Transactions},
 };
 use kvorum_storage::{
     Condition, Operation, OperationResult, Outcome, RequestId, WriteCommand,
@@ -269,10 +269,10 @@ async fn lease_and_watch_marker_outlive_a_split_and_the_lease_takes_its_keys_fro
     let lease = leases().grant(Lease { ttl_ms: TTL.as_millis() as u64, owner: None, scope: 0 }).await.unwrap().id;
     let attach = |key| Action::Write(put(key, "1", None).operations.remove(0), Some(lease));
     bank.transact(1, None, ["a", "k", "z"].map(attach)).await.results.unwrap();
-    let claim = leases().claim(lease, b"job").await.unwrap();
+    let claim = Lock::new(&leases(), b"job").attempt(lease, 0, &"host".into()).await.unwrap();
     let marker = bank.transact(1, None, [Action::Watch("j".into())]).await.version.unwrap();
     bank.split_at("f").await;
-    assert_eq!(leases().claim(lease, b"job").await.unwrap(), claim);
+    assert_eq!(Lock::new(&leases(), b"job").attempt(lease, 0, &"host".into()).await.unwrap(), claim);
     let check = || [Action::CheckWatch("j".into(), marker)];
     bank.transact(3, None, check()).await.results.unwrap();
     bank.batch(1, None, vec![add("j", 1)]).await;

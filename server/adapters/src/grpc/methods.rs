@@ -80,7 +80,6 @@ pub static METHODS: &[Method] = &[
     method("Leases/KeepLeaseAlive", HANDLER, unary!(proto::LeaseRequest, txn::keep_lease_alive)),
     method("Leases/RevokeLease", HANDLER, unary!(proto::LeaseRequest, txn::revoke_lease)),
     method("Leases/ListLeases", HANDLER, unary!(proto::ListLeasesRequest, txn::list_leases)),
-    method("Leases/ClaimLock", HANDLER, unary!(proto::ClaimLockRequest, txn::claim_lock)),
     method("Leases/Lock", HANDLER, unary!(proto::LockRequest, txn::acquire_lock)),
     method("Leases/Unlock", HANDLER, unary!(proto::UnlockRequest, txn::release_lock)),
     method("Leases/Campaign", HANDLER, unary!(proto::LockRequest, txn::acquire_lock)),

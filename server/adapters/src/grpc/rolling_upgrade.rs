@@ -7,12 +7,16 @@ use super::{
     dispatch::{Handler, Method, decode, erase, erase_stream},
     kv,
     methods::{streaming, unary},
-    txn,
 };
 use crate::rpc::Judge;
+use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use kvorum_api::proto;
-use kvorum_server_core::{error::Error, services::admin::monitor};
+use kvorum_server_core::{
+    error::Error,
+    frontend::convert::to_proto,
+    services::{admin::monitor, txn::lock},
+};
 
 const fn for_nodes(path: &'static str, handler: Handler) -> Method {
     Method { path, judge: Judge::Node, handler }
@@ -24,7 +28,7 @@ pub static METHODS: &[(&str, Method)] = &[
     ("SnapshotReads/GetAt", for_nodes("Kv/Get", unary!(GetAtRequest, get_at))),
     ("SnapshotReads/ScanAt", for_nodes("Kv/Scan", streaming!(ScanAtRequest, scan_at))),
     ("History/KeyHistory", for_nodes("Snapshots/KeyHistory", unary!(proto::KeyHistoryRequest, kv::key_history))),
-    ("Locks/ClaimLock", for_nodes("Leases/ClaimLock", unary!(proto::ClaimLockRequest, txn::claim_lock))),
+    ("Locks/ClaimLock", for_nodes("Leases/Lock", unary!(ClaimLockRequest, claim_lock))),
     ("Monitor/Sample", for_nodes("Diagnostics/Sample", unary!(proto::SampleRequest, monitor::sample))),
 ];
 
@@ -58,6 +62,27 @@ struct ScanAtReply {
     scan: Option<proto::ScanReply>,
     #[prost(message, optional, tag = "2")]
     scope: Option<proto::Scope>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct ClaimLockRequest {
+    #[prost(string, tag = "1")]
+    keyspace: String,
+    #[prost(bytes = "bytes", tag = "2")]
+    name: Bytes,
+    #[prost(fixed64, tag = "3")]
+    lease: u64,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct ClaimLockReply {
+    #[prost(message, optional, tag = "1")]
+    version: Option<proto::Version>,
+}
+
+async fn claim_lock(call: &Call, request: ClaimLockRequest) -> Result<ClaimLockReply, Error> {
+    let version = lock::claim(&call.txn()?, request.keyspace, request.name, request.lease).await?;
+    Ok(ClaimLockReply { version: version.map(to_proto::version) })
 }
 
 async fn get_at(call: &Call, request: GetAtRequest) -> Result<GetAtReply, Error> {

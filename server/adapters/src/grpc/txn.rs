@@ -77,10 +77,6 @@ pub async fn list_leases(call: &Call, request: proto::ListLeasesRequest) -> Resu
     Ok(proto::ListLeasesReply { leases: call.txn()?.list_leases(&request.keyspace).await? })
 }
 
-pub async fn claim_lock(call: &Call, request: proto::ClaimLockRequest) -> Result<proto::ClaimLockReply, Error> {
-    call.txn()?.claim_lock(&request.keyspace, &request.name, request.lease).await
-}
-
 pub async fn acquire_lock(call: &Call, request: proto::LockRequest) -> Result<proto::LockReply, Error> {
     lock::acquire(&call.txn()?, request, Box::pin(call.frontend.wait_for_drain())).await
 }

@@ -37,6 +37,7 @@ pub async fn acquire(request: &Request<'_>) -> Result<Response, Problem> {
         wait_ms: document.take("wait", wait_ms)?,
         value: document.take("value", json::bytes)?.unwrap_or_default(),
         after_token: document.take("after_token", json::unsigned::<u64>)?.unwrap_or_default(),
+        keeps_place: false,
     };
     document.finish()?;
     let mut stop = request.server.stop.clone();

@@ -35,7 +35,7 @@ const RETIRED: &[(&str, &str)] = &[
     ("Indexes/CreateIndex", "Keyspaces/CreateIndex"),
     ("Indexes/DropIndex", "Keyspaces/DropIndex"),
     ("Indexes/ListIndexes", "Keyspaces/ListIndexes"),
-    ("Locks/ClaimLock", "Leases/ClaimLock"),
+    ("Locks/ClaimLock", "Leases/Lock"),
     ("Monitor/Sample", "Diagnostics/Sample"),
     ("Query/Aggregate", "Sql/Select"),
     ("Query/Filter", "Sql/FilterRows"),

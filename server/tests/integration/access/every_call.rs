@@ -258,7 +258,6 @@ fn request(method: &str) -> Vec<u8> {
             let token = [&[1; 25][..], &1u32.to_be_bytes(), &2u64.to_be_bytes()].concat().into();
             proto::Reservation { token }.encode_to_vec()
         }
-        "Leases/ClaimLock" => proto::ClaimLockRequest { keyspace, name: "app".into(), lease: 1 }.encode_to_vec(),
         "Leases/Lock" | "Leases/Unlock" | "Leases/Campaign" | "Leases/Proclaim" | "Leases/GetLeader"
         | "Leases/Resign" => [field(1, SHOP), field(2, "app")].concat(),
         "Collections/ReadCollection" => {
@@ -417,7 +416,7 @@ async fn calls_for_the_rolling_upgrade_are_refused_to_all_but_nodes() {
         ("SnapshotReads/GetAt", "Kv/Get"),
         ("SnapshotReads/ScanAt", "Kv/Scan"),
         ("History/KeyHistory", "Snapshots/KeyHistory"),
-        ("Locks/ClaimLock", "Leases/ClaimLock"),
+        ("Locks/ClaimLock", "Leases/Lock"),
         ("Monitor/Sample", "Diagnostics/Sample"),
     ] {
         let denial = refusal(secured.try_method(&secured.root(), method, Vec::new()).await);

@@ -3,6 +3,7 @@
 use super::*;
 use crate::cluster::{calls::refusal, wait_until};
 use kvorum_api::proto;
+use kvorum_client::txn::KeyRange;
 
 async fn lock_request(secured: &Secured, who: &Who) -> proto::LockRequest {
     let request = proto::GrantLeaseRequest { keyspace: SHOP.to_owned(), ttl_ms: 3_600_000 };
@@ -24,8 +25,8 @@ async fn lock_needs_an_own_lease_and_a_wait_ends_with_its_grant() {
 
     let request = lock_request(&secured, &rival).await;
     let (ended, ()) = tokio::join!(secured.call::<()>(&rival, "Leases/Lock", request), async {
-        let ticket = format!("job/queue/{:020}", held.token + 1);
-        wait_until("the ticket", async || secured.admin.keyspace(SHOP).get(ticket.clone()).await.unwrap().entry).await;
+        let waiters = || secured.admin.transaction().scan(SHOP, KeyRange::prefix("job/queue/waiting"));
+        wait_until("the waiter", async || waiters().await.unwrap().results.remove(0).entries.pop()).await;
         secured.admin.auth().revoke("rival", vec![grant(Action::Write, SHOP, "job/")]).await.unwrap();
     });
     assert_eq!(refusal(ended).reason, "DENIED");

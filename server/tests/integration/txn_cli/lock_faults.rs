@@ -3,12 +3,11 @@
 use super::{Background, is_running, until_queued};
 use crate::{
     cluster::{Cluster, WAIT_TIMEOUT, program::kvctl, wait_until},
+    compatibility::{FOURTH, read, start_on_released_data},
     txn_library::start,
 };
-use kvorum_client::{
-    Client, Put,
-    txn::{LeaseId, TxnError},
-};
+use kvorum_api::Expiry;
+use kvorum_client::{Client, Options, Put, txn::TxnError};
 use rustix::process::Signal;
 use std::{fs, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
@@ -28,13 +27,98 @@ async fn token_of_next_holder(cluster: &Cluster) -> u64 {
     kvctl(cluster, &lock).await.ok().out.trim().parse().unwrap()
 }
 
-/// Takes the ticket after `next` without claiming the name, as a program that builds a lock from keys alone does.
-async fn enqueue_without_claim(client: &Client) -> (u64, LeaseId) {
+async fn keys_of(client: &Client, keyspace: &str) -> Vec<String> {
+    let mut scanned = client.transaction().scan(keyspace, ..).await.unwrap();
+    scanned.results.remove(0).entries.iter().map(|entry| String::from_utf8_lossy(&entry.key).into_owned()).collect()
+}
+
+#[tokio::test]
+async fn lock_changes_no_key_of_the_application_and_leaves_none() {
+    let (cluster, client) = start(1).await;
+    for name in ["default", "data"] {
+        let keyspace = client.keyspace(name);
+        keyspace.put("job/next", "1042").await.unwrap();
+        keyspace.put("job/holder", "1042").await.unwrap();
+        let before = keyspace.get_many(["job/next", "job/holder"]).await;
+        let first = keyspace.lock("job").await.unwrap();
+        let busy = keyspace.lock("job").wait(Duration::from_millis(100)).await;
+        assert!(matches!(busy, Err(TxnError::LockBusy)));
+        let first_token = first.token();
+        let (second, released) = tokio::join!(keyspace.lock("job").into_future(), first.release());
+        released.unwrap();
+        let second = second.unwrap();
+        assert!(second.token() > first_token);
+        second.release().await.unwrap();
+        kvctl(&cluster, &["-k", name, "lock", "order-1", "--", "/bin/true"]).await.ok();
+
+        assert_eq!(keys_of(&client, name).await, ["job/holder", "job/next"]);
+        for (before, after) in before.into_iter().zip(keyspace.get_many(["job/next", "job/holder"]).await) {
+            assert_eq!(before.unwrap().entry, after.unwrap().entry);
+        }
+    }
+}
+
+#[tokio::test]
+async fn overwritten_key_of_a_holder_goes_with_its_lease() {
+    let (_cluster, client) = start(1).await;
     let data = client.keyspace("data");
+    let leadership = data.elect("job", vec![b'x'; 64 << 10]).ttl(HOUR).await.unwrap();
+    data.put(queue_key(leadership.token()), "other").await.unwrap();
+    data.revoke_lease(leadership.lease()).await.unwrap();
+    assert_eq!(keys_of(&client, "data").await, [""; 0]);
+}
+
+#[tokio::test]
+async fn stored_counters_of_a_lock_are_passed_and_then_deleted() {
+    const LAST_TOKEN: u64 = 4_000_000_000_000_000;
+    let (_cluster, client) = start(1).await;
+    let data = client.keyspace("data");
+    for key in ["job/next", "job/holder"] {
+        let row = Put::new(key, LAST_TOKEN.to_string()).expires_at_ms(Expiry::LOCK_ROW_MS);
+        client.transaction().operation("data", row).await.unwrap();
+    }
+    // The first release had no claims, so only this key shows its holder.
     let lease = data.grant_lease(HOUR).await.unwrap().id;
-    let ticket = data.increment("job/next", 1).await.unwrap().number as u64;
-    client.transaction().put_with_lease("data", Put::new(queue_key(ticket), ""), lease).await.unwrap();
-    (ticket, lease)
+    data.put(queue_key(LAST_TOKEN), "").lease(lease).await.unwrap();
+    assert!(matches!(data.lock("job").wait(Duration::from_millis(200)).await, Err(TxnError::LockBusy)));
+    data.revoke_lease(lease).await.unwrap();
+
+    for token in LAST_TOKEN + 1..=LAST_TOKEN + 2 {
+        let lock = data.lock("job").await.unwrap();
+        assert_eq!(lock.token(), token);
+        lock.release().await.unwrap();
+        assert_eq!(keys_of(&client, "data").await, [""; 0]);
+    }
+}
+
+#[tokio::test]
+async fn lock_has_one_holder_while_an_upgrade_is_finalized() {
+    let cluster = start_on_released_data(FOURTH);
+    read(&cluster, "keyspace create data").await;
+    let client = Client::new(cluster.endpoints(), Options { timeout: WAIT_TIMEOUT, ..Options::default() }).unwrap();
+    let data = client.keyspace("data");
+    data.put("invoice/next", "1042").await.unwrap();
+    let refused = data.lock("invoice").await.unwrap_err().to_string();
+    assert!(refused.contains("invoice/next") && refused.contains("finalize"), "{refused}");
+
+    // The nodes of the last release find the holder and the last token in these rows.
+    let first = data.lock("job").ttl(HOUR).await.unwrap();
+    let first_token = first.token();
+    for key in ["job/next", "job/holder"] {
+        assert_eq!(data.get(key).await.unwrap().entry.unwrap().value, first_token.to_string());
+    }
+    let mut waiter = Background::lock(&cluster, "waiter", "1m", "echo $KVORUM_FENCING_TOKEN");
+    read(&cluster, "cluster upgrade finalize").await;
+    wait_until("the new locks", async || data.lock("invoice").await.ok()?.release().await.ok()).await;
+    assert!(matches!(data.lock("job").wait(Duration::from_millis(300)).await, Err(TxnError::LockBusy)));
+    assert_eq!(waiter.output(), "");
+
+    first.release().await.unwrap();
+    assert_eq!(waiter.exit_code().await, Some(0));
+    let second_token: u64 = waiter.output().trim().parse().unwrap();
+    assert!(second_token > first_token && token_of_next_holder(&cluster).await > second_token);
+    assert_eq!(keys_of(&client, "data").await, ["invoice/next"]);
+    assert_eq!(data.get("invoice/next").await.unwrap().entry.unwrap().value, "1042");
 }
 
 #[tokio::test]
@@ -42,7 +126,7 @@ async fn deleted_keys_let_no_second_holder_in_and_lower_no_token() {
     let (cluster, client) = start(1).await;
     let data = client.keyspace("data");
     let mut highest = 0;
-    for prefix in ["job/", "job/queue/", "job/next", "job/holder"] {
+    for prefix in ["job/", "job/queue/0", "job/queue/waiting"] {
         let first = data.lock("job").ttl(HOUR).await.unwrap();
         assert!(first.token() > highest, "after {prefix}");
         let mut waiter = Background::lock(&cluster, "waiter", "1m", "echo $KVORUM_FENCING_TOKEN");
@@ -62,19 +146,6 @@ async fn deleted_keys_let_no_second_holder_in_and_lower_no_token() {
         assert_eq!(waiter.exit_code().await, Some(0), "{prefix}");
         highest = waiter.output().trim().parse().unwrap();
         assert!(highest > token, "{prefix}");
-    }
-}
-
-#[tokio::test]
-async fn abandoned_tickets_delay_neither_a_newcomer_nor_the_end_of_its_wait() {
-    let (cluster, client) = start(1).await;
-    let data = client.keyspace("data");
-    for abandoned in [300, 1_000_000_000] {
-        let first = data.lock("job").ttl(HOUR).await.unwrap();
-        let last = data.increment("job/next", abandoned).await.unwrap().number as u64;
-        kvctl(&cluster, &["-k", "data", "lock", "job", "--wait", "500ms", "--", "/bin/true"]).await.code_is(5);
-        first.release().await.unwrap();
-        assert!(token_of_next_holder(&cluster).await > last);
     }
 }
 
@@ -108,21 +179,6 @@ async fn client_that_is_slower_than_the_holders_gets_its_turn() {
         () = fast => {}
         ended = timeout(WAIT_TIMEOUT, slow) => ended.expect("the slow client starves"),
     }
-}
-
-#[tokio::test]
-async fn clients_without_claims_and_with_them_share_one_queue() {
-    let (_cluster, client) = start(1).await;
-    let data = client.keyspace("data");
-    let (_, lease) = enqueue_without_claim(&client).await;
-    assert!(matches!(data.lock("job").wait(Duration::from_millis(200)).await, Err(TxnError::LockBusy)));
-    data.revoke_lease(lease).await.unwrap();
-
-    // Such a client waits for the tickets from `holder` up to its own.
-    let lock = data.lock("job").await.unwrap();
-    assert_eq!(enqueue_without_claim(&client).await.0, lock.token() + 1);
-    assert_eq!(data.get("job/holder").await.unwrap().entry.unwrap().value, lock.token().to_string());
-    assert!(data.get(queue_key(lock.token())).await.unwrap().entry.is_some());
 }
 
 #[tokio::test]
@@ -230,7 +286,7 @@ async fn export_leaves_out_leased_keys() {
     assert!(!export.err.contains("warning"), "{export:?}");
     kvctl(&cluster, &["import", file]).await.ok();
     let copied = kvctl(&cluster, &["scan", "--keys-only", "-o", "raw"]).await.ok().out;
-    assert_eq!(copied.lines().collect::<Vec<_>>(), ["detached", "job/holder", "job/next"]);
+    assert_eq!(copied.lines().collect::<Vec<_>>(), ["detached"]);
     let in_copy = client.keyspace("default").lock("job").wait(Duration::ZERO).await.unwrap();
     assert!(in_copy.token() > leadership.token());
 }

@@ -1,9 +1,9 @@
-//! Locks and elections as single calls, for clients that do not implement the lock recipe.
+//! The calls of locks and elections.
 //!
-//! The node acquires the lock with its embedded client library, under a short lease of its own. One transaction then
-//! hands the queue key and the claim over to the caller's lease. However the call ends, the node's lease is revoked or
-//! expires, which removes a ticket that was not handed over. A repeated call finds that the caller's lease holds the
-//! lock, and returns the same token.
+//! A library repeats `Lock` with `keeps_place`, which is one attempt, and watches a key in between. For any other
+//! client the node does that with its embedded library, under a short lease of its own. One transaction then hands the
+//! lock over to the caller's lease. However the call ends, the node's lease is revoked or expires, which gives up its
+//! place in the queue. A repeated call finds that the caller's lease holds the lock, and returns the same token.
 //!
 //! A call can be delayed until its retry has acquired the lock and unlocked it. No client waits for its token then, and
 //! the lock would stay held for as long as the lease lives. So a lease remembers the token that it last released, and
@@ -18,7 +18,7 @@ use crate::{
     error::{Error, RETRY_SOON, Reason},
     frontend::{
         Cost, Deadline, Intent,
-        convert::{malformed, validate},
+        convert::{malformed, to_proto, validate},
     },
     observability::metrics::Op,
 };
@@ -27,21 +27,19 @@ use futures::{FutureExt as _, future::BoxFuture};
 use kvorum_api::{
     Effect, Permission, Refused, Retry, Version,
     frame::{Condition, Operation},
+    lock_keys::{Place, holder_key},
     proto,
 };
-use kvorum_client::{
-    ClientError, Cp, Keyspace,
-    txn::{TxnError as RecipeError, queue_key, ticket_of},
-};
-use kvorum_consensus::txn::{LeaseId, LockHolder, LockState, TxnError};
+use kvorum_client::{ClientError, Cp, Keyspace, txn::TxnError as LibraryError};
+use kvorum_consensus::txn::{LeaseId, Lock, LockState, Turn, TxnError};
 use std::{slice, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 
 const WAIT_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// Left of a call's timeout after the wait, to leave the queue and answer.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
-/// How long the ticket of a node that died stays in the queue.
-const TICKET_TTL: Duration = Duration::from_secs(5);
+/// How long the waiter of a node that died stays in the queue.
+const WAITER_TTL: Duration = Duration::from_secs(5);
 /// How often a waiting call checks its caller's grants and lease.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Every waiting call keeps its value in memory.
@@ -51,7 +49,7 @@ const VALUE_BYTES_MAX: usize = 4 << 10;
 struct Target {
     keyspace: String,
     name: Bytes,
-    /// `NAME/`. The embedded client has the node's rights, so the caller needs its grants on all of these keys.
+    /// `NAME/`. The node writes the lock's keys with its own rights, so the caller needs its grants on all of these.
     prefix: Bytes,
 }
 
@@ -82,22 +80,10 @@ impl Target {
         if self.name.is_empty() {
             return Err(malformed("name", "is empty: name the lock").into());
         }
-        if value.len() > VALUE_BYTES_MAX {
-            let actual = value.len() as u64;
-            let max = VALUE_BYTES_MAX as u64;
-            let fix = "publish an address or a key instead";
-            return Err(Refused::OverLimit { field: "value", actual, limit: "lock_value_bytes_max", max, fix }.into());
-        }
         let keyspace = call.cp_keyspace(&self.keyspace).await?;
-        validate::unplaced(put(queue_key(&self.name, 0), value), &keyspace.row)?;
+        let longest_key = Place { ticket: 0, lease: 0 }.key(&self.name);
+        validate::unplaced(put(longest_key, value), &keyspace.row)?;
         Ok(())
-    }
-
-    fn holder(&self, lease: u64, token: u64) -> Result<LockHolder, Error> {
-        if token == 0 {
-            return Err(malformed("token", "is missing: pass the token with which the lock was acquired").into());
-        }
-        Ok(LockHolder { name: self.name.clone(), key: queue_key(&self.name, token), lease: LeaseId(lease) })
     }
 
     fn library(&self, call: &OpenCall<'_>) -> Result<Keyspace<Cp>, Error> {
@@ -111,16 +97,34 @@ fn put(key: Bytes, value: &Bytes) -> Operation {
     Operation::Put { key, value: value.clone(), ttl_ms: None, condition: Condition::None, return_previous: false }
 }
 
-fn recipe_error(error: RecipeError) -> Error {
+/// A library keeps its value itself while it waits, so only the other calls have this limit.
+fn check_value(value: &Bytes) -> Result<(), Error> {
+    if value.len() > VALUE_BYTES_MAX {
+        let actual = value.len() as u64;
+        let max = VALUE_BYTES_MAX as u64;
+        let fix = "publish an address or a key instead";
+        return Err(Refused::OverLimit { field: "value", actual, limit: "lock_value_bytes_max", max, fix }.into());
+    }
+    Ok(())
+}
+
+fn check_token(token: u64) -> Result<(), Error> {
+    if token == 0 {
+        return Err(malformed("token", "is missing: pass the token with which the lock was acquired").into());
+    }
+    Ok(())
+}
+
+fn library_error(error: LibraryError) -> Error {
     if let Some(failure) = error.failure() {
         return Error::forwarded(failure);
     }
     match error {
-        RecipeError::Client(ClientError::Refused(refused)) => refused.into(),
-        RecipeError::LockBusy => {
+        LibraryError::Client(ClientError::Refused(refused)) => refused.into(),
+        LibraryError::LockBusy => {
             Error::new(Reason::LockBusy, "the lock is held by another lease: try again, or wait longer", RETRY_SOON)
         }
-        RecipeError::LockLost => {
+        LibraryError::LockLost => {
             let why = "the node lost its place in the lock's queue: repeat the call with the same lease".to_owned();
             TxnError::Unavailable { why, effect: Effect::None }.into()
         }
@@ -142,6 +146,7 @@ impl<'a> Waiter<'a> {
     async fn admit(txn: &TxnCall<'a>, request: proto::LockRequest) -> Result<Self, Error> {
         let target = Target::new(request.keyspace, request.name);
         let call = target.admit_put(txn, &request.value, Cost::LockWait)?;
+        check_value(&request.value)?;
         target.validate(&call, &request.value).await?;
         let (_, granted) = call.own_lease(&target.keyspace, request.lease).await?;
         // A slice would keep the whole request in memory.
@@ -153,7 +158,7 @@ impl<'a> Waiter<'a> {
     async fn run(&self, wait_ends: Instant, stop: BoxFuture<'_, ()>) -> Result<u64, Error> {
         let seen = match self.state().boxed().await? {
             LockState::Held(token) => return Ok(token),
-            LockState::Free { version, .. } => version,
+            LockState::Free(version) => version,
         };
         let mut interruption = Err(Error::from(Refused::Draining));
         let cancel = async {
@@ -165,21 +170,21 @@ impl<'a> Waiter<'a> {
         };
         let request = self.target.library(&self.call)?.elect(self.target.name.clone(), self.value.clone());
         let wait = wait_ends.saturating_duration_since(Instant::now());
-        let acquired = request.ttl(TICKET_TTL).wait(wait).unless(cancel.boxed()).boxed().await;
+        let acquired = request.ttl(WAITER_TTL).wait(wait).unless(cancel.boxed()).boxed().await;
         let error = match acquired {
             // Dropping the lock revokes the node's lease.
             Ok(Some(lock)) => {
                 if self.take_from(lock.lease().get(), lock.token(), seen).boxed().await? {
                     return Ok(lock.token());
                 }
-                RecipeError::LockLost
+                LibraryError::LockLost
             }
             Ok(None) => return interruption,
-            Err(error @ (RecipeError::LockBusy | RecipeError::LockLost)) => error,
-            Err(error) => return Err(recipe_error(error)),
+            Err(error @ (LibraryError::LockBusy | LibraryError::LockLost)) => error,
+            Err(error) => return Err(library_error(error)),
         };
         // Meanwhile the caller's lease may have ended, or got the lock from an earlier call.
-        self.held_token().boxed().await?.ok_or_else(|| recipe_error(error))
+        self.held_token().boxed().await?.ok_or_else(|| library_error(error))
     }
 
     /// Returns once waiting is pointless: an earlier call has acquired the lock for the lease, the lease has ended, or
@@ -198,7 +203,7 @@ impl<'a> Waiter<'a> {
     async fn held_token(&self) -> Result<Option<u64>, Error> {
         match self.state().await? {
             LockState::Held(token) => Ok(Some(token)),
-            LockState::Free { .. } => Ok(None),
+            LockState::Free(_) => Ok(None),
         }
     }
 
@@ -206,22 +211,16 @@ impl<'a> Waiter<'a> {
     async fn state(&self) -> Result<LockState, Error> {
         self.check_grants()?;
         let leases = self.call.leases(&self.target.keyspace).await?;
-        match leases.lock_state(self.lease, &self.target.name, ticket_of).await? {
-            LockState::Free { released, .. } if released > self.after_token => {
-                let problem = format!("must be {released}: the lease has released this lock with that token");
-                Err(Refused::Malformed { field: "after_token", problem }.into())
-            }
-            state => Ok(state),
-        }
+        Ok(Lock::new(&leases, &self.target.name).state(self.lease, self.after_token).await?)
     }
 
-    /// Moves the lock from the node's lease to the caller's. `false` if either has ended, the queue key is gone, or the
+    /// Moves the lock from the node's lease to the caller's. `false` if either has ended, the holder's key is gone, or the
     /// caller's lease has held the lock since its state had the version `seen`.
     async fn take_from(&self, node_lease: u64, token: u64, seen: Option<Version>) -> Result<bool, Error> {
         self.check_grants()?;
-        let holder = self.target.holder(node_lease, token)?;
         let leases = self.call.leases(&self.target.keyspace).await?.written_by(self.call.authorizer.author());
-        Ok(leases.hand_over(&holder, self.lease, seen, self.value.clone()).await?)
+        let lock = Lock::new(&leases, &self.target.name);
+        Ok(lock.hand_over(token, LeaseId(node_lease), self.lease, seen, self.value.clone()).await?)
     }
 
     /// By the present policy, not the one that admitted the call.
@@ -240,6 +239,9 @@ pub async fn acquire(
     request: proto::LockRequest,
     stop: BoxFuture<'static, ()>,
 ) -> Result<proto::LockReply, Error> {
+    if request.keeps_place {
+        return txn.counted(Op::Lease, attempt(txn, request).boxed()).await;
+    }
     let started = Instant::now();
     let total = txn.timeout.unwrap_or(WAIT_MAX).min(WAIT_MAX);
     let answer_time = ANSWER_TIME_MAX.min(total / 4);
@@ -253,7 +255,37 @@ pub async fn acquire(
         return Err(TxnError::Unavailable { why, effect: Effect::Unknown }.into());
     };
     let token = token?;
-    Ok(proto::LockReply { token, key: queue_key(&waiter.target.name, token) })
+    Ok(proto::LockReply { token, key: holder_key(&waiter.target.name, token), version: None })
+}
+
+/// Takes the lock if it is the lease's turn, and otherwise keeps its place in the queue.
+async fn attempt(txn: &TxnCall<'_>, request: proto::LockRequest) -> Result<proto::LockReply, Error> {
+    let proto::LockRequest { keyspace, name, lease, wait_ms, value, after_token, .. } = request;
+    let target = Target::new(keyspace, name);
+    let call = target.admit_put(txn, &value, Cost::request(target.prefix.len() + value.len()))?;
+    target.validate(&call, &value).await?;
+    if wait_ms.is_some_and(|wait_ms| wait_ms > 0) {
+        return Err(malformed("wait_ms", "must be 0 with keeps_place, which returns at once").into());
+    }
+    let (leases, granted) = call.own_lease(&target.keyspace, lease).await?;
+    let leases = leases.written_by(call.authorizer.author());
+    let (token, key) = match Lock::new(&leases, &target.name).attempt(granted.id, after_token, &value).await? {
+        Turn::Held { token, key } => (token, key),
+        Turn::Waiting(Some(key)) => (0, key),
+        Turn::Waiting(None) => return Ok(proto::LockReply::default()),
+    };
+    Ok(proto::LockReply { token, key: key.key, version: Some(to_proto::version(key.version)) })
+}
+
+/// Reserves a lock's name for a node of 0.1.1. Returns the version of the claim, unless another lease has it.
+pub async fn claim(txn: &TxnCall<'_>, keyspace: String, name: Bytes, lease: u64) -> Result<Option<Version>, Error> {
+    let target = Target::new(keyspace, name);
+    let work = async {
+        let call = txn.admit([Intent::Data(target.need(Permission::Write))], target.prefix.len())?;
+        let (leases, granted) = call.own_lease(&target.keyspace, lease).await?;
+        Ok::<_, Error>(Lock::new(&leases, &target.name).claim(granted.id).await?)
+    };
+    txn.counted(Op::Lease, work.boxed()).await
 }
 
 /// Releases a lock if the lease holds it with the request's token.
@@ -264,9 +296,12 @@ pub async fn release(txn: &TxnCall<'_>, request: proto::UnlockRequest) -> Result
         let intents = [Intent::Grant(target.need(Permission::Read)), Intent::Data(target.need(Permission::Write))];
         let call = txn.admit(intents, target.prefix.len())?;
         target.validate(&call, &Bytes::new()).await?;
-        let holder = target.holder(lease, token)?;
+        check_token(token)?;
         let released = match call.own_lease(&target.keyspace, lease).await {
-            Ok((leases, _)) => leases.written_by(call.authorizer.author()).unlock(&holder, token).await?,
+            Ok((leases, granted)) => {
+                let leases = leases.written_by(call.authorizer.author());
+                Lock::new(&leases, &target.name).unlock(granted.id, token).await?
+            }
             Err(error) if error.is(&Reason::LeaseNotFound) => false,
             Err(error) => return Err(error),
         };
@@ -281,30 +316,29 @@ pub async fn proclaim(txn: &TxnCall<'_>, request: proto::ProclaimRequest) -> Res
     let target = Target::new(keyspace, name);
     let work = async {
         let call = target.admit_put(txn, &value, Cost::request(target.prefix.len() + value.len()))?;
+        check_value(&value)?;
         target.validate(&call, &value).await?;
-        let holder = target.holder(lease, token)?;
-        let (leases, _) = call.own_lease(&target.keyspace, lease).await?;
-        if !leases.written_by(call.authorizer.author()).hand_over(&holder, holder.lease, None, value.clone()).await? {
+        check_token(token)?;
+        let (leases, granted) = call.own_lease(&target.keyspace, lease).await?;
+        let leases = leases.written_by(call.authorizer.author());
+        if !Lock::new(&leases, &target.name).hand_over(token, granted.id, granted.id, None, value.clone()).await? {
             let message = "the lease does not hold the lock with this token: resign, and campaign again";
             return Err(Error::new(Reason::LockNotHeld, message, Retry::Never));
         }
-        Ok::<_, Error>(proto::LockReply { token, key: holder.key })
+        Ok::<_, Error>(proto::LockReply { token, key: holder_key(&target.name, token), version: None })
     };
     txn.counted(Op::Lease, work.boxed()).await
 }
 
-/// The holder of a lock, however it acquired it.
+/// The holder of a lock.
 pub async fn leader(txn: &TxnCall<'_>, request: proto::GetLeaderRequest) -> Result<proto::GetLeaderReply, Error> {
     let target = Target::new(request.keyspace, request.name);
     let work = async {
         let call = txn.admit([Intent::Data(target.need(Permission::Read))], target.prefix.len())?;
         target.validate(&call, &Bytes::new()).await?;
-        let library = target.library(&call)?.with_timeout(call.timeout);
-        let reply = match library.leader(target.name.clone()).boxed().await.map_err(recipe_error)? {
-            Some(leader) => proto::GetLeaderReply { token: leader.token, value: leader.value },
-            None => proto::GetLeaderReply::default(),
-        };
-        Ok::<_, Error>(reply)
+        let leases = call.leases(&target.keyspace).await?;
+        let (token, value) = Lock::new(&leases, &target.name).holder().await?.unwrap_or_default();
+        Ok::<_, Error>(proto::GetLeaderReply { token, value })
     };
     txn.counted(Op::Lease, work.boxed()).await
 }

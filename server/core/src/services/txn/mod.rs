@@ -20,7 +20,7 @@ use crate::{
     error::Error,
     frontend::{
         Cost, Deadline, Frontend, Intent, Pass, RequestHeader,
-        convert::{malformed, to_proto, validate},
+        convert::{malformed, validate},
         router::Keyspace,
         telemetry::within,
     },
@@ -28,7 +28,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::{BoxFuture, try_join_all};
-use kvorum_api::{KeyspaceId, Mode, Permission, ReadAt, ShardId, WriteError, limits::KEY_BYTES_MAX, proto};
+use kvorum_api::{KeyspaceId, Mode, Permission, ReadAt, ShardId, WriteError, proto};
 use kvorum_consensus::metadata::ShardStage;
 use kvorum_consensus::txn::{
     Action, Lease, LeaseId, LeaseInfo, Leases, PageRead, PendingPart, PendingState, Reply, Request, Reservation,
@@ -229,24 +229,6 @@ impl<'a> TxnCall<'a> {
             let call = self.admit([Intent::WriteSome(keyspace)], keyspace.len())?;
             let leases = call.leases(keyspace).await?.list().await?;
             Ok(leases.into_iter().filter(|lease| call.owns(keyspace, lease)).map(convert::lease).collect())
-        };
-        self.counted(Op::Lease, work).await
-    }
-
-    /// A claim keeps others from the lock, so it needs the right to write the lock's keys.
-    pub async fn claim_lock(&self, keyspace: &str, name: &Bytes, lease: u64) -> Result<proto::ClaimLockReply, Error> {
-        let work = async {
-            let holder = [&name[..], b"/holder"].concat();
-            let intent = Intent::Data(Need { action: Permission::Write, ..Need::read(keyspace, &holder) });
-            let call = self.admit([intent], holder.len())?;
-            if name.is_empty() || holder.len() > KEY_BYTES_MAX {
-                let problem =
-                    format!("is empty or too long: NAME/holder must be a key of at most {KEY_BYTES_MAX} bytes");
-                return Err(malformed("name", problem).into());
-            }
-            let (leases, lease) = call.own_lease(keyspace, lease).await?;
-            let version = leases.claim(lease.id, name).await?;
-            Ok(proto::ClaimLockReply { version: version.map(to_proto::version) })
         };
         self.counted(Op::Lease, work).await
     }
