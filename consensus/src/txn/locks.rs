@@ -381,8 +381,8 @@ impl<'a> Lock<'a> {
 
     /// Gives the claim and the key of `token` from the lease `from` to `to`, which may be the same, and sets the key's
     /// value. Both get a new version, so the end of the former lease deletes neither. `false` if `from` no longer holds
-    /// the lock, its key is gone, or `to` has ended. If `to` is another lease, also if its [`LockState::Free`] no longer
-    /// has the version `seen`.
+    /// the lock, its key is gone, or `to` has ended. If `to` is another lease, also if its [`LockState::Free`] no
+    /// longer has the version `seen`.
     pub async fn hand_over(
         &self,
         token: u64,

@@ -4,7 +4,7 @@
 //! | key | value |
 //! |---|---|
 //! | `h` · length u64 · name | a [`Claim`] on the lock of that name; void once its lease has ended |
-//! | `i` · lease u64 · name | empty: a lock that the lease waits for, or has claimed at this version; or its [`Release`] |
+//! | `i` · lease u64 · name | empty: a lock that the lease awaits, or claims at this version; or its [`Release`] |
 //! | `j` · lease u64 | empty: keys may be attached. Puts lock this row, and so never hold up a keep-alive |
 //! | `k` · lease u64 · key | empty: an attached key; its version is that of the put |
 //! | `l` · lease u64 | a [`Lease`]; its version is that of the last keep-alive |

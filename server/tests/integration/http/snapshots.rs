@@ -31,7 +31,7 @@ async fn reads_at_a_moment_and_all_pages_of_a_scan_are_of_one_snapshot() {
     assert_eq!(first["scope"]["across_shards"], true);
     page(&format!("{continuation}&at={id}")).refuses("at");
     let by_default = page("").json();
-    curl.put(&format!("{SHOP}/keys/5"), "newer").is(200);
+    curl.put(&format!("{SHOP}/keys/5"), "newer").is(204);
     let second = page(&format!("continuation={}", by_default["continuation"].as_str().unwrap())).json();
     assert_eq!((&second["entries"][2]["value"], &second["scope"]), (&json!("new"), &by_default["scope"]));
     let plain = page("per_shard=true").json();

@@ -214,7 +214,7 @@ impl<'a> Waiter<'a> {
         Ok(Lock::new(&leases, &self.target.name).state(self.lease, self.after_token).await?)
     }
 
-    /// Moves the lock from the node's lease to the caller's. `false` if either has ended, the holder's key is gone, or the
+    /// Moves the lock from the node's lease to the caller's. `false` if either has ended, its key is gone, or the
     /// caller's lease has held the lock since its state had the version `seen`.
     async fn take_from(&self, node_lease: u64, token: u64, seen: Option<Version>) -> Result<bool, Error> {
         self.check_grants()?;
