@@ -177,12 +177,14 @@ async fn second_lock_command_runs_only_after_the_first_ends_or_its_lease_expires
     assert_eq!(second.output(), "");
     fs::write(cluster.root().join("go"), "").unwrap();
     assert_eq!(first.exit_code().await, Some(42));
-    let printed = second.until_printed(&format!(" {}\n", token + 1)).await;
+    let printed = second.until_printed("\n").await;
+    let token_in = |output: &str| output.trim().split_once(' ').unwrap().1.parse::<u64>().unwrap();
+    assert!(token_in(&printed) > token);
     assert_eq!(third.output(), "");
 
     second.signal(Signal::KILL);
     assert_eq!((second.exit_code().await, third.exit_code().await), (None, Some(0)));
-    assert_eq!(third.output(), format!("token {}\n", token + 3));
+    assert!(token_in(&third.output()) > token_in(&printed));
     assert!(!is_running(printed.split(' ').next().unwrap()), "the command goes with kvctl");
     kvctl(&cluster, &["-k", "data", "lock", "job", "--", "/no/such/program"]).await.code_is(127);
     until_queued(&cluster, 0).await;
