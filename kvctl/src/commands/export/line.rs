@@ -31,6 +31,9 @@ pub const LINE_BYTES_MAX: usize = 6 * (limits::VALUE_BYTES_CEILING + limits::KEY
 /// JSON values in one line. Each takes far more memory parsed than as text. A set of the largest size has fewer.
 const LINE_VALUES_MAX: usize = 750_000;
 
+/// Bytes of the strings in one line: enough for a hash's largest field and value, in base64.
+const LINE_TEXT_BYTES_MAX: usize = 3 * limits::VALUE_BYTES_CEILING;
+
 /// One line of an export.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ExportedEntry {
@@ -112,8 +115,8 @@ pub fn push(text: &mut Vec<u8>, entry: &ExportedEntry) {
 }
 
 pub fn parse(line: &[u8]) -> Result<ExportedEntry, String> {
-    if line.len() > 2 * LINE_VALUES_MAX && count_values(line) > LINE_VALUES_MAX {
-        return Err(format!("the line has more than the limit of {LINE_VALUES_MAX} values: split it into parts"));
+    if line.len() > LINE_VALUES_MAX {
+        check_size(line)?;
     }
     let line: Line<'_> = serde_json::from_slice(line).map_err(|error| {
         if error.is_eof() {
@@ -144,20 +147,33 @@ pub fn parse(line: &[u8]) -> Result<ExportedEntry, String> {
     Ok(ExportedEntry { key, values, expires_ms: line.expires_ms })
 }
 
-/// The commas and opening brackets outside strings.
-fn count_values(json: &[u8]) -> usize {
-    let mut count = 0;
+/// Refuses a line that would take too much memory once it is parsed.
+fn check_size(json: &[u8]) -> Result<(), String> {
+    let mut values = 0;
+    let mut text_bytes = 0;
     let mut is_quoted = false;
     let mut bytes = json.iter();
     while let Some(byte) = bytes.next() {
+        text_bytes += usize::from(is_quoted);
         match (byte, is_quoted) {
             (b'"', _) => is_quoted = !is_quoted,
-            (b'\\', true) => _ = bytes.next(),
-            (b',' | b'[' | b'{', false) => count += 1,
+            // An escape counts as one byte.
+            (b'\\', true) => {
+                if bytes.next() == Some(&b'u') {
+                    bytes.nth(3);
+                }
+            }
+            (b',' | b'[' | b'{', false) => values += 1,
             _ => {}
         }
     }
-    count
+    if values > LINE_VALUES_MAX {
+        return Err(format!("the line has more than the limit of {LINE_VALUES_MAX} values: split it into parts"));
+    }
+    if text_bytes > LINE_TEXT_BYTES_MAX {
+        return Err(format!("the strings of the line exceed the limit of {LINE_TEXT_BYTES_MAX} bytes"));
+    }
+    Ok(())
 }
 
 /// `None` if the line is not a collection's.
@@ -287,10 +303,12 @@ mod tests {
     }
 
     #[test]
-    fn line_with_too_many_values_is_refused_before_it_is_parsed() {
+    fn line_that_is_too_large_is_refused_before_it_is_parsed() {
         let items = "\"\",".repeat(LINE_VALUES_MAX);
         assert!(parse(format!(r#"{{"key":"a","values":[{items}""]}}"#).as_bytes()).unwrap_err().contains("limit"));
         assert!(parse(serde_json::json!({ "key": "a", "value": items }).to_string().as_bytes()).is_ok());
+        let long = format!(r#"{{"key":"a","value":"{}"}}"#, "x".repeat(LINE_TEXT_BYTES_MAX));
+        assert!(parse(long.as_bytes()).unwrap_err().contains("limit"));
     }
 
     #[test]
