@@ -164,9 +164,11 @@ fn rows_that_may_not_be_data_need_a_flag() {
     aggregate("a.csv", open_quote, "count()").refused(&["line 2", "to line 3", "--multiline"]);
     aggregate("a.csv", open_quote, "count()|--multiline").gives("1", &[]);
     aggregate("a.csv", "n,address\n1,\"Main St\nSalem, OR\"\n", "count()").gives("1", &[]);
-    for (text, flag, kept, skipped) in
-        [("town,n\nBath,1\nTotal,1\n", "--total-rows", "2", "1"), ("a,b\nkg,m\n1,2\n3,4\n", "--units-row", "3", "2")]
-    {
+    for (text, flag, kept, skipped) in [
+        ("town,n\nBath,1\nTotal,1\n", "--total-rows", "2", "1"),
+        ("a,b\nkg,m\n1,2\n3,4\n", "--units-row", "3", "2"),
+        ("town,a,b,note\n,kg,-,\nBath,1,2,x\nYork,3,4,y\n", "--units-row", "3", "2"),
+    ] {
         aggregate("a.csv", text, "count()").refused(&[flag]);
         aggregate("a.csv", text, &format!("count()|{flag}|keep")).gives(kept, &[]);
         aggregate("a.csv", text, &format!("count()|{flag}|skip")).gives(skipped, &[]);

@@ -9,7 +9,10 @@ use super::{
     profile::NULL_MARKERS,
 };
 use crate::{number::Number, text::quoted, timestamp};
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+};
 
 const DELIMITERS: [u8; 4] = *b",\t;|";
 
@@ -40,6 +43,8 @@ struct Row {
     numeric: usize,
     /// Of those, the ones that may be a year.
     years: usize,
+    /// The positions of the cells that are neither empty nor numbers.
+    words: Vec<usize>,
     dates: usize,
     /// Whether a cell is no name: a number, a date or a null.
     has_values: bool,
@@ -62,6 +67,16 @@ impl Row {
         let names_years = self.dates == 0 && self.years == self.numeric && other.years < self.years;
         self.numeric + self.dates > 0 && (self.numeric, self.dates) == (other.numeric, other.dates) && !names_years
     }
+
+    /// Whether it has no numbers or dates, and has words above the numbers of `rows`.
+    fn may_hold_units_of(&self, rows: &[Row]) -> bool {
+        if self.numeric + self.dates > 0 || self.filled < 2 || rows.len() < 2 || rows.iter().any(|it| it.numeric < 2) {
+            return false;
+        }
+        let stands_alone = |position: &usize| rows.iter().all(|row| row.words.binary_search(position).is_err());
+        let fills_numbers = self.filled + rows[0].numeric > self.width;
+        self.words.iter().all(stands_alone) || fills_numbers && !self.has_values
+    }
 }
 
 impl Sample {
@@ -81,6 +96,8 @@ impl Sample {
             let numeric = cells().filter(|cell| is_numeric(cell)).count();
             let is_year = |cell: &str| cell.parse().is_ok_and(|year: u16| (1_900..2_100).contains(&year));
             let years = cells().filter(|cell| is_year(cell)).count();
+            let is_word = |(_, cell): &(usize, Cow<'_, str>)| !cell.is_empty() && !is_numeric(cell);
+            let words = cells().enumerate().filter(is_word).map(|(position, _)| position).collect();
             let dates = cells().filter(|cell| timestamp::parse(cell).is_some()).count();
             let ends_empty = raw.spans.last().is_some_and(|span| span.is_empty());
             rows.extend((filled > 0).then_some(Row {
@@ -89,6 +106,7 @@ impl Sample {
                 filled,
                 numeric,
                 years,
+                words,
                 dates,
                 has_values,
                 ends_empty,
@@ -138,11 +156,7 @@ impl Sample {
         }
         if let [second, rest @ ..] = rest
             && options.units_row.is_none()
-            && !second.has_values
-            && second.filled > 1
-            && rest.len() > 1
-            && rest.iter().all(|row| row.numeric >= 2)
-            && second.filled + rest[0].numeric > second.width
+            && second.may_hold_units_of(rest)
         {
             let problem = "this row has no numbers and may hold units: pass --units-row skip or keep";
             return Err(ReadError::row(second.line, problem));
