@@ -4,7 +4,7 @@ use super::analytics;
 use crate::{
     args::{Globals, OutputFormat, Scan, parse},
     exit::{CONFLICT, print_stderr},
-    output::{Output, Stdout, bytes_json, collection, entry_json, escaped, receipt_json, scope_json},
+    output::{Output, Stdout, bytes_json, collection, entry_json, field, receipt_json, scope_json},
     session::KeyspaceAccess,
 };
 use bytes::Bytes;
@@ -165,10 +165,10 @@ fn print(stdout: &mut Stdout, format: OutputFormat, parts: Parts, entry: &Entry)
         return Ok(());
     }
     match (format, parts) {
-        (OutputFormat::Table, Parts::Keys) => stdout.line(&escaped(&entry.key)),
+        (OutputFormat::Table, Parts::Keys) => stdout.line(&field(&entry.key)),
         (OutputFormat::Table, Parts::Values) => stdout.line(&collection::value_text(entry)),
         (OutputFormat::Table, Parts::Both) => {
-            stdout.line(&format!("{}\t{}", escaped(&entry.key), collection::value_text(entry)))
+            stdout.line(&format!("{}\t{}", field(&entry.key), collection::value_text(entry)))
         }
         (OutputFormat::Raw, Parts::Keys) => line_of(stdout, &[&entry.key]),
         (OutputFormat::Raw, Parts::Values) => line_of(stdout, &[&entry.value]),
