@@ -34,6 +34,12 @@ pub fn holder_of(key: &[u8]) -> Option<(&[u8], u64)> {
     if holder_key(name, token) == key { Some((name, token)) } else { None }
 }
 
+/// Whether `key` has the form of a holder's or a waiter's.
+#[must_use]
+pub fn is_of_lock(key: &[u8]) -> bool {
+    holder_of(key).is_some() || Place::of_key(key).is_some()
+}
+
 /// A place in the queue of a lock. Waiters that arrive together may get the same ticket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {

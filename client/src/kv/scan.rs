@@ -151,7 +151,8 @@ impl Scan {
         self
     }
 
-    /// Starts the scan, leaving out the keys that are attached to a lease: in a copy they would stay for ever.
+    /// Starts the scan, leaving out the keys that are attached to a lease: in a copy they would stay for ever. See
+    /// [`ScanStream::leased_key`].
     pub async fn without_leased(self) -> Result<ScanStream, ClientError> {
         self.run(true).await
     }
@@ -231,6 +232,7 @@ impl Scan {
             receipts: Vec::new(),
             position: ScanPosition::new(&self.context, self.request.after.clone()),
             skips_leased,
+            leased_key: None,
             moment: ReadMoment::new(self.at.clone()),
             has_own_snapshot: false,
         }
@@ -373,6 +375,7 @@ pub struct ScanStream {
     receipts: Vec<Receipt>,
     position: ScanPosition,
     skips_leased: bool,
+    leased_key: Option<Bytes>,
     moment: ReadMoment,
     /// Whether it has taken a snapshot that the caller did not ask for.
     has_own_snapshot: bool,
@@ -460,6 +463,12 @@ impl ScanStream {
     #[must_use]
     pub fn keyspace_id(&self) -> Option<KeyspaceId> {
         self.keyspace
+    }
+
+    /// One of the keys that [`Scan::without_leased`] has left out so far. Those of locks do not count.
+    #[must_use]
+    pub fn leased_key(&self) -> Option<&Bytes> {
+        self.leased_key.as_ref()
     }
 
     /// The entries as a [`Stream`].
@@ -596,6 +605,9 @@ impl ScanStream {
                 }
                 Err(failure) => return Err(self.fail(failure)),
             }
+        }
+        if !message.leased_key.is_empty() {
+            self.leased_key = Some(message.leased_key);
         }
         self.ready.extend(message.entries);
         Ok(())

@@ -25,6 +25,9 @@ pub struct Export {
     /// Take no snapshot: read each shard at its own moment, which may show part of a transaction (cp)
     #[arg(long, conflicts_with_all = ["at", "snapshot"])]
     pub per_shard: bool,
+    /// Leave out the keys that have a lease, which an export cannot hold. Those of locks are always left out
+    #[arg(long)]
+    pub skip_leased: bool,
     /// Resume an interrupted export into this file
     #[arg(long)]
     pub resume: bool,

@@ -437,7 +437,7 @@ impl Kv for FakeNode {
         }
         let parts = entries.chunks(world.entries_per_message.max(1)).map(<[_]>::to_vec);
         let mut messages: Vec<Result<proto::ScanReply, Status>> =
-            parts.map(|entries| Ok(proto::ScanReply { receipt: None, entries, scope: None })).collect();
+            parts.map(|entries| Ok(proto::ScanReply { entries, ..Default::default() })).collect();
         if messages.is_empty() {
             messages.push(Ok(proto::ScanReply::default()));
         }

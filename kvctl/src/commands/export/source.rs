@@ -7,10 +7,11 @@ use super::collection::{ExportRow, RowReader};
 use crate::{
     args::{Export, Globals, parse},
     commands::{keyspace::is_leaderless, snapshot},
+    output::escaped,
     session::with_level,
 };
 use bytes::Bytes;
-use kvorum_api::proto::KeyspaceDescription;
+use kvorum_api::{KeyspaceId, proto::KeyspaceDescription};
 use kvorum_client::{Client, ClientError, FailureKind, ReadAt, ReadLevel, ReadScope, Scan, ScanStream, SnapshotId};
 
 /// Where an export begins or continues.
@@ -127,7 +128,14 @@ impl<'a> Source<'a> {
     pub async fn next(&mut self) -> anyhow::Result<Option<ExportRow>> {
         let reader = RowReader { client: self.client, globals: self.globals, keyspace: self.keyspace };
         while let Some(stream) = &mut self.stream {
-            match stream.next().await {
+            let next = stream.next().await;
+            if let Some(key) = stream.leased_key().filter(|_| !self.export.skip_leased) {
+                anyhow::bail!(
+                    "the key {} has a lease, which an export cannot hold: --skip-leased leaves such keys out",
+                    escaped(key)
+                );
+            }
+            match next {
                 Ok(None) => break,
                 Ok(Some(entry)) => {
                     self.after = Some(entry.key.clone());
@@ -153,8 +161,8 @@ impl<'a> Source<'a> {
             if self.globals.level.is_some() { self.globals.request_level() } else { raised_level(self.keyspace) };
         scan = match (self.moment.clone(), level) {
             (Some(at), _) => scan.at(at),
-            (None, Some(level)) => scan.level(level),
-            (None, None) => scan,
+            (None, Some(level)) => scan.per_shard().level(level),
+            (None, None) => scan.per_shard(),
         };
         if let Some(prefix) = self.export.prefix.clone() {
             scan = scan.prefix(parse::key(prefix));
@@ -169,7 +177,7 @@ impl<'a> Source<'a> {
             scan = scan.full_scan();
         }
         if let Some(after) = self.after.clone() {
-            scan = scan.after(after);
+            scan = scan.after(after).after_keyspace(KeyspaceId(self.keyspace.id));
         }
         scan
     }

@@ -37,12 +37,13 @@ use crate::{
     memory::{Account, Charge},
     observability::metrics::{self, Op},
 };
+use bytes::Bytes;
 use futures::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
 use kvorum_api::{
-    Mode, ReadAt, ReadError, ReadLevel, Refused, limits, proto,
+    Mode, ReadAt, ReadError, ReadLevel, Refused, limits, lock_keys, proto,
     snapshot::{FIRST_SHARD_BYTES_MAX, FIRST_SHARD_ROWS_MAX, PER_SHARD_ADVICE},
 };
 use kvorum_client::forward::ForwardedRows;
@@ -502,11 +503,20 @@ impl ScanProducer {
             let skips_leased = self.request.skips_leased;
             let spec = self.spec.clone();
             let converting = self.frontend.process_page(page.len(), move || {
-                let kept = page.into_iter().filter(|row| !skips_leased || row.entry.number == 0);
-                let entries = kept.map(|row| to_proto::row(row, sharding));
-                entries.filter(|entry| spec.matches(&entry.key)).collect::<Vec<_>>()
+                let mut entries = Vec::with_capacity(page.len());
+                let mut leased_key = Bytes::new();
+                for row in page {
+                    let is_skipped = skips_leased && row.entry.number != 0;
+                    let entry = to_proto::row(row, sharding);
+                    match (spec.matches(&entry.key), is_skipped) {
+                        (true, false) => entries.push(entry),
+                        (true, true) if !lock_keys::is_of_lock(&entry.key) => leased_key = entry.key,
+                        _ => {}
+                    }
+                }
+                (entries, leased_key)
             });
-            let mut entries = converting.await;
+            let (mut entries, leased_key) = converting.await;
             drop(reserved);
             if let Some(left) = &mut self.rows_left {
                 entries.truncate(usize::try_from(*left).unwrap_or(usize::MAX));
@@ -521,8 +531,9 @@ impl ScanProducer {
                 self.resolved.locality.label(receipt.as_mut());
             }
             // Send an empty message now and then, or the client would consider the node dead.
-            let skip_message = entries.is_empty() && receipt.is_none() && last_sent.elapsed() < SILENCE_MAX;
-            let message = proto::ScanReply { receipt, entries, scope: None };
+            let is_empty = entries.is_empty() && receipt.is_none() && leased_key.is_empty();
+            let skip_message = is_empty && last_sent.elapsed() < SILENCE_MAX;
+            let message = proto::ScanReply { receipt, entries, scope: None, leased_key };
             self.advance(&message);
             if !skip_message {
                 if !self.send(sender, Some(Ok(message))).await {

@@ -9,7 +9,7 @@ use crate::{
 use kvorum_api::Expiry;
 use kvorum_client::{Client, Options, Put, txn::TxnError};
 use rustix::process::Signal;
-use std::{fs, time::Duration};
+use std::{fs, path::Path, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -273,7 +273,7 @@ async fn restarts_do_not_keep_a_lease_alive() {
 }
 
 #[tokio::test]
-async fn export_leaves_out_leased_keys() {
+async fn export_leaves_out_locks_and_other_leased_keys_only_on_request() {
     let (cluster, client) = start(1).await;
     let data = client.keyspace("data");
     let leadership = data.elect("job", "host-1").ttl(HOUR).await.unwrap();
@@ -282,7 +282,13 @@ async fn export_leaves_out_leased_keys() {
     data.put("detached", "2").await.unwrap();
     let file = cluster.root().join("all.jsonl");
     let file = file.to_str().unwrap();
-    let export = kvctl(&cluster, &["-k", "data", "export", file]).await.ok();
+    let locks = kvctl(&cluster, &["-k", "data", "export", "--prefix", "job"]).await.ok();
+    assert!(!locks.out.contains("queue"), "{locks:?}");
+    let refused = kvctl(&cluster, &["-k", "data", "export", file]).await;
+    assert_eq!(refused.code, 1, "{refused:?}");
+    assert!(refused.err.contains("service has a lease") && refused.err.contains("--skip-leased"), "{refused:?}");
+    assert!(!Path::new(file).exists());
+    let export = kvctl(&cluster, &["-k", "data", "export", file, "--skip-leased"]).await.ok();
     assert!(!export.err.contains("warning"), "{export:?}");
     kvctl(&cluster, &["import", file]).await.ok();
     let copied = kvctl(&cluster, &["scan", "--keys-only", "-o", "raw"]).await.ok().out;
