@@ -123,8 +123,7 @@ pub enum Refused {
     #[error(
         "out_of_memory: the write does not fit in the share of shard {shard} of its keyspace's max_bytes, and its \
          eviction policy frees too little: delete rows, or use `kvctl keyspace alter` to raise --max-bytes or to \
-         change --eviction (safe keeps locks and queues, volatile-lru and volatile-ttl keep keys without a TTL, \
-         allkeys-lru none)"
+         choose --eviction allkeys-lru, which also evicts locks and keys without a time to live"
     )]
     OutOfMemory {
         /// The shard.

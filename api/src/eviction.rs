@@ -15,7 +15,7 @@ use std::{fmt, str::FromStr};
 #[non_exhaustive]
 #[repr(u8)]
 pub enum EvictionPolicy {
-    /// The least used rows, except strings that may be locks, and collections without an expiry, such as queues.
+    /// The least used rows that have a time to live, except strings that may be locks.
     #[default]
     Safe = 0,
     /// The least used of all rows.

@@ -18,11 +18,10 @@ impl Expiry {
     /// kept by backups and exports, and means nothing to a client that does not know the flag.
     pub const LOCK_ROW_MS: u64 = 253_402_214_407_101;
 
-    /// The time that replies and exports show for an expiry that only a bound gave. A row that is written with it is
-    /// evictable like the original, also if its keyspace gets a bound only later.
+    /// Stands for no expiry in the replies and exports of release 0.1.1, and in the rows that were imported from those.
     pub const IMPLIED_MS: u64 = Self::LOCK_ROW_MS + 1;
 
-    /// The time of expiry in a reply, unless only a bound gave it.
+    /// The time of expiry, unless it is [`Expiry::IMPLIED_MS`].
     #[inline]
     #[must_use]
     pub fn own_ms(expires_ms: Option<u64>) -> Option<u64> {

@@ -47,8 +47,10 @@ features! {
     ClientLists = 7, "lists of the clients that a converted keyspace's old shards know";
     DefaultReplicas = 7, "replica counts that rise with the cluster";
     DepartedReplicas = 7, "replaced AP replicas that hand over their writes";
+    Inspections = 7, "reads that do not count as a use of their rows";
     LockQueues = 7, "locks that keep their queue and their tokens in the lease table";
     LockReleases = 7, "leases that remember the locks which they have released";
+    SafeEviction = 7, "a policy `safe` that evicts no row without a time to live";
 }
 
 impl Feature {

@@ -232,6 +232,7 @@ impl Inner {
             epoch,
             session_token,
             write_ack: String::new(),
+            is_inspection: false,
         }
     }
 }

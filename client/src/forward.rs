@@ -58,6 +58,8 @@ pub struct Header {
     pub principal: Option<Arc<str>>,
     /// Whether a read's level `quorum` means `local_quorum`. A write at `local_quorum` then stays in this zone too.
     pub is_local_quorum: bool,
+    /// Whether a get does not count as a use of its key.
+    pub is_inspection: bool,
 }
 
 /// One shard's part of a scan to forward.
@@ -94,6 +96,7 @@ impl Header {
             epoch: sending.epoch().max(1),
             session_token: self.session_token.clone(),
             write_ack: ack.map(|ack| ack.to_string()).unwrap_or_default(),
+            is_inspection: self.is_inspection,
         })
     }
 
@@ -386,7 +389,7 @@ impl Call for ForwardedGet<'_> {
     }
 
     fn supports_frames(&self) -> bool {
-        self.header.traceparent.is_empty() && !self.header.is_local_quorum
+        self.header.traceparent.is_empty() && !self.header.is_local_quorum && !self.header.is_inspection
     }
 
     fn to_frame(&self, _sending: &Attempt) -> Option<frame::Body> {

@@ -8,7 +8,7 @@
 
 use crate::{entry::Entry, record};
 use bytes::Bytes;
-use kvorum_api::{EvictionPolicy, Stamp, Version};
+use kvorum_api::{EvictionPolicy, Expiry, Feature, Stamp, Version};
 
 /// What a row counts besides its key, value, descriptor and pages.
 pub const ROW_OVERHEAD_BYTES: u64 = 64;
@@ -20,9 +20,8 @@ pub const EXISTING_LOCK_MS_MAX: u64 = 300_000;
 /// many bytes. Larger ones stay evictable, so that a cache can be filled in that way.
 pub const LOCK_TOKEN_BYTES_MAX: usize = 128;
 
-/// The flag of an expiry that only a bound gave: a shard's default time to live from feature version 6, unless its
-/// keyspace has one. Such an expiry is this bit and the time of the write. It makes a row evictable and never comes.
-/// As a part of the expiry, the flag is kept by everything that copies a row, in any release.
+/// The flag of an *implied expiry*, which never comes and counts as none. Release 0.1.1 logged it as the default time
+/// to live of a bound that had none, so stored rows and replayed entries have this bit and the time of their write.
 pub const IMPLIED_TTL_MS: u64 = 1 << 50;
 
 const _: () = assert!(kvorum_api::limits::EXPIRES_MS_MAX + kvorum_api::limits::TTL_MS_MAX < IMPLIED_TTL_MS);
@@ -34,6 +33,38 @@ const SPANS_MAX: usize = 8;
 /// no write.
 const CHILD_GROWTH_DIVISOR: u64 = 16;
 
+/// Which rows a shard evicts. Each rule has a number in the log, and never changes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum EvictionRule {
+    /// The policy `safe` below feature version 7, which also evicts rows with an implied expiry. A shard without a
+    /// bound has this rule too.
+    #[default]
+    SafeWithImplied,
+    AllKeysLru,
+    VolatileLru,
+    VolatileTtl,
+    NoEviction,
+    Safe,
+}
+
+impl EvictionRule {
+    pub const ALL: &[Self] =
+        &[Self::SafeWithImplied, Self::AllKeysLru, Self::VolatileLru, Self::VolatileTtl, Self::NoEviction, Self::Safe];
+
+    /// The rule of a bounded keyspace's policy in a cluster at `feature_version`.
+    #[must_use]
+    pub fn of(policy: EvictionPolicy, feature_version: u32) -> Self {
+        match policy {
+            EvictionPolicy::Safe if Feature::SafeEviction.is_in(feature_version) => Self::Safe,
+            EvictionPolicy::Safe => Self::SafeWithImplied,
+            EvictionPolicy::AllKeysLru => Self::AllKeysLru,
+            EvictionPolicy::VolatileLru => Self::VolatileLru,
+            EvictionPolicy::VolatileTtl => Self::VolatileTtl,
+            _ => Self::NoEviction,
+        }
+    }
+}
+
 /// The bounds of one shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BoundSettings {
@@ -43,11 +74,11 @@ pub struct BoundSettings {
     pub default_ttl_ms: u64,
     /// When they were chosen. Older ones, from a leader with an outdated map, do not replace newer ones.
     pub changed_ms: u64,
-    pub eviction: EvictionPolicy,
+    pub eviction: EvictionRule,
 }
 
 // The codec of the settings writes the policy.
-record!(BoundSettings { bytes_max, default_ttl_ms, changed_ms } skip { eviction: EvictionPolicy::Safe });
+record!(BoundSettings { bytes_max, default_ttl_ms, changed_ms } skip { eviction: EvictionRule::SafeWithImplied });
 
 /// What a row counts towards the bound; 0 if there is none.
 #[must_use]
@@ -154,26 +185,30 @@ impl Usage {
     }
 
     /// If not, no counted row is evictable.
-    pub(crate) fn may_have_evictable(&self, policy: EvictionPolicy) -> bool {
-        !self.candidates.spans.is_empty() || policy == EvictionPolicy::AllKeysLru
+    pub(crate) fn may_have_evictable(&self, policy: EvictionRule) -> bool {
+        !self.candidates.spans.is_empty() || policy == EvictionRule::AllKeysLru
     }
 
     /// Whether a row may be evicted while no transaction holds it.
-    pub(crate) fn is_evictable(&self, policy: EvictionPolicy, entry: &Entry) -> bool {
+    pub(crate) fn is_evictable(&self, policy: EvictionRule, entry: &Entry) -> bool {
         let has_lease = entry.number != 0;
         match policy {
             _ if has_lease => false,
-            EvictionPolicy::Safe => entry.expires_ms.is_some() && !self.locks.is_lock(entry),
-            EvictionPolicy::AllKeysLru => true,
-            EvictionPolicy::VolatileLru | EvictionPolicy::VolatileTtl => entry.own_expires_ms().is_some(),
-            _ => false,
+            EvictionRule::Safe => {
+                let has_ttl = entry.own_expires_ms().is_some_and(|expires_ms| expires_ms != Expiry::LOCK_ROW_MS);
+                has_ttl && !self.locks.is_lock(entry)
+            }
+            EvictionRule::SafeWithImplied => entry.expires_ms.is_some() && !self.locks.is_lock(entry),
+            EvictionRule::AllKeysLru => true,
+            EvictionRule::VolatileLru | EvictionRule::VolatileTtl => entry.own_expires_ms().is_some(),
+            EvictionRule::NoEviction => false,
         }
     }
 
     /// Another policy has other candidates, which a new count finds.
-    pub(crate) fn change_policy(&mut self, policy: EvictionPolicy) {
+    pub(crate) fn change_policy(&mut self, policy: EvictionRule) {
         self.candidates = Candidates::default();
-        if policy != EvictionPolicy::NoEviction {
+        if policy != EvictionRule::NoEviction {
             self.bytes = 0;
             self.uncounted = Some(Bytes::new());
         }
@@ -182,7 +217,7 @@ impl Usage {
     /// Follows the change of a stored row. The count finds the rows that it has not reached as they are by then.
     pub(crate) fn change_row(
         &mut self,
-        policy: EvictionPolicy,
+        policy: EvictionRule,
         key: &[u8],
         before: Option<&Entry>,
         after: Option<&Entry>,
@@ -200,12 +235,12 @@ impl Usage {
         }
     }
 
-    pub(crate) fn add_row(&mut self, policy: EvictionPolicy, key: &[u8], entry: &Entry) {
+    pub(crate) fn add_row(&mut self, policy: EvictionRule, key: &[u8], entry: &Entry) {
         self.bytes = self.bytes.saturating_add(row_bytes(key, Some(entry)));
         self.add_candidate(policy, key, entry);
     }
 
-    pub(crate) fn add_candidate(&mut self, policy: EvictionPolicy, key: &[u8], entry: &Entry) {
+    pub(crate) fn add_candidate(&mut self, policy: EvictionRule, key: &[u8], entry: &Entry) {
         if let Some(expires_ms) = entry.expires_ms
             && self.is_evictable(policy, entry)
         {

@@ -8,7 +8,7 @@
 
 use crate::{
     backup::BackupCommand,
-    bounds::BoundSettings,
+    bounds::{BoundSettings, EvictionRule},
     consumer::ConsumerCommand,
     eviction::Victim,
     fence::Fence,
@@ -17,7 +17,7 @@ use crate::{
     txn::{Step, TxnCommand, TxnOutcome},
 };
 use bytes::Bytes;
-use kvorum_api::{Actor, EvictionPolicy, PlacementRange, Stamp, Version, VersionVector};
+use kvorum_api::{Actor, PlacementRange, Stamp, Version, VersionVector};
 use std::sync::Arc;
 
 /// The idempotency key of a write.
@@ -174,7 +174,7 @@ impl Settings {
     pub fn evicts_by_use(&self) -> bool {
         self.bounds.bytes_max > 0
             && self.feature_version >= EVICTION_BY_USE_VERSION
-            && !matches!(self.bounds.eviction, EvictionPolicy::VolatileTtl | EvictionPolicy::NoEviction)
+            && !matches!(self.bounds.eviction, EvictionRule::VolatileTtl | EvictionRule::NoEviction)
     }
 }
 

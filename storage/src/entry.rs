@@ -163,18 +163,11 @@ impl Entry {
         self.expires_ms.is_some_and(|expires_ms| expires_ms <= time_ms)
     }
 
-    /// The expiry for a reply. An implied one ([`IMPLIED_TTL_MS`]) becomes a time that a write can name.
-    #[inline]
-    #[must_use]
-    pub fn shown_expires_ms(&self) -> Option<u64> {
-        self.expires_ms.map(|expires_ms| if expires_ms < IMPLIED_TTL_MS { expires_ms } else { Expiry::IMPLIED_MS })
-    }
-
-    /// The expiry, unless only a bound gave it, to this row or to the one that it was copied from.
+    /// The expiry, unless it is an implied one ([`IMPLIED_TTL_MS`]) or the imported copy of one.
     #[inline]
     #[must_use]
     pub fn own_expires_ms(&self) -> Option<u64> {
-        Expiry::own_ms(self.shown_expires_ms())
+        Expiry::own_ms(self.expires_ms.filter(|expires_ms| *expires_ms < IMPLIED_TTL_MS))
     }
 
     /// Where the elements are, if it is a large collection.

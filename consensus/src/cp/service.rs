@@ -128,7 +128,7 @@ async fn look_up_key(group: &Group, key: Bytes) -> Result<GetResult, StorageErro
 }
 
 /// Like [`look_up_key`] for each key, with at most one visit to the blocking pool.
-async fn look_up_keys(group: &Group, keys: &[Bytes]) -> Vec<Result<GetResult, StorageError>> {
+async fn look_up_keys(group: &Group, keys: &[Bytes], is_inspection: bool) -> Vec<Result<GetResult, StorageError>> {
     let mut results = Vec::with_capacity(keys.len());
     let mut missed = Vec::new();
     for (index, key) in keys.iter().enumerate() {
@@ -147,7 +147,7 @@ async fn look_up_keys(group: &Group, keys: &[Bytes]) -> Vec<Result<GetResult, St
             results[index] = result;
         }
     }
-    if group.shard().evicts_by_use() {
+    if group.shard().evicts_by_use() && !is_inspection {
         for (key, result) in keys.iter().zip(&results) {
             group.core.context.record_read(group.shard(), key, result.as_ref().is_ok_and(|it| it.entry.is_some()));
         }
@@ -172,10 +172,10 @@ async fn read_batch(
         for key in keys {
             is_current &= group.reads.pass_intents(level, || Footprint::of_get(key.clone()), time).await?;
         }
-        let mut results = look_up_keys(group, keys).await;
+        let mut results = look_up_keys(group, keys, context.is_inspection).await;
         if let Some(time_ms) = group.reads.time_to_log(level, results.iter().filter_map(expiry_of).min()) {
             Box::pin(group.reads.log_time(time_ms, time.deadline())).await?;
-            results = look_up_keys(group, keys).await;
+            results = look_up_keys(group, keys, context.is_inspection).await;
         }
         Ok((results, is_current))
     };
@@ -253,7 +253,7 @@ impl Replicator for Group {
             };
             let ((GetResult { entry, position }, is_current), staleness) =
                 self.reads.read(level, &context, look_up).await?;
-            self.core.context.record_read(self.shard(), &key, entry.is_some());
+            self.core.context.record_read(self.shard(), &key, entry.is_some() && !context.is_inspection);
             let staleness = staleness.filter(|_| is_current);
             let version = entry.as_ref().map(|entry| entry.version);
             let receipt =

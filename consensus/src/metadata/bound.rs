@@ -1,9 +1,9 @@
 //! A keyspace's bound, eviction policy and default time to live.
 
-use super::{ClusterMap, KeyspaceRow, plan::keyspace_spec::invalid};
+use super::{ClusterMap, ClusterVersion, KeyspaceRow, plan::keyspace_spec::invalid};
 use kvorum_api::{AdminError, EvictionPolicy, Mode, bound};
 use kvorum_storage::{
-    bounds::{BoundSettings, IMPLIED_TTL_MS},
+    bounds::{BoundSettings, EvictionRule},
     record,
 };
 
@@ -30,19 +30,10 @@ impl BoundOptions {
         self.bytes_max > 0 || self.default_ttl_ms > 0
     }
 
-    /// The default time to live in force; 0 = none. A bound needs one, to make its strings evictable.
-    pub(super) fn ttl_ms(&self) -> u64 {
-        if self.default_ttl_ms > 0 || self.bytes_max == 0 { self.default_ttl_ms } else { IMPLIED_TTL_MS }
-    }
-
     /// One shard's settings. A keyspace that was never configured leaves them as before version 5.
-    pub(super) fn shard_settings(&self, share: u64) -> BoundSettings {
-        BoundSettings {
-            bytes_max: share,
-            default_ttl_ms: self.ttl_ms(),
-            changed_ms: self.changed_ms,
-            eviction: self.eviction,
-        }
+    pub(super) fn shard_settings(&self, share: u64, version: ClusterVersion) -> BoundSettings {
+        let eviction = if share == 0 { EvictionRule::default() } else { EvictionRule::of(self.eviction, version.0) };
+        BoundSettings { bytes_max: share, default_ttl_ms: self.default_ttl_ms, changed_ms: self.changed_ms, eviction }
     }
 
     /// These options after a change. `None` keeps a value.

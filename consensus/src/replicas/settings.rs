@@ -79,7 +79,7 @@ fn changed_settings(applied: &Settings, desired: &Settings) -> Option<Settings> 
 mod tests {
     use super::*;
     use crate::metadata::{ClusterVersion, service::metadata_shard};
-    use kvorum_storage::bounds::{BoundSettings, IMPLIED_TTL_MS};
+    use kvorum_storage::bounds::BoundSettings;
 
     fn bounded(version: u32, default_ttl_ms: u64) -> Settings {
         let bounds = BoundSettings { bytes_max: 1 << 20, default_ttl_ms, changed_ms: 7, ..BoundSettings::default() };
@@ -88,10 +88,10 @@ mod tests {
 
     /// At version 5 a bound gave 365 days. The shard's settings change although the keyspace's own have not.
     #[test]
-    fn bound_of_an_older_release_gets_its_implied_expiry_only_with_the_raise() {
+    fn bound_of_an_older_release_loses_its_default_time_to_live_only_with_the_raise() {
         let applied = bounded(5, 365 * 24 * 3_600 * 1_000);
-        assert_eq!(changed_settings(&applied, &bounded(5, IMPLIED_TTL_MS)), None);
-        let raised = bounded(FEATURE_VERSION_MIN, IMPLIED_TTL_MS);
+        assert_eq!(changed_settings(&applied, &bounded(5, 0)), None);
+        let raised = bounded(FEATURE_VERSION_MIN, 0);
         assert_eq!(changed_settings(&applied, &raised), Some(raised));
     }
 }

@@ -40,6 +40,8 @@ pub struct RequestContext {
     pub ack: WriteAck,
     /// Whether an AP read at `quorum` counts and asks only the replicas in its coordinator's zone.
     pub is_local_quorum: bool,
+    /// Whether a get does not count as a use of its row for eviction.
+    pub is_inspection: bool,
     /// The keys that the caller of a scan or a read barrier will use, so that it waits only for transactions on those;
     /// `None` = all that it reads.
     pub keys: Option<Arc<Footprint>>,

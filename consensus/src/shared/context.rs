@@ -97,10 +97,10 @@ impl NodeContext {
         })
     }
 
-    /// Counts a read that has found its row, if the shard evicts by use.
+    /// Counts a read if the shard evicts by use. `is_use` says that it has found its row and is no inspection.
     #[inline]
-    pub(crate) fn record_read(&self, shard: &CpShard, key: &[u8], is_found: bool) {
-        if is_found && shard.evicts_by_use() {
+    pub(crate) fn record_read(&self, shard: &CpShard, key: &[u8], is_use: bool) {
+        if is_use && shard.evicts_by_use() {
             shard.record_use(&self.uses, key, self.hlc.physical_ms());
         }
     }

@@ -770,6 +770,7 @@ fn may_fail_before(part: &Part, failure: &Failure) -> bool {
         Step::SpliceCollection(_) => true,
         Step::Get(_)
         | Step::Head(_)
+        | Step::Inspect(..)
         | Step::ReadPages(_)
         | Step::DeleteVersion(..)
         | Step::Scan(..)

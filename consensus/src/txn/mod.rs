@@ -127,6 +127,8 @@ pub struct Request {
     pub actions: Vec<(KeyspaceId, Action)>,
     /// Lets an unconditional delete that asks for the previous entry return only its version.
     pub omits_deleted_values: bool,
+    /// Its reads do not count as a use of their rows for eviction.
+    pub is_inspection: bool,
     /// An earlier attempt with this id has an unknown outcome.
     pub is_in_doubt: bool,
     /// Its caller has no deadline, and would rather wait for the time limit again than get an unknown outcome.

@@ -6,7 +6,7 @@ use super::{
 use crate::metadata::{ClusterMap, KeyspaceRow, ShardRow, ShardStage};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use kvorum_api::{
-    KeyspaceId, Mode, PlacementRange, Refused, SessionToken, ShardId, Sharding, Stamp, Version, WriteError,
+    Feature, KeyspaceId, Mode, PlacementRange, Refused, SessionToken, ShardId, Sharding, Stamp, Version, WriteError,
     limits::{LARGE_TXN_STORED_BYTES_MAX, LEASES_MAX, TXN_BYTES_MAX, TXN_RANGE_ROWS_MAX, TXN_SHARDS_MAX},
     token::ShardPosition,
 };
@@ -132,13 +132,16 @@ impl<'a> Shards<'a> {
         &self,
         action: &Action,
         is_final: impl Fn(&Bytes) -> bool,
-        omits_deleted_values: bool,
+        request: &Request,
     ) -> Result<Vec<(ShardId, Step)>, Refused> {
         let single = |key: &Bytes, step: &dyn Fn(Key) -> Step| {
             let (shard, key) = self.place(key);
             vec![(shard, step(key))]
         };
+        let is_inspection = request.is_inspection && self.map.has(Feature::Inspections);
         Ok(match action {
+            Action::Get(key) if is_inspection => single(key, &|key| Step::Inspect(key, true)),
+            Action::Head(key) if is_inspection => single(key, &|key| Step::Inspect(key, false)),
             Action::Get(key) => single(key, &Step::Get),
             Action::Head(key) => single(key, &Step::Head),
             Action::Check(key, condition) => single(key, &|key| Step::Check(key, condition.clone())),
@@ -160,7 +163,7 @@ impl<'a> Shards<'a> {
                 vec![(shard, Step::Write(table, delete))]
             }
             Action::Write(Operation::Delete { key, condition: Condition::Always, return_previous: true }, _)
-                if omits_deleted_values =>
+                if request.omits_deleted_values =>
             {
                 single(key, &Step::Remove)
             }
@@ -328,7 +331,7 @@ impl<'a> Plan<'a> {
                 Entry::Vacant(new) => new.insert(Shards::of(map, *keyspace)?),
             };
             let is_final = |key: &Bytes| last_writes.get(&(*keyspace, key.clone())) == Some(&at);
-            for (shard, step) in shards.steps(action, is_final, request.omits_deleted_values)? {
+            for (shard, step) in shards.steps(action, is_final, request)? {
                 if let Step::Scan(Span { bounds, .. }, _) | Step::CheckSpan(Span { bounds, .. }, _) = &step {
                     range_bytes += SPAN_BYTES + bounds.start.len() + bounds.end.as_ref().map_or(0, Bytes::len);
                 }

@@ -309,7 +309,7 @@ async fn stream_has_exactly_its_pages_after_edits_a_new_generation_and_a_crash()
 }
 
 #[tokio::test(start_paused = true)]
-async fn evictions_and_implied_expiries_are_copied() {
+async fn evictions_are_copied() {
     let fixture = Fixture::empty(hashed(Mode::Cp, 1)).await;
     configure(&fixture.cluster, bound(LIMIT)).await;
     let source = fixture.row().id;
@@ -317,7 +317,7 @@ async fn evictions_and_implied_expiries_are_copied() {
         if number == 80 {
             fixture.begin(hashed(Mode::Cp, 2), 32 << 10).await;
         }
-        fixture.write(put(&format!("key{number}"), &"v".repeat(VALUE_BYTES), None)).await;
+        fixture.write(put(&format!("key{number}"), &"v".repeat(VALUE_BYTES), Some(3_600_000))).await;
         sleep(WRITE_INTERVAL).await;
     }
     assert!(fixture.row().is_converting() && evictions(&fixture.cluster)[0] > 0);
@@ -327,7 +327,6 @@ async fn evictions_and_implied_expiries_are_copied() {
     fixture.wait_for_pause().await;
     let copied = fixture.contents(1, target);
     assert!(copied == fixture.contents(1, source));
-    assert!(copied.values().all(|(entry, _)| entry.expires_ms.is_some() && entry.own_expires_ms().is_none()));
     assert_eq!(fixture.end().await, None);
     assert_eq!(fixture.row().options.bound.bytes_max, LIMIT);
 }

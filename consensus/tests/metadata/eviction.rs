@@ -225,7 +225,8 @@ async fn writes_wait_for_eviction_by_use_after_hibernation_and_failover() {
 async fn shard_with_nothing_evictable_refuses_promptly_and_takes_deletes() {
     for &policy in EvictionPolicy::ALL.iter().filter(|policy| **policy != EvictionPolicy::AllKeysLru) {
         let (mut cluster, shard) = bounded(policy).await;
-        let kept = |key: &str| if policy == EvictionPolicy::Safe { lock(key) } else { row(key, None) };
+        let is_lock = |key: &str| policy == EvictionPolicy::Safe && key.ends_with(['1', '3', '5', '7', '9']);
+        let kept = |key: &str| if is_lock(key) { lock(key) } else { row(key, None) };
         // The shard still counts this row as a candidate, so its leader walks in vain.
         assert!(write(&cluster, row("gone", Some(DAY_MS))).await);
         assert!(write(&cluster, delete("gone")).await);

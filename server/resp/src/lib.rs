@@ -128,8 +128,8 @@ impl Server {
         let keyspace = table.keyspace(&self.databases[db]).ok().filter(|keyspace| keyspace.is_bounded());
         let policy = match keyspace.map(|keyspace| keyspace.row.options.bound.eviction) {
             None => EvictionPolicy::NoEviction,
-            // Redis has no policy named `safe`, so that policy is reported as `volatile-ttl`.
-            Some(EvictionPolicy::Safe) => EvictionPolicy::VolatileTtl,
+            // Redis has no policy named `safe`, and `volatile-lru` differs only in that it evicts locks.
+            Some(EvictionPolicy::Safe) => EvictionPolicy::VolatileLru,
             Some(policy) => policy,
         };
         policy.as_str()

@@ -27,8 +27,8 @@ pub const REPLY_TOO_LARGE: Error =
 pub const WRONG_TYPE: Error = Error::coded(Code::WrongType, "Operation against a key holding the wrong kind of value");
 const OUT_OF_MEMORY: Error = Error::coded(
     Code::Oom,
-    "command not allowed when used memory > 'maxmemory'. Use `kvctl keyspace alter` to raise --max-bytes or to change \
-     --eviction: safe keeps locks and queues, volatile-lru and volatile-ttl keep keys without a TTL, allkeys-lru none",
+    "command not allowed when used memory > 'maxmemory'. Use `kvctl keyspace alter` to raise --max-bytes or to choose \
+     --eviction allkeys-lru, which also evicts locks and keys without a time to live",
 );
 
 pub type Result<T = Reply> = std::result::Result<T, Error>;

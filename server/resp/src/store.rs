@@ -109,6 +109,8 @@ pub struct Store {
     pub session: Session,
     /// Whether reads are linearizable whatever their keyspace's default.
     pub is_tracking: bool,
+    /// Whether `CLIENT NO-TOUCH` is on.
+    pub is_no_touch: bool,
     /// The versions of the connection's latest writes, while `CLIENT TRACKING` has `NOLOOP`.
     pub own_versions: Option<BTreeSet<Version>>,
 }
@@ -162,7 +164,7 @@ impl Store {
     pub fn new(server: Arc<Server>, link: ClientConnection) -> Self {
         let caller = server.caller(&link);
         let session = Session::new(server.frontend.clone(), server.request_ids.clone());
-        Store { server, link, caller, session, is_tracking: false, own_versions: None }
+        Store { server, link, caller, session, is_tracking: false, is_no_touch: false, own_versions: None }
     }
 
     /// A caller with the present credential, which can hold grants of its own and is not replaced by `AUTH`.

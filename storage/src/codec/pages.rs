@@ -250,6 +250,7 @@ mod tests {
         let step = Step::SpliceCollection(Arc::new(CollectionSplice { pieces, checksum: 9, ..splice() }));
         check_field(&step, &format!("13 text:k {VERSION} 1 u64:6 u64:2 u32:1 u64:5 u32:1 text:n u32:7 u32:8 u64:9"));
         check_field(&Step::Head(Key(Table::Data, "k".into())), "14 0 text:k");
+        check_field(&Step::Inspect(Key(Table::Data, "k".into()), true), "16 0 text:k 1");
     }
 
     #[test]

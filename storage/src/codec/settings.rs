@@ -6,7 +6,7 @@
 //! ```
 //!
 //! With history settings other than the default, 64 is added to images, and their three numbers follow. Bounds
-//! add 32 and three more numbers in the same way, and an eviction policy other than `safe` 16 and its byte. A fence
+//! add 32 and three more numbers in the same way, and an eviction rule other than 0 adds 16 and its byte. A fence
 //! other than 0 adds 8, and comes last.
 //!
 //! **Invariant.** Each value has exactly one encoding. Settings with the full key range, epoch 1 and no leases must use
@@ -18,11 +18,12 @@ use super::{
     flag,
 };
 use crate::{
-    bounds::BoundSettings,
+    bounds::{BoundSettings, EvictionRule},
     command::{ChangeImages, Settings},
     error::StorageError,
     fence::Fence,
     history::HistorySettings,
+    tagged,
 };
 use kvorum_api::{EvictionPolicy, PlacementRange};
 
@@ -57,11 +58,11 @@ fn has_history(settings: &Settings) -> bool {
 }
 
 fn has_bounds(settings: &Settings) -> bool {
-    BoundSettings::default() != BoundSettings { eviction: EvictionPolicy::Safe, ..settings.bounds }
+    BoundSettings::default() != BoundSettings { eviction: EvictionRule::SafeWithImplied, ..settings.bounds }
 }
 
 fn has_eviction(settings: &Settings) -> bool {
-    settings.bounds.eviction != EvictionPolicy::Safe
+    settings.bounds.eviction != EvictionRule::SafeWithImplied
 }
 
 fn has_fence(settings: &Settings) -> bool {
@@ -71,6 +72,15 @@ fn has_fence(settings: &Settings) -> bool {
 with!(EvictionPolicy, |writer, it| writer.u8(it.code()), |reader| {
     let code = reader.u8()?;
     EvictionPolicy::from_code(code).ok_or_else(|| reader.format_error(format!("eviction policy {code}")))
+});
+
+tagged!(EvictionRule {
+    0 => SafeWithImplied {},
+    1 => AllKeysLru {},
+    2 => VolatileLru {},
+    3 => VolatileTtl {},
+    4 => NoEviction {},
+    5 => Safe {},
 });
 
 /// The encoded size of `settings`.
@@ -163,7 +173,7 @@ pub(crate) fn settings(reader: &mut Reader) -> Result<Settings, StorageError> {
         }
     }
     if number & WITH_EVICTION != 0 {
-        settings.bounds.eviction = EvictionPolicy::get(reader)?;
+        settings.bounds.eviction = EvictionRule::get(reader)?;
         if !has_eviction(&settings) {
             return Err(reader.format_error("the default eviction policy"));
         }
@@ -198,7 +208,7 @@ pub(super) mod tests {
             bytes_max,
             changed_ms,
         });
-        let policy = proptest::sample::select(EvictionPolicy::ALL);
+        let policy = proptest::sample::select(EvictionRule::ALL);
         let bounds =
             (number(), number(), number(), policy).prop_map(|(bytes_max, default_ttl_ms, changed_ms, eviction)| {
                 BoundSettings { bytes_max, default_ttl_ms, changed_ms, eviction }
@@ -356,9 +366,9 @@ pub(super) mod tests {
 
     #[test]
     fn eviction_policy_golden_bytes() {
-        for (code, name) in (1..).zip(["allkeys-lru", "volatile-lru", "volatile-ttl", "noeviction"]) {
-            let bounds =
-                BoundSettings { bytes_max: 1, default_ttl_ms: 2, changed_ms: 3, eviction: name.parse().unwrap() };
+        for (code, name) in (1..).zip(["allkeys-lru", "volatile-lru", "volatile-ttl", "noeviction", "safe"]) {
+            let eviction = EvictionRule::of(name.parse().unwrap(), 7);
+            let bounds = BoundSettings { bytes_max: 1, default_ttl_ms: 2, changed_ms: 3, eviction };
             let settings = Settings { feature_version: 6, bounds, ..crate::cp_shard::suite::settings() };
             let bytes = golden(&format!("1 u32:6 51 u64:600000 u32:64 u64:1 u64:2 u64:3 {code}"));
             assert_eq!(record(&settings), bytes);

@@ -213,6 +213,7 @@ tagged!(Step {
     13 => SpliceCollection { 0: splice },
     14 => Head { 0: key },
     15 => Note { 0: note },
+    16 => Inspect { 0: key, 1: has_value },
 });
 tagged!(TxnCommand {
     1 => Prepare { id, primary, part },

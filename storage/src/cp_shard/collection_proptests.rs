@@ -17,14 +17,14 @@ use super::{
     },
 };
 use crate::{
-    bounds::BoundSettings,
+    bounds::{BoundSettings, EvictionRule},
     command::{Command, Condition, Operation, Outcome, Settings, WriteCommand},
     engine::mem::MemDisk,
     history::Moment,
     pages::{CollectionPut, PageCounts, PageRead},
     txn::{Commit, Key, Step, Table, TxnCommand, TxnId, TxnOutcome},
 };
-use kvorum_api::{EvictionPolicy, ShardId, Stamp, Version, collection::PageId};
+use kvorum_api::{ShardId, Stamp, Version, collection::PageId};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
@@ -55,7 +55,7 @@ enum Action {
         ms: u64,
         expires: bool,
     },
-    Bound(u64, EvictionPolicy),
+    Bound(u64, EvictionRule),
     /// The rows whose bits are set, evictable or not.
     Evict(u8),
     LosePower {
@@ -92,7 +92,7 @@ fn writes() -> impl Strategy<Value = Vec<Write>> {
 
 fn action() -> impl Strategy<Value = Action> {
     let bytes_max = prop_oneof![1 => Just(0), 4 => 300..1_500u64];
-    let policy = prop_oneof![Just(EvictionPolicy::Safe), prop::sample::select(EvictionPolicy::ALL)];
+    let policy = prop_oneof![Just(EvictionRule::Safe), prop::sample::select(EvictionRule::ALL)];
     prop_oneof![
         5 => prop::collection::vec(operation(), 1..3).prop_map(Action::Write),
         6 => writes().prop_map(Action::Commit),
@@ -164,9 +164,9 @@ impl Run<'_> {
         for change in changes.iter().filter(|change| change.evicted.is_some()) {
             let old = change.old.as_ref().expect("the shard keeps old images");
             let is_allowed = match before.bound_settings().eviction {
-                EvictionPolicy::Safe => !old.is_protected && old.expires_ms.is_some(),
-                EvictionPolicy::VolatileLru | EvictionPolicy::VolatileTtl => old.expires_ms.is_some(),
-                other => other == EvictionPolicy::AllKeysLru,
+                EvictionRule::Safe | EvictionRule::SafeWithImplied => !old.is_protected && old.expires_ms.is_some(),
+                EvictionRule::VolatileLru | EvictionRule::VolatileTtl => old.expires_ms.is_some(),
+                other => other == EvictionRule::AllKeysLru,
             };
             assert!(is_allowed, "{change:?}");
             assert_eq!(changes.iter().filter(|other| other.key == change.key).count(), 1, "it evicted its own write");

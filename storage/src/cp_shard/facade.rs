@@ -308,9 +308,11 @@ impl CpShard {
         table.record(self.spec.keyspace, key, now_ms);
     }
 
-    /// Counts a use of the row that a step names. A scan uses none.
+    /// Counts a use of the row that a step names. A scan or an inspection uses none.
     pub fn record_step(&self, table: &UseTable, step: &Step, now_ms: u64) {
-        if let Target::Row { table: Table::Data, key, .. } = step.target() {
+        if let Target::Row { table: Table::Data, key, .. } = step.target()
+            && !matches!(step, Step::Inspect(..))
+        {
             self.record_use(table, key, now_ms);
         }
     }

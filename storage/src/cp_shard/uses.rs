@@ -2,12 +2,12 @@
 
 use super::{GetResult, ShardState, commands_growth_max, fill::AgeRange};
 use crate::{
-    bounds::ROW_OVERHEAD_BYTES,
+    bounds::{EvictionRule, ROW_OVERHEAD_BYTES},
     command::{Command, Operation, Settings},
     error::StorageError,
     txn::{Step, Table, Target},
 };
-use kvorum_api::{EvictionPolicy, PlacementRange};
+use kvorum_api::PlacementRange;
 use parking_lot::Mutex;
 use std::{
     collections::BTreeSet,
@@ -52,7 +52,7 @@ impl UseSummary {
         let has_rows = state.usage.as_ref().is_some_and(|usage| usage.bytes > 0);
         let width_ms = match expiries {
             Some(expiries) => expiries.newest_ms.saturating_sub(expiries.oldest_ms),
-            None if has_rows && state.bound_settings().eviction == EvictionPolicy::AllKeysLru => u64::MAX,
+            None if has_rows && state.bound_settings().eviction == EvictionRule::AllKeysLru => u64::MAX,
             None => return None,
         };
         let written_ms = state.last_version.stamp.ms();

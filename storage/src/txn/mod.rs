@@ -98,6 +98,8 @@ pub enum Step {
     Get(Key),
     /// Returns the entry with an empty value and no descriptor.
     Head(Key),
+    /// A `Get` if the flag is set, and else a `Head`, that does not count as a use of the row for eviction.
+    Inspect(Key, bool),
     Check(Key, Condition),
     /// Gives the row a new version; fails if it is absent.
     Touch(Key),
@@ -153,9 +155,10 @@ impl Step {
     pub(crate) fn target(&self) -> Target<'_> {
         match self {
             Step::Write(table, operation) => Target::Row { table: *table, key: operation.key(), is_write: true },
-            Step::Get(Key(table, key)) | Step::Head(Key(table, key)) | Step::Check(Key(table, key), _) => {
-                Target::Row { table: *table, key, is_write: false }
-            }
+            Step::Get(Key(table, key))
+            | Step::Head(Key(table, key))
+            | Step::Inspect(Key(table, key), _)
+            | Step::Check(Key(table, key), _) => Target::Row { table: *table, key, is_write: false },
             Step::Touch(Key(table, key))
             | Step::Ensure(Key(table, key))
             | Step::Remove(Key(table, key))
@@ -185,7 +188,7 @@ impl Step {
             Step::Write(_, Operation::Put { return_previous, .. } | Operation::Delete { return_previous, .. }) => {
                 *return_previous
             }
-            other => matches!(other, Step::Get(_) | Step::Scan(..) | Step::ReadPages(_)),
+            other => matches!(other, Step::Get(_) | Step::Inspect(_, true) | Step::Scan(..) | Step::ReadPages(_)),
         }
     }
 

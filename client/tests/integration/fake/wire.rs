@@ -87,6 +87,7 @@ impl FakeNode {
             epoch: call.epoch,
             session_token: head.session_token.clone(),
             write_ack: call.ack.map_or_else(String::new, |ack| ack.to_string()),
+            is_inspection: false,
         };
         let deadline_ms = u64::from(call.deadline_ms);
         let (method, request, operations) = match call.body {

@@ -59,7 +59,7 @@ pub(super) fn position_of(event: &Event, token: &BatchToken, sharding: Sharding)
 }
 
 fn to_image(entry: Entry) -> Option<Image> {
-    let expires_ms = entry.shown_expires_ms();
+    let expires_ms = entry.own_expires_ms();
     let mut image = Image::new(entry.value?, entry.version);
     image.expires_ms = expires_ms;
     image.collection = entry.collection.as_deref().map(CollectionSummary::from);

@@ -507,7 +507,7 @@ pub fn settings_of(map: &ClusterMap, keyspace: &KeyspaceRow, shard: &ShardRow) -
         epoch: shard.epoch,
         has_leases: keyspace.has_leases,
         history: keyspace.options.history.shard_settings(share(Limit::History)),
-        bounds: keyspace.options.bound.shard_settings(bound_share),
+        bounds: keyspace.options.bound.shard_settings(bound_share, map.feature_version),
         fence: keyspace.options.convert.fence,
     }
 }

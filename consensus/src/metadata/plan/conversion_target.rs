@@ -93,7 +93,7 @@ fn inherited_options(source: &KeyspaceRow, mode: Mode) -> KeyspaceOptions {
     options.history.bytes_max = old.history.bytes_max;
     options.history.changed_ms = u64::from(old.history.bytes_max > 0);
     // The first writes after the swap may reach a shard before its new settings do, and must expire too.
-    options.bound.default_ttl_ms = old.bound.ttl_ms();
+    options.bound.default_ttl_ms = old.bound.default_ttl_ms;
     options.bound.changed_ms = u64::from(old.bound.is_set());
     options
 }

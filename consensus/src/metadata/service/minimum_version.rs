@@ -74,8 +74,8 @@ fn log_raise(before: &ClusterMap) {
         if row.options.bound.bytes_max > 0 && row.options.bound.default_ttl_ms == 0 {
             tracing::warn!(
                 keyspace = row.name,
-                "new strings of this bounded keyspace no longer expire after 365 days: if they must, run `kvctl \
-                 keyspace alter NAME --default-ttl 365d`"
+                "new strings of this bounded keyspace no longer expire after 365 days, and so `safe` does not evict \
+                 them: if they must, run `kvctl keyspace alter NAME --default-ttl 365d`"
             );
         }
     }

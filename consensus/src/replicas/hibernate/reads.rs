@@ -65,7 +65,7 @@ impl ShardRead<'_> {
                     found.map_err(|error| to_read_error(shard_id, error))?
                 }
             };
-        self.replica.context.record_read(&self.replica.shard, &key, entry.is_some());
+        self.replica.context.record_read(&self.replica.shard, &key, entry.is_some() && !self.context.is_inspection);
         let version = entry.as_ref().map(|entry| entry.version);
         Ok(ReadResult { entry, receipt: self.receipt(position.unwrap_or_default(), version) })
     }

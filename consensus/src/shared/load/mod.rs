@@ -224,6 +224,7 @@ fn data_key(step: &Step) -> Option<&Bytes> {
         Step::Write(Table::Data, operation) => Some(operation.key()),
         Step::Get(Key(Table::Data, key))
         | Step::Head(Key(Table::Data, key))
+        | Step::Inspect(Key(Table::Data, key), _)
         | Step::Check(Key(Table::Data, key), _) => Some(key),
         Step::PutCollection(put) => Some(&put.key),
         Step::SpliceCollection(splice) => Some(&splice.key),

@@ -1,7 +1,7 @@
 //! The `redis-cache` workload: the locks of `redis-lock` in a bounded keyspace that a filler keeps full.
 //!
-//! The locks expire sooner than any other row. Further locks and queues are never used after their creation, so they
-//! are the coldest rows. Either kind would be evicted first if it were not protected.
+//! The locks expire sooner than any other row. Further locks, queues and counters are never used after their creation,
+//! so they are the coldest rows. Each kind would be evicted first if it were not protected.
 
 use super::{Locks, encode, send};
 use crate::workload::{
@@ -11,6 +11,7 @@ use crate::workload::{
 };
 use anyhow::{Result, ensure};
 use futures::future::BoxFuture;
+use kvorum_api::Feature;
 use kvorum_client::admin::{BoundOptions, KeyspaceSpec};
 use parking_lot::Mutex;
 use std::{
@@ -31,11 +32,14 @@ const FILLER_BYTES: usize = 4 << 10;
 /// The rows that are written before the run. They exceed the bound.
 const INITIAL_ROWS: u64 = 70;
 
-/// How many idle locks, lists and streams there are of each.
+/// How many idle locks, lists, streams and counters there are of each.
 const IDLE_KEYS: usize = 4;
 
 /// Longer than any run.
 const IDLE_LOCK_SECONDS: &str = "10000000";
+
+/// Longer than the time to live of any lock.
+const FILLER_SECONDS: &str = "20000000";
 
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -97,7 +101,7 @@ impl FullCache {
         let value = "f".repeat(FILLER_BYTES);
         let mut commands = Vec::new();
         for _ in 0..2 {
-            commands.push(encode(&["SET", &format!("filler/{}", caller.unique()), &value]));
+            commands.push(encode(&["SET", &format!("filler/{}", caller.unique()), &value, "EX", FILLER_SECONDS]));
         }
         let written = send(&self.fillers, &route, &commands).await;
         if written.is_err_and(|error| error.reason.starts_with("-OOM")) {
@@ -114,15 +118,22 @@ impl Workload for FullCache {
             admin.create_keyspace_from(BOUNDED_CACHE, caller.settings(spec)).await?;
             admin.configure_bound(BOUNDED_CACHE, BoundOptions::default().max_bytes(MAX_BYTES)).await?;
             let keyspace = caller.application_client(ADMIN_TIMEOUT).keyspace(BOUNDED_CACHE);
+            let ttl = Duration::from_secs(FILLER_SECONDS.parse()?);
             for row in 0..INITIAL_ROWS {
-                keyspace.put(format!("filler/initial/{row}"), "f".repeat(FILLER_BYTES)).await?;
+                keyspace.put(format!("filler/initial/{row}"), "f".repeat(FILLER_BYTES)).ttl(ttl).await?;
             }
             let route = Route::of(caller, Protocol::Redis).in_database(DATABASE);
+            let has_safe_eviction = Feature::SafeEviction.is_in(admin.upgrade_status().await?.behaviour);
             for index in 0..IDLE_KEYS {
-                let [lock, list, stream] = ["lock", "list", "stream"].map(|kind| format!("idle/{kind}/{index}"));
+                let [lock, list, stream, counter] =
+                    ["lock", "list", "stream", "counter"].map(|kind| format!("idle/{kind}/{index}"));
                 self.create_idle(&route, &["SET", &lock, "owner", "NX", "EX", IDLE_LOCK_SECONDS]).await?;
                 self.create_idle(&route, &["LPUSH", &list, "job"]).await?;
                 self.create_idle(&route, &["XADD", &stream, "*", "job", "1"]).await?;
+                // Release 0.1.1 evicts counters.
+                if has_safe_eviction {
+                    self.create_idle(&route, &["INCR", &counter]).await?;
+                }
             }
             Ok(())
         })

@@ -13,8 +13,8 @@ pub struct BoundFlags {
     /// Make it a cache of this size, which evicts rows when it is full (cp): 64MiB, off [default: off]
     #[arg(long, value_name = "SIZE|off", value_parser = max_bytes)]
     max_bytes: Option<u64>,
-    /// What --max-bytes evicts: safe (the least used rows, but no lock or queue), or as in Redis allkeys-lru,
-    /// volatile-lru, volatile-ttl or noeviction [default: safe]
+    /// What --max-bytes evicts: safe (the least used rows with a time to live, but no lock), or as in Redis
+    /// allkeys-lru, volatile-lru, volatile-ttl or noeviction [default: safe]
     #[arg(long, value_name = "POLICY", value_parser = eviction)]
     eviction: Option<EvictionPolicy>,
     /// The time to live of strings that are written without one (cp): 1h, off [default: off]

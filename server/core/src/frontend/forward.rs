@@ -16,7 +16,7 @@ use super::{
 use crate::{access::Resource, config::Config, error::Error, observability::metrics::Op};
 use bytes::Bytes;
 use kvorum_api::{
-    Effect, NodeId, ReadError, ReadLevel, Retry, ShardId, SnapshotId, WriteAck, WriteError,
+    Effect, Feature, NodeId, ReadError, ReadLevel, Retry, ShardId, SnapshotId, WriteAck, WriteError,
     frame::{Operation, Outcome},
     proto,
 };
@@ -284,6 +284,7 @@ fn header(resolved: &ResolvedRequest, read_from: Option<ShardId>) -> (Header, Sp
         session_token: token.map(|token| token.encode()).unwrap_or_default(),
         principal: None,
         is_local_quorum: resolved.locality.is_local_quorum,
+        is_inspection: resolved.is_inspection && resolved.table.map.has(Feature::Inspections),
     };
     (header, span)
 }

@@ -25,6 +25,8 @@ pub struct RequestHeader {
     /// How long the caller waits; `None` selects the configured default. The configured maximum applies in any case.
     pub timeout: Option<Duration>,
     pub locality: Locality,
+    /// Whether a get does not count as a use of its key when a bounded keyspace chooses what to evict.
+    pub is_inspection: bool,
 }
 
 impl RequestHeader {

@@ -28,6 +28,8 @@ pub struct ResolvedRequest {
     /// The session's token for this keyspace.
     pub session: Option<Arc<SessionToken>>,
     pub locality: Locality,
+    /// As [`RequestHeader::is_inspection`].
+    pub is_inspection: bool,
 }
 
 impl Frontend {
@@ -147,6 +149,7 @@ impl Frontend {
             trace: header.trace.clone(),
             session,
             locality: header.locality.clone(),
+            is_inspection: header.is_inspection,
         })
     }
 
@@ -209,6 +212,7 @@ impl ResolvedRequest {
             epoch: if epoch == 0 { None } else { Some(epoch) },
             ack: WriteAck::default(),
             is_local_quorum: self.locality.is_local_quorum,
+            is_inspection: self.is_inspection,
             keys: None,
         }
     }

@@ -57,12 +57,21 @@ pub struct Session {
     remote_shards: BTreeSet<ShardId>,
     /// The highest stamp of its receipts and tokens.
     stamp: Stamp,
+    /// Whether its reads are [inspections](RequestHeader::is_inspection).
+    pub is_inspecting: bool,
 }
 
 impl Session {
     #[must_use]
     pub fn new(frontend: Arc<Frontend>, ids: Arc<RequestIds>) -> Self {
-        Session { frontend, ids, tokens: BTreeMap::new(), remote_shards: BTreeSet::new(), stamp: Stamp::default() }
+        Session {
+            frontend,
+            ids,
+            tokens: BTreeMap::new(),
+            remote_shards: BTreeSet::new(),
+            stamp: Stamp::default(),
+            is_inspecting: false,
+        }
     }
 
     /// What it has seen, by keyspace name.
@@ -95,6 +104,7 @@ impl Session {
         level: Option<ReadLevel>,
     ) -> Result<Vec<Option<Entry>>, Error> {
         let mut header = RequestHeader { session: self.tokens.get(keyspace).cloned(), ..RequestHeader::of(keyspace) };
+        header.is_inspection = self.is_inspecting;
         if level == Some(ReadLevel::Quorum)
             && let Ok(keyspace) = self.frontend.router.table().keyspace(keyspace)
         {
@@ -162,6 +172,7 @@ impl Session {
 
     /// The coordinator gives the transaction a request id, and repeats it across leader changes.
     pub async fn transact(&mut self, caller: &Caller, request: TxnRequest) -> Result<proto::TransactReply, Error> {
+        let request = TxnRequest { is_inspection: self.is_inspecting, ..request };
         let reply = TxnCall::new(&self.frontend, caller).transact(request).await?;
         let table = self.frontend.router.table();
         for (name, token) in &reply.session_tokens {

@@ -90,6 +90,15 @@ pub fn needs_cp(what: &str, keyspace: &str) -> Error {
     Error::new(format!("{what} needs consensus, and {keyspace} is an AP keyspace: select a database that is CP"))
 }
 
+/// Whether a command is no use of its keys for eviction, as in Redis.
+fn is_inspection(Command { spec, .. }: &Command, is_no_touch: bool) -> bool {
+    match spec.name {
+        "exists" | "type" | "object|encoding" | "ttl" | "pttl" | "expiretime" | "pexpiretime" => true,
+        "touch" => false,
+        _ => is_no_touch && !spec.is_write(),
+    }
+}
+
 /// Runs a command outside `MULTI`.
 pub async fn run_one(store: &mut Store, db: usize, command: Command) -> Result<Evaluation> {
     let commands = [command];
@@ -164,9 +173,16 @@ impl Transaction<'_> {
     pub async fn run(mut self) -> Result<Option<Execution>> {
         let waited = self.batches.iter().filter_map(|batch| batch.admission_wait.get().copied()).max();
         let timeout = self.store.timeout().saturating_sub(waited.unwrap_or_default());
+        self.store.session.is_inspecting = self.commands.iter().all(|it| is_inspection(it, self.store.is_no_touch));
+        let output = self.run_until_decided(timeout).await;
+        self.store.session.is_inspecting = self.store.is_no_touch;
+        output
+    }
+
+    async fn run_until_decided(&mut self, timeout: Duration) -> Result<Option<Execution>> {
         let mut output = loop {
             let table = self.store.server.frontend.router.table();
-            let Some(output) = optimistic::run(&mut self, timeout).await else {
+            let Some(output) = optimistic::run(self, timeout).await else {
                 return Err(Error::coded(
                     Code::TryAgain,
                     "other clients kept changing its keys: send the command again",

@@ -22,6 +22,7 @@ use tonic::{Code, Request};
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
+const DAY: Duration = Duration::from_secs(86_400);
 
 /// A busy machine must not turn into an error reply.
 const CONFIGURATION: &str =
@@ -76,21 +77,23 @@ async fn count_keys(client: &Client, keyspace: &str) -> u64 {
     count
 }
 
-/// Puts values of 1 KiB.
+/// Puts values of 1 KiB that `safe` may evict.
 async fn put_all(client: &Client, keyspace: &str, prefix: &str, numbers: Range<u64>) {
     let keyspace = client.keyspace(keyspace);
     let value = "v".repeat(KIB as usize);
     let numbers: Vec<u64> = numbers.collect();
     for numbers in numbers.chunks(200) {
-        let puts = numbers.iter().map(|number| keyspace.put(format!("{prefix}{number}"), value.clone()).into_future());
+        let puts = numbers
+            .iter()
+            .map(|number| keyspace.put(format!("{prefix}{number}"), value.clone()).ttl(DAY).into_future());
         try_join_all(puts).await.unwrap();
     }
 }
 
-/// Sets values of 1 KiB. A write that a change of leaders leaves in doubt is repeated.
+/// Sets values of 1 KiB that `safe` may evict. A write that a change of leaders leaves in doubt is repeated.
 pub(super) fn set_all(redis: &mut Redis, prefix: &str, numbers: Range<u64>) {
     let value = "v".repeat(KIB as usize);
-    let commands: Vec<String> = numbers.map(|number| format!("SET {prefix}{number} {value}")).collect();
+    let commands: Vec<String> = numbers.map(|number| format!("SET {prefix}{number} {value} EX 86400")).collect();
     for commands in commands.chunks(50) {
         for (command, reply) in commands.iter().zip(redis.pipeline(commands)) {
             assert!(!reply.starts_with("-OOM"), "{reply}");
@@ -130,7 +133,9 @@ async fn cache_keeps_its_size_its_locks_and_its_queues_across_a_kill() {
     redis.wait_for(&format!("EVAL {EXTEND} 1 extended me"), ":1");
     redis.wait_for(&format!("EVAL {HIT} 1 hits"), ":1");
     redis.wait_for("RPUSH jobs first", ":");
-    redis.wait_for("SET tracked 1", "+OK");
+    redis.wait_for("INCR job-id", ":");
+    redis.wait_for("SET setting 1", "+OK");
+    redis.wait_for("SET tracked 1 EX 86400", "+OK");
     let mut tracker = Redis::connect(cluster.node(leader), 0);
     tracker.pipeline(&["HELLO 3", "CLIENT TRACKING ON"]);
     tracker.wait_for("GET tracked", "$1 1");
@@ -155,12 +160,12 @@ async fn cache_keeps_its_size_its_locks_and_its_queues_across_a_kill() {
     for node in &cluster.nodes {
         let mut redis = Redis::connect(node, 0);
         redis.wait_for("MGET lock extended untimed a0 b0", "*5 $2 me $2 me $2 me $-1 $-1");
-        redis.wait_for("EXISTS hits", ":1");
+        redis.wait_for("EXISTS hits job-id setting", ":3");
         redis.wait_for("LINDEX jobs 0", "$5 first");
         redis.wait_for("STRLEN c499", ":1024");
-        redis.expect("CONFIG GET maxmemory*", "*4 $9 maxmemory $6 262144 $16 maxmemory-policy $12 volatile-ttl");
+        redis.expect("CONFIG GET maxmemory*", "*4 $9 maxmemory $6 262144 $16 maxmemory-policy $12 volatile-lru");
         assert_eq!(info(&mut redis, "maxmemory"), "262144");
-        assert_eq!(info(&mut redis, "maxmemory_policy"), "volatile-ttl");
+        assert_eq!(info(&mut redis, "maxmemory_policy"), "volatile-lru");
         assert_eq!(info(&mut redis, "kvorum_eviction"), "safe");
         assert_eq!(info(&mut redis, "evicted_keys"), evictions.to_string());
         assert_eq!(info(&mut redis, "used_memory"), metric(node, "kv_keyspace_used_bytes").to_string());
@@ -172,7 +177,7 @@ async fn cache_keeps_its_size_its_locks_and_its_queues_across_a_kill() {
 #[tokio::test]
 async fn import_reports_the_rows_that_it_evicted() {
     let cluster = start(1).await;
-    run(&cluster, "keyspace create cache --max-bytes 64KiB").await.ok();
+    run(&cluster, "keyspace create cache --max-bytes 64KiB --eviction allkeys-lru").await.ok();
     let client = connect(&cluster);
     let folder = tempfile::TempDir::new().unwrap();
     let path = folder.path().join("rows.csv");
@@ -361,7 +366,7 @@ async fn keyspace_of_64_mib_takes_1_gib_and_stays_at_its_size() {
     const AT_ONCE: u64 = 64;
     let cluster = start(1).await;
     let node = &cluster.nodes[0];
-    run(&cluster, "keyspace create cache --shard-by hash:4 --max-bytes 64MiB").await.ok();
+    run(&cluster, "keyspace create cache --shard-by hash:4 --max-bytes 64MiB --eviction allkeys-lru").await.ok();
     let client = connect(&cluster);
     let cache = client.keyspace("cache");
     let mut random = SmallRng::seed_from_u64(1);

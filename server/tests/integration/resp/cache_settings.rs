@@ -8,7 +8,6 @@ use crate::{
     backup::destination,
     cluster::{Cluster, calls},
 };
-use kvorum_api::Expiry;
 use std::fs;
 
 /// Sets a limiter's window only if it has none. Tabs, because a space would end the word.
@@ -51,7 +50,7 @@ async fn every_node_shows_no_time_to_live_and_the_hits_of_all_protocols() {
     let client = connect(&cluster);
     let cache = client.keyspace("cache");
     cache.put("k", "v").await.unwrap();
-    assert_eq!(cache.get("k").await.unwrap().entry.unwrap().expires_ms, Some(Expiry::IMPLIED_MS));
+    assert_eq!(cache.get("k").await.unwrap().entry.unwrap().expires_ms, None);
     assert!(cache.get("absent").await.unwrap().entry.is_none());
     client.keyspace("default").get("absent").await.unwrap();
     for node in &cluster.nodes {
@@ -73,17 +72,8 @@ async fn every_node_shows_no_time_to_live_and_the_hits_of_all_protocols() {
     }
 }
 
-/// Checks that the 100 rows of `cache` show no time to live, and that `safe` evicts them nevertheless.
-async fn assert_copies_are_evictable(cluster: &Cluster) {
-    let mut redis = Redis::connect(&cluster.nodes[0], 1);
-    redis.wait_for("TTL k0", ":-1");
-    run(cluster, "keyspace alter cache --max-bytes 64KiB --eviction safe").await.ok();
-    redis.wait_until("DBSIZE", |reply| reply[1..].parse::<u64>().is_ok_and(|keys| keys < 64));
-    run(cluster, "keyspace drop cache --yes --now --force").await.ok();
-}
-
 #[tokio::test]
-async fn policy_and_implied_expiry_survive_files_backups_and_exports() {
+async fn policy_survives_cluster_files_and_backups() {
     let cluster = start(1).await;
     run(&cluster, "keyspace create cache --eviction allkeys-lru").await.refused(&["max-bytes"]);
     run(&cluster, "keyspace create cache --mode ap --eviction allkeys-lru").await.refused(&["mode cp"]);
@@ -111,18 +101,10 @@ async fn policy_and_implied_expiry_survive_files_backups_and_exports() {
     run(&cluster, &format!("-k default backup create {place}")).await.ok();
     run(&cluster, &format!("-k default backup restore {place} --as cache")).await.ok();
     assert_eq!(described(&cluster, "cache").await["eviction"], "noeviction");
-    assert_copies_are_evictable(&cluster).await;
-
-    let export = cluster.root().join("rows.jsonl").display().to_string();
-    run(&cluster, &format!("-k default export {export}")).await.ok();
-    // Without a bound, only the file can make the rows evictable.
-    run(&cluster, "keyspace create cache").await.ok();
-    run(&cluster, &format!("-k cache import {export}")).await.ok();
-    assert_copies_are_evictable(&cluster).await;
 }
 
 #[tokio::test]
-async fn policy_and_implied_expiry_survive_a_split_and_a_removed_bound() {
+async fn policy_survives_a_split() {
     let cluster = start(1).await;
     run(&cluster, "keyspace create cache --max-bytes 1MiB --eviction noeviction").await.ok();
     let mut redis = Redis::connect(&cluster.nodes[0], 1);
@@ -134,14 +116,7 @@ async fn policy_and_implied_expiry_survive_a_split_and_a_removed_bound() {
     set_all(&mut redis, "a", 100..101);
     set_all(&mut redis, "z", 100..101);
 
-    run(&cluster, "keyspace alter cache --max-bytes off").await.ok();
-    let client = connect(&cluster);
-    let cache = client.keyspace("cache");
-    for key in ["a0", "a100", "z0", "z100"] {
-        redis.wait_for(&format!("TTL {key}"), ":-1");
-        assert_eq!(cache.get(key).await.unwrap().entry.unwrap().expires_ms, Some(Expiry::IMPLIED_MS), "{key}");
-    }
-    redis.wait_until("INFO keyspace", |text| text.contains("db1:keys=202,expires=0"));
-    run(&cluster, "keyspace alter cache --max-bytes 128KiB").await.ok();
+    redis.wait_for("DBSIZE", ":202");
+    run(&cluster, "keyspace alter cache --max-bytes 128KiB --eviction safe").await.ok();
     redis.wait_until("DBSIZE", |reply| reply[1..].parse::<u64>().is_ok_and(|keys| keys < 128));
 }

@@ -52,6 +52,43 @@ async fn keys_that_are_used_in_any_way_outlive_unused_ones_that_expire_later() {
     assert_eq!([count(&mut redis, "hot:*"), count(&mut redis, "session:*")], [7, 10]);
 }
 
+/// With one replica of each shard, reads are local, forwarded, or logged in both shards, depending on the node.
+#[tokio::test]
+async fn inspected_keys_are_evicted_before_those_that_were_read() {
+    let cluster = start(3).await;
+    run(&cluster, "keyspace create cache --replicas 1 --shard-by hash:2 --max-bytes 1MiB").await.ok();
+    let mut redis = Redis::connect(&cluster.nodes[0], 1);
+    let names = |prefix: &str, count: usize| Vec::from_iter((0..count).map(|at| format!("{prefix}:{at}")));
+    let cold = names("cold", 200);
+    for keys in [&names("read", 10), &names("touched", 10), &cold] {
+        write_each(&mut redis, "SET {key} {value} EX 600", keys);
+    }
+    for _ in 0..3 {
+        write_each(&mut redis, "STRLEN {key}", names("read", 10));
+    }
+    for node in &cluster.nodes {
+        let mut tool = Redis::connect(node, 1);
+        tool.expect("CLIENT NO-TOUCH ON", "+OK");
+        tool.expect(&format!("TOUCH {}", names("touched", 10).join(" ")), ":10");
+    }
+    for node in &cluster.nodes {
+        let mut tool = Redis::connect(node, 1);
+        for command in ["TYPE {key}", "TTL {key}", "EXISTS {key}"] {
+            write_each(&mut tool, command, &cold);
+        }
+        tool.expect(&format!("EXISTS {}", cold.join(" ")), ":200");
+        assert!(tool.exec(&Vec::from_iter(cold.iter().map(|key| format!("TYPE {key}")))).starts_with("*200"));
+        tool.expect("CLIENT NO-TOUCH ON", "+OK");
+        tool.expect(&format!("MGET {}", cold.join(" ")), "*200 $1000");
+        let replies = tool.pipeline(&Vec::from_iter(cold.iter().map(|key| format!("GET {key}"))));
+        assert!(replies.iter().all(|reply| reply.starts_with("$1000")));
+    }
+    run(&cluster, "keyspace alter cache --max-bytes 160KiB").await.ok();
+    let used_bytes = async || described(&cluster, "cache").await["used_bytes"].as_u64();
+    wait_until("the lower bound", async || used_bytes().await.filter(|bytes| *bytes <= 160 << 10)).await;
+    assert_eq!([count(&mut redis, "read:*"), count(&mut redis, "touched:*")], [10, 10]);
+}
+
 #[tokio::test]
 async fn policy_changes_on_a_full_keyspace_and_replacing_rows_evicts_none() {
     let cluster = start(1).await;

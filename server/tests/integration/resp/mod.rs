@@ -157,7 +157,7 @@ impl Redis {
             if self.call(&format!("KEYS {key}")) == "*0" {
                 return;
             }
-            self.wait_for(&format!("SET filler{number} {}", "f".repeat(30_000)), "+OK");
+            self.wait_for(&format!("SET filler{number} {} EX 86400", "f".repeat(30_000)), "+OK");
         }
         panic!("{key} is not evicted");
     }

@@ -12,7 +12,7 @@
 
 use super::{ApplyContext, history};
 use crate::{
-    bounds::{ExpirySpan, ROW_OVERHEAD_BYTES, Usage, row_bytes},
+    bounds::{EvictionRule, ExpirySpan, ROW_OVERHEAD_BYTES, Usage, row_bytes},
     command::{ChangeImages, Command, Operation, Outcome, Proposal, Settings},
     cp_shard::{LogPayload, LoggedEntry, Row},
     engine::{ColumnFamily, KeyRange},
@@ -23,7 +23,7 @@ use crate::{
     txn::{Footprint, Hold, Key, Step, Table},
 };
 use bytes::Bytes;
-use kvorum_api::{EvictionPolicy, PlacementRange};
+use kvorum_api::PlacementRange;
 use std::collections::BTreeSet;
 
 /// The most rows that one command counts, or evicts to shrink the shard.
@@ -136,7 +136,7 @@ pub(super) fn find_room(
     context.skips_left = context.skips_left.max(SKIPPED_PER_WRITE_MIN);
     let own = own();
     let mut selection = select(context, wanted, slack, usize::MAX, &own)?;
-    if selection.bytes < needed && context.state.bound_settings().eviction == EvictionPolicy::AllKeysLru {
+    if selection.bytes < needed && context.state.bound_settings().eviction == EvictionRule::AllKeysLru {
         select_without_expiry(context, needed.saturating_add(slack), &own, &mut selection)?;
     }
     if selection.bytes >= needed {
@@ -166,7 +166,7 @@ pub(super) fn evict(context: &mut ApplyContext<'_>, proposal: &Proposal, rows: V
 }
 
 /// Starts or stops counting, after a `Configure`.
-pub(super) fn configure(context: &mut ApplyContext<'_>, previous_policy: EvictionPolicy) -> Result<(), StorageError> {
+pub(super) fn configure(context: &mut ApplyContext<'_>, previous_policy: EvictionRule) -> Result<(), StorageError> {
     let state = &mut context.state;
     let bounds = state.bound_settings();
     if bounds.bytes_max == 0 {
@@ -344,7 +344,7 @@ fn select_without_expiry(
             let key = keys::placement_key(&data_key);
             let entry = Entry::decode(value)?;
             if entry.expires_ms.is_none()
-                && usage_mut(context).is_evictable(EvictionPolicy::AllKeysLru, &entry)
+                && usage_mut(context).is_evictable(EvictionRule::AllKeysLru, &entry)
                 && !is_held(context, &key, own)
             {
                 selection.bytes = selection.bytes.saturating_add(row_bytes(&key, Some(&entry)));

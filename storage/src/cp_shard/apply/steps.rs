@@ -176,8 +176,8 @@ impl<Source: RowSource> Evaluator<'_, Source> {
             }
             Step::SpliceCollection(splice) => self.splice_collection(splice)?,
             Step::ReadPages(read) => result.pages = self.source.pages(self.spec, read)?,
-            Step::Get(key) => result.found = previous(self.find(key)?.as_ref()),
-            Step::Head(key) => {
+            Step::Get(key) | Step::Inspect(key, true) => result.found = previous(self.find(key)?.as_ref()),
+            Step::Head(key) | Step::Inspect(key, false) => {
                 let head = self.find(key)?.map(|entry| Entry { value: Some(Bytes::new()), collection: None, ..entry });
                 result.found = previous(head.as_ref());
             }

@@ -10,11 +10,15 @@ use super::{
     transactions::{get, id, prepare},
 };
 use crate::{
-    bounds::{BoundSettings, IMPLIED_TTL_MS, ROW_OVERHEAD_BYTES},
+    bounds::{
+        BoundSettings,
+        EvictionRule::{self, AllKeysLru, NoEviction, Safe, SafeWithImplied, VolatileLru, VolatileTtl},
+        IMPLIED_TTL_MS, ROW_OVERHEAD_BYTES,
+    },
     command::{Command, Condition, Outcome, Settings, WriteCommand},
     eviction::{Page, UseTable, Victim, Walk},
 };
-use kvorum_api::EvictionPolicy::{self, AllKeysLru, NoEviction, Safe, VolatileLru, VolatileTtl};
+use kvorum_api::Expiry;
 
 pub(super) const CASES: &[Case] = &[
     ("each_policy_evicts_its_own_rows_after_any_other", each_policy_evicts_its_own_rows_after_any_other),
@@ -31,7 +35,8 @@ pub(super) const CASES: &[Case] = &[
     ("walk_chooses_by_use_and_not_by_expiry", walk_chooses_by_use_and_not_by_expiry),
 ];
 
-fn bounded(bytes_max: u64, eviction: EvictionPolicy) -> Settings {
+/// Strings get an implied expiry, as in the logs of release 0.1.1.
+fn bounded(bytes_max: u64, eviction: EvictionRule) -> Settings {
     let bounds = BoundSettings { bytes_max, default_ttl_ms: IMPLIED_TTL_MS, changed_ms: 1, eviction };
     Settings { bounds, ..settings() }
 }
@@ -56,14 +61,15 @@ fn evict(replica: &mut TestReplica<'_>, victims: Vec<Victim>) -> String {
 fn each_policy_evicts_its_own_rows_after_any_other(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     let left = [
-        (Safe, "ilqt", "lq", "lq"),
+        (Safe, "ilqt", "ilq", "ilq"),
+        (SafeWithImplied, "ilqt", "lq", "lq"),
         (AllKeysLru, "ilqt", "q", ""),
         (VolatileLru, "ilqt", "iq", "iq"),
         (VolatileTtl, "iq", "iq", "iq"),
         (NoEviction, "ilqt", "ilqt", "ilqt"),
     ];
     let mut generation = 0;
-    for earlier in EvictionPolicy::ALL {
+    for earlier in EvictionRule::ALL {
         for (policy, after_maintain, after_last_resort, after_choice) in left {
             generation += 1;
             replica.apply(vec![Command::Configure(bounded(1 << 20, *earlier))]);
@@ -74,10 +80,10 @@ fn each_policy_evicts_its_own_rows_after_any_other(fixture: &mut dyn Fixture) {
 
             replica.apply(vec![Command::Configure(bounded(1, policy))]);
             pass(&mut replica, 0);
-            assert_eq!(joined(&all_victims(&replica)), after_maintain, "{earlier}, then {policy}");
-            assert_eq!(evict(&mut replica, Vec::new()), after_last_resort, "{earlier}, then {policy}");
+            assert_eq!(joined(&all_victims(&replica)), after_maintain, "{earlier:?}, then {policy:?}");
+            assert_eq!(evict(&mut replica, Vec::new()), after_last_resort, "{earlier:?}, then {policy:?}");
             assert_eq!(replica.state().has_cleanup(), policy == AllKeysLru);
-            assert_eq!(evict(&mut replica, victims.clone()), after_choice, "{earlier}, then {policy}");
+            assert_eq!(evict(&mut replica, victims.clone()), after_choice, "{earlier:?}, then {policy:?}");
 
             replica.apply(vec![Command::Configure(bounded(1, AllKeysLru))]);
             assert_eq!(evict(&mut replica, victims), "");
@@ -86,7 +92,7 @@ fn each_policy_evicts_its_own_rows_after_any_other(fixture: &mut dyn Fixture) {
 }
 
 fn evict_spares_changed_and_held_rows_and_keeps_history(fixture: &mut dyn Fixture) {
-    let settings = Settings { history: keeping(HOUR_MS).history, ..bounded(1 << 20, Safe) };
+    let settings = Settings { history: keeping(HOUR_MS).history, ..bounded(1 << 20, SafeWithImplied) };
     let mut replica = TestReplica::with_settings(fixture, settings);
     let lock = put_ttl_if("l", "1", HOUR_MS, Condition::Absent);
     replica.write_ok(vec![put("a", "1"), put("b", "1"), put("c", "1"), lock]);
@@ -128,18 +134,19 @@ fn allkeys_takes_a_write_that_no_evict_made_room_for(fixture: &mut dyn Fixture) 
     assert_eq!(joined(&all_victims(&replica)), "bcd");
 }
 
-/// The locks are from before the bound, without a timeout, and ordinary.
+/// The locks are from before the bound, without a timeout, ordinary, and native.
 fn shard_of_locks_and_queues_is_neither_walked_nor_evicted(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     replica.write_ok(vec![put_ttl_if("l", "1", 60_000, Condition::Absent)]);
     replica.apply(vec![Command::Configure(bounded(1 << 20, AllKeysLru))]);
     replica.write_ok(vec![put_if("m", "1", Condition::Absent), put_ttl_if("n", "1", HOUR_MS, Condition::Absent)]);
+    replica.write_ok(vec![put_ttl("o", "1", Expiry::At(Expiry::LOCK_ROW_MS).ttl_ms())]);
     put_ok(&mut replica, paged("q", 1, &[], &[1, 2]));
     assert!(replica.shard.room().is_some());
     let late = all_victims(&replica);
     replica.apply(vec![Command::Configure(bounded(1, Safe))]);
     assert!(replica.shard.room().is_none());
-    assert_eq!(evict(&mut replica, late), "lmnq");
+    assert_eq!(evict(&mut replica, late), "lmnoq");
 }
 
 fn walk_chooses_by_use_and_not_by_expiry(fixture: &mut dyn Fixture) {

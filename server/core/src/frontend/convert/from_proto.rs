@@ -25,6 +25,7 @@ pub fn write_header(header: Option<proto::RequestHeader>) -> Result<(RequestHead
         trace: header.traceparent,
         session: session(&header.session_token)?,
         epoch: header.epoch,
+        is_inspection: header.is_inspection,
         ..RequestHeader::default()
     };
     Ok((header, ack))

@@ -104,7 +104,7 @@ pub fn live_entry(stored: Option<Entry>) -> Option<frame::Entry> {
 #[must_use]
 pub fn entry(entry: Entry) -> frame::Entry {
     let version = entry.version;
-    let expires_ms = entry.shown_expires_ms();
+    let expires_ms = entry.own_expires_ms();
     let Some(state) = entry.crdt() else {
         let value = entry.value.unwrap_or_default();
         let values = match entry.collection {

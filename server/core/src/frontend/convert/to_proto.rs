@@ -152,6 +152,7 @@ pub fn read_header(header: &RequestHeader) -> proto::RequestHeader {
         epoch: header.epoch,
         session_token: header.session.as_ref().map(|token| token.encode()).unwrap_or_default(),
         write_ack: String::new(),
+        is_inspection: header.is_inspection,
     }
 }
 

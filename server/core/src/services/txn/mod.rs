@@ -283,7 +283,7 @@ impl<'a> OpenCall<'a> {
 
     async fn transact(&self, request: TxnRequest, call: &TxnCall<'_>) -> Result<proto::TransactReply, Error> {
         let frontend = self.frontend;
-        let TxnRequest { operations, id, reservation, mut stamp, omits_deleted_values, .. } = request;
+        let TxnRequest { operations, id, reservation, mut stamp, omits_deleted_values, is_inspection, .. } = request;
         let mut id = id.map(validate::request_id).transpose()?;
         if let Some(id) = &mut id {
             let reveals_value = operations.iter().any(|operation| operation.step.reveals_value());
@@ -308,6 +308,7 @@ impl<'a> OpenCall<'a> {
             reservation,
             actions,
             omits_deleted_values,
+            is_inspection,
             is_in_doubt: call.is_in_doubt && id.is_some(),
             may_run_over: call.timeout.is_none(),
         };

@@ -37,6 +37,8 @@ pub struct TxnRequest {
     pub stamp: Stamp,
     /// Lets an unconditional delete that asks for the previous entry return only its version.
     pub omits_deleted_values: bool,
+    /// Its reads do not count as a use of their keys when a bounded keyspace chooses what to evict.
+    pub is_inspection: bool,
     /// Makes it fail with a conflict after the pause of a conversion, when its caller may no longer want it.
     pub conflicts_with_pause: bool,
 }

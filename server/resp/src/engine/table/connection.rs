@@ -28,9 +28,24 @@ pub fn ping(_: &mut View<'_>, args: &[Bytes]) -> Result {
     }
 }
 
-/// `CLIENT NO-EVICT` and `CLIENT NO-TOUCH`. Both only check their argument, and change nothing.
+fn is_on(argument: &Bytes) -> Result<bool> {
+    match keyword(argument).as_str() {
+        "on" => Ok(true),
+        "off" => Ok(false),
+        _ => Err(SYNTAX),
+    }
+}
+
+/// `CLIENT NO-EVICT` only checks its argument.
 pub fn no_evict(_: &mut View<'_>, args: &[Bytes]) -> Result {
-    if matches!(keyword(&args[2]).as_str(), "on" | "off") { Ok(OK) } else { Err(SYNTAX) }
+    is_on(&args[2]).map(|_| OK)
+}
+
+pub fn no_touch(client: &mut Client, args: &[Bytes]) -> Result {
+    let store = &mut client.store;
+    store.is_no_touch = is_on(&args[2])?;
+    store.session.is_inspecting = store.is_no_touch;
+    Ok(OK)
 }
 
 pub async fn quit(client: &mut Client, _: &[Bytes]) -> Result {

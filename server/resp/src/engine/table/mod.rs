@@ -435,7 +435,7 @@ pub static COMMANDS: &[Spec] = &[
     spec("client|setinfo", 4, NONE, Session(connection::setinfo)),
     spec("client|reply", 3, NONE, Session(connection::reply)),
     spec("client|no-evict", 3, NONE, Local(connection::no_evict)).flag(Flag::NoScript),
-    spec("client|no-touch", 3, NONE, Local(connection::no_evict)).flag(Flag::NoScript),
+    spec("client|no-touch", 3, NONE, Session(connection::no_touch)),
     spec("client|tracking", -3, NONE, Waiting(boxed!(tracking::commands::tracking))),
     spec("client|caching", 3, NONE, Session(tracking::commands::caching)),
     spec("client|getredir", 2, NONE, Session(tracking::commands::getredir)),
