@@ -99,9 +99,9 @@ named_enum! {
     /// What happens when a shard's unacknowledged changes exceed `storage.change_bytes_max`.
     BacklogPolicy {
         /// The consumer is marked lost, and writes go on.
-        #[default]
         Lose = 1, "lose";
         /// The shard refuses writes until the consumer catches up.
+        #[default]
         Refuse = 2, "refuse";
     }
 }
@@ -139,7 +139,7 @@ pub struct ConsumerSpec {
     pub sink: Option<String>,
     /// The keyspace for events that the sink rejects. Without one, such an event stops its shard.
     pub dead_letter: Option<String>,
-    /// `None` is `refuse` with a PostgreSQL sink, else `lose`. A status always has it.
+    /// `None` is `refuse`. A status always has it.
     pub on_full: Option<BacklogPolicy>,
     /// Whether it is created paused. A status never has it.
     pub start_paused: bool,
@@ -150,16 +150,6 @@ impl ConsumerSpec {
     #[must_use]
     pub fn new(name: impl Into<String>, keyspace: impl Into<String>) -> Self {
         ConsumerSpec { name: name.into(), keyspace: keyspace.into(), ..ConsumerSpec::default() }
-    }
-
-    /// What a full backlog does, if the sink is of this kind.
-    #[must_use]
-    pub fn backlog_policy(&self, sink: Option<SinkKind>) -> BacklogPolicy {
-        match self.on_full {
-            Some(policy) => policy,
-            None if sink == Some(SinkKind::Postgres) => BacklogPolicy::Refuse,
-            None => BacklogPolicy::Lose,
-        }
     }
 
     /// Checks the rules that need no cluster.

@@ -172,7 +172,7 @@ impl Consumer {
     /// # Errors
     /// As [`Consumer::fetch`]. Nothing is lost, so a worker may go on after one that [`is_transient`].
     pub async fn ack(&self, token: &BatchToken) -> Result<bool, ClientError> {
-        let request = self.request(token);
+        let request = proto::AckBatchRequest { name: self.name.to_string(), token: token.to_string() };
         let send = async |channel, budget| stub(channel).ack(with_timeout(request.clone(), budget)).await;
         let reply = self.at_last_node().call(RetryPolicy::WithSameId, send).await?;
         Ok(reply.accepted)
@@ -183,7 +183,19 @@ impl Consumer {
     /// # Errors
     /// As [`Consumer::ack`].
     pub async fn nack(&self, token: &BatchToken) -> Result<bool, ClientError> {
-        let request = self.request(token);
+        self.give_back(token, None).await
+    }
+
+    /// Acknowledges the events of a batch that come before `event`, and gives the others back.
+    ///
+    /// # Errors
+    /// As [`Consumer::ack`].
+    pub async fn nack_from(&self, token: &BatchToken, event: &Event) -> Result<bool, ClientError> {
+        self.give_back(token, Some(proto::EventPlace { seq: event.seq, key: event.key.clone() })).await
+    }
+
+    async fn give_back(&self, token: &BatchToken, from: Option<proto::EventPlace>) -> Result<bool, ClientError> {
+        let request = proto::NackBatchRequest { name: self.name.to_string(), token: token.to_string(), from };
         let send = async |channel, budget| stub(channel).nack(with_timeout(request.clone(), budget)).await;
         let reply = self.at_last_node().call(RetryPolicy::WithSameId, send).await?;
         Ok(reply.accepted)
@@ -202,10 +214,6 @@ impl Consumer {
         let send = async |channel, budget| stub(channel).extend(with_timeout(request.clone(), budget)).await;
         let reply = self.at_last_node().call(RetryPolicy::WithSameId, send).await?;
         Ok(reply.accepted)
-    }
-
-    fn request(&self, token: &BatchToken) -> proto::AckBatchRequest {
-        proto::AckBatchRequest { name: self.name.to_string(), token: token.to_string() }
     }
 
     fn at_last_node(&self) -> Admin {

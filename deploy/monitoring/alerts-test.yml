@@ -312,12 +312,21 @@ tests:
     input_series:
       - {series: 'kv_consumer_lag_seconds{job="kvorum",instance="n1",consumer="mailer"}', values: 0+60x60}
       - {series: 'kv_consumer_lag_seconds{job="kvorum",instance="n2",consumer="quiet"}', values: 1x60}
+      - {series: 'kv_consumer_backlog_ratio{job="kvorum",instance="n1",consumer="mailer"}', values: 0.6x60}
+      - {series: 'kv_consumer_backlog_ratio{job="kvorum",instance="n2",consumer="quiet"}', values: 0.1x60}
       - {series: 'kv_consumer_shards{job="kvorum",instance="n1",consumer="mailer",state="lost"}', values: 1x60}
       - {series: 'kv_consumer_shards{job="kvorum",instance="n2",consumer="quiet",state="active"}', values: 4x60}
       - {series: 'kv_consumer_shards{job="kvorum",instance="n1",consumer="hook",state="retrying"}', values: 1x60}
       - {series: 'kv_consumer_dead_letters{job="kvorum",instance="n1",consumer="hook"}', values: 3x60}
       - {series: 'kv_consumer_dead_letters{job="kvorum",instance="n2",consumer="quiet"}', values: 0x60}
     alert_rule_test:
+      - alertname: KvorumConsumerBacklogHalfFull
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvorum, consumer: mailer}
+            exp_annotations:
+              summary: Consumer mailer has used half of its backlog. A full one refuses writes by default.
+              runbook: 'Let it catch up, or run `kvctl consumer drop`; see consumers.md.'
       - alertname: KvorumConsumerRetrying
         eval_time: 45m
         exp_alerts:

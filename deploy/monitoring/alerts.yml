@@ -120,6 +120,13 @@ groups:
         annotations:
           summary: 'Consumer {{ $labels.consumer }} is more than 5 minutes behind.'
           runbook: 'Run `kvctl consumer describe`, and check its workers or the receiver of its sink.'
+      - alert: KvorumConsumerBacklogHalfFull
+        expr: max by (job, consumer) (kv_consumer_backlog_ratio) >= 0.5
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Consumer {{ $labels.consumer }} has used half of its backlog. A full one refuses writes by default.'
+          runbook: 'Let it catch up, or run `kvctl consumer drop`; see consumers.md.'
       - alert: KvorumConsumerRetrying
         expr: sum by (job, consumer) (kv_consumer_shards{state="retrying"}) > 0
         for: 5m

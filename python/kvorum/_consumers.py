@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from . import _native, errors
 from ._records import Batch, ConsumerInfo, ConsumerStart
@@ -68,9 +68,11 @@ class Consumer(Resource[_native.Consumer]):
         """Its settings, state and lag."""
         return self._native.describe()
 
-    def _alter(self, *, dead_letter: str) -> Op[ConsumerInfo]:
-        """Sets or changes the keyspace for events that its sink rejects. It keeps its position."""
-        return self._native.alter(dead_letter)
+    def _alter(
+        self, *, dead_letter: str | None = None, on_full: Literal["lose", "refuse"] | None = None
+    ) -> Op[ConsumerInfo]:
+        """Changes the keyspace for events that its sink rejects, or what a full backlog does. It keeps its position."""
+        return self._native.alter(dead_letter, on_full)
 
     def _pause(self) -> Op[ConsumerInfo]:
         """Stops the delivery to all workers. The changes are kept."""

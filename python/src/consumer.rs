@@ -60,10 +60,11 @@ impl Consumer {
         Ok(Op::new(async move { Ok(info(admin.describe_consumer(&name).await?)) }))
     }
 
-    fn alter(&self, dead_letter: String) -> PyResult<Op> {
+    fn alter(&self, dead_letter: Option<String>, on_full: Option<String>) -> PyResult<Op> {
+        let on_full = on_full.map(|word| parse("on_full", &word)).transpose()?;
         let admin = self.admin.get()?.clone();
         let name = self.name.clone();
-        Ok(Op::new(async move { Ok(info(admin.set_consumer_dead_letter(&name, &dead_letter).await?)) }))
+        Ok(Op::new(async move { Ok(info(admin.alter_consumer(&name, dead_letter.as_deref(), on_full).await?)) }))
     }
 
     fn pause(&self) -> PyResult<Op> {

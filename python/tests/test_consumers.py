@@ -10,7 +10,8 @@ import kvorum
 def test_batch_comes_again_until_it_is_acknowledged(client: kvorum.Client, store: kvorum.Keyspace) -> None:
     store.put("mail/1", "old")
     info = client.create_consumer("mailer", store, prefix="mail/", start="initial")
-    assert (info.name, info.keyspace, info.prefix, info.on_full) == ("mailer", "store", b"mail/", "lose")
+    assert (info.name, info.keyspace, info.prefix, info.on_full) == ("mailer", "store", b"mail/", "refuse")
+    assert client.consumer("mailer").alter(on_full="lose").on_full == "lose"
     assert "mailer" in [listed.name for listed in client.consumers(store)]
     with pytest.raises(kvorum.Conflict):
         client.create_consumer("mailer", store)

@@ -66,7 +66,7 @@ pub enum FullPolicy {
 pub enum LossCause {
     #[error("its backlog grew beyond storage.change_bytes_max")]
     BacklogFull,
-    #[error("the shard's leader does not have the changes that it needs: they were trimmed, or its disk was full")]
+    #[error("the shard's leader lacks changes that it needs: they were trimmed, have no values, or met a full disk")]
     ChangesMissing,
     #[error("it was lost in the shard that this one was split from")]
     ParentLost,
@@ -110,6 +110,8 @@ pub enum ConsumerAction {
     Release,
     /// Removes the row.
     Close,
+    /// From feature version 7.
+    SetPolicy(FullPolicy),
 }
 
 /// A request for a consumer's next batch.

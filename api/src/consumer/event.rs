@@ -53,6 +53,9 @@ pub struct Event {
     pub principal: String,
     /// The id of the transaction that wrote it; empty for any other change.
     pub transaction: String,
+    /// For the current state of a key that a sink gets in a replay: the id of the dead letter that it corrects.
+    #[doc(hidden)]
+    pub follows: String,
 }
 
 impl Event {
@@ -63,7 +66,7 @@ impl Event {
         match self.seq {
             Some(seq) => format!("{}-{}-{seq}", self.run, self.shard),
             None => {
-                let hash = xxh3_128(&[&self.version.to_bytes()[..], &self.key[..]].concat());
+                let hash = xxh3_128(&[&self.version.to_bytes()[..], &self.key[..], self.follows.as_bytes()].concat());
                 format!("{}-row-{hash:032x}", self.run)
             }
         }

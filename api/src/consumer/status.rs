@@ -50,6 +50,8 @@ pub struct ShardStatus {
     pub lag_changes: u64,
     /// The age of the oldest of them, in milliseconds.
     pub lag_ms: u64,
+    /// About how much of `storage.change_bytes_max` they take, from 0 to 100.
+    pub backlog_percent: u8,
     /// Events that this leader has written to the dead-letter keyspace.
     pub dead_letters: u64,
 }
@@ -122,5 +124,11 @@ impl ConsumerStatus {
     #[must_use]
     pub fn lag_ms(&self) -> u64 {
         self.shards.iter().map(|shard| shard.lag_ms).max().unwrap_or(0)
+    }
+
+    /// How full the fullest of the shards' backlogs is, from 0 to 100.
+    #[must_use]
+    pub fn backlog_percent(&self) -> u8 {
+        self.shards.iter().map(|shard| shard.backlog_percent).max().unwrap_or(0)
     }
 }

@@ -68,6 +68,7 @@ impl From<ShardStatus> for proto::ConsumerShard {
             next_seq: status.next_seq,
             lag_changes: status.lag_changes,
             lag_ms: status.lag_ms,
+            backlog_percent: status.backlog_percent.into(),
             dead_letters: status.dead_letters,
         }
     }
@@ -84,6 +85,7 @@ impl From<proto::ConsumerShard> for ShardStatus {
             next_seq: status.next_seq,
             lag_changes: status.lag_changes,
             lag_ms: status.lag_ms,
+            backlog_percent: status.backlog_percent.min(100) as u8,
             dead_letters: status.dead_letters,
         }
     }
@@ -203,6 +205,7 @@ impl TryFrom<proto::ConsumerBatch> for Batch {
                 old: event.old.map(Into::into),
                 principal: event.principal,
                 transaction: event.transaction,
+                follows: String::new(),
             });
         }
         Ok(Batch { token: batch.token.parse()?, events })

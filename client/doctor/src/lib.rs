@@ -11,7 +11,7 @@ pub use conversion::{ConversionFacts, RunningConversion, check_conversions};
 pub use state::{LoadState, ShardHealth};
 
 use kvorum_api::{
-    consumer::{ConsumerState, ConsumerStatus},
+    consumer::{BacklogPolicy, ConsumerState, ConsumerStatus},
     proto::{
         ClusterSample, Finding, HotShard, KeyspaceSample, NodeResources, NodeSample, NodeStatusReply, UpgradeReply,
     },
@@ -32,6 +32,7 @@ const DISK_FREE_PERCENT_MIN: u64 = 10;
 const OPEN_FILES_MIN: u64 = 16_384;
 const OPERATOR_AGE_MAX_MS: u64 = 10 * 60_000;
 const CONSUMER_LAG_MS_MAX: u64 = 5 * 60_000;
+const BACKLOG_PERCENT_MAX: u8 = 50;
 const REPLICAS_SAFE: u32 = 3;
 /// Of the final name, within the temporary name of a restore.
 const RESTORE_NAME_BYTES_MAX: usize = 40;
@@ -399,6 +400,14 @@ impl Findings {
                 self.warn("consumer", format!("{subject} is not checked in every shard{cause}"), fix);
             }
             _ => {}
+        }
+        let percent = consumer.backlog_percent();
+        if percent >= BACKLOG_PERCENT_MAX && consumer.state() != ConsumerState::Full {
+            let is_lost = consumer.spec.on_full == Some(BacklogPolicy::Lose);
+            let outcome = if is_lost { "it is lost" } else { "writes are refused" };
+            let message =
+                format!("{subject} has a backlog of {percent} % of storage.change_bytes_max; beyond it {outcome}");
+            self.warn("consumer_backlog", message, &catch_up);
         }
         if consumer.lag_ms() > CONSUMER_LAG_MS_MAX {
             let changes = plural(consumer.lag_changes() as usize, "change");

@@ -9,6 +9,7 @@ use crate::{
     retry::RetryPolicy,
 };
 use kvorum_api::proto;
+use kvorum_api::{Feature, consumer::BacklogPolicy};
 
 /// A replay ends after so many calls in a row, of a few seconds each, in which the receiver only asks for a pause.
 const IDLE_REPLAY_CALLS_MAX: u32 = 24;
@@ -71,9 +72,32 @@ impl Admin {
     /// a shard that has stopped at such an event goes on. Safe to repeat.
     ///
     /// # Errors
-    /// As [`Admin::pause_consumer`], also if the consumer has no sink, or `keyspace` would be refused at creation.
+    /// As [`Admin::pause_consumer`], also if the consumer has no sink, `keyspace` would be refused at creation, or
+    /// the former one has dead letters.
     pub async fn set_consumer_dead_letter(&self, name: &str, keyspace: &str) -> Result<ConsumerStatus, ClientError> {
-        let request = proto::AlterConsumerRequest { name: name.to_owned(), dead_letter: keyspace.to_owned() };
+        self.alter_consumer(name, Some(keyspace), None).await
+    }
+
+    /// Changes a consumer's dead-letter keyspace, or what a full backlog does. `None` keeps a setting. The shards
+    /// follow within a second or so.
+    ///
+    /// # Errors
+    /// As [`Admin::set_consumer_dead_letter`], also if both are `None`.
+    pub async fn alter_consumer(
+        &self,
+        name: &str,
+        dead_letter: Option<&str>,
+        on_full: Option<BacklogPolicy>,
+    ) -> Result<ConsumerStatus, ClientError> {
+        if on_full.is_some() {
+            // A node of release 0.1.1 would ignore the field.
+            Box::pin(self.require(Feature::BacklogPolicies)).await?;
+        }
+        let request = proto::AlterConsumerRequest {
+            name: name.to_owned(),
+            dead_letter: dead_letter.unwrap_or_default().to_owned(),
+            on_full: on_full.map(|policy| policy.to_string()).unwrap_or_default(),
+        };
         let send = async |channel, budget| stub(channel).alter(with_timeout(request.clone(), budget)).await;
         let status = self.call(RetryPolicy::Never, send).await?;
         Ok(ConsumerStatus::try_from(status)?)

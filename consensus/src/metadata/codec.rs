@@ -36,7 +36,7 @@
 //!            │ written ms (8) │ voters (4) │ lost (4)
 //!   access   │ 1 │ byte string
 //!   consumer │ 1 │ name │ keyspace (4) │ prefix │ start │ (sink, kind)? │ dead letter? │ when full │ paused │ run (8)
-//!            │ cause │ created (8)
+//!            │ cause │ created (8)      │ 2 │ … │ table
 //!   map      │ 1 │ revision (8) │ count (4) │ (key, value) …
 //! ```
 //!
@@ -214,7 +214,12 @@ impl Row {
                 }
             }
             Row::Split(row) => row.put(&mut writer),
-            Row::Consumer(row) => row.put(&mut writer),
+            Row::Consumer(row) => {
+                row.put(&mut writer);
+                if let Some(table) = &row.table {
+                    writer.bytes(table.as_bytes());
+                }
+            }
             Row::Metadata(replicas) => replicas.put(&mut writer),
             Row::Operator(row) => row.put(&mut writer),
             Row::ClusterVersion(version) => version.put(&mut writer),
@@ -250,6 +255,7 @@ impl Row {
             Row::Shard(row) if !row.departed.is_empty() => 5,
             Row::Shard(row) if row.is_leader_pinned => 4,
             Row::Shard(row) if row.parent.is_some() || row.children.is_some() => 3,
+            Row::Consumer(row) if row.table.is_some() => 2,
             Row::Split(_) | Row::Consumer(_) => 1,
             Row::Keyspace(_) | Row::Operator(_) | Row::ClusterVersion(_) | Row::Recovery(_) | Row::Access(..) => 1,
             Row::Node(_) | Row::Shard(_) | Row::Metadata(_) | Row::Counters(_) => 2,
@@ -290,7 +296,8 @@ impl Row {
             RowKey::Split(shard) => Row::Split(SplitRow { shard, ..Field::get(reader)? }),
             RowKey::Consumer(id) => {
                 let row = ConsumerRow::get(reader)?;
-                Row::Consumer(ConsumerRow { id, prefix: unshared(&row.prefix), ..row })
+                let table = if format >= 2 { Some(<String as Field>::get(reader)?) } else { None };
+                Row::Consumer(ConsumerRow { id, table, prefix: unshared(&row.prefix), ..row })
             }
             RowKey::Metadata if format == 1 => Row::Metadata(ReplicaRow::members(&Vec::<Address>::get(reader)?)),
             RowKey::Metadata => Row::Metadata(Field::get(reader)?),

@@ -73,7 +73,7 @@ impl Webhook {
     #[must_use]
     pub fn config(&self) -> String {
         format!(
-            "\n[sinks.{SINK}]\nkind = \"webhook\"\nurl = \"{}\"\nsecret = \"the harness checks no signature\"\n\
+            "\n[sinks.{SINK}]\nkind = \"webhook\"\nurl = \"{}\"\nsecret = \"whsec_MDEyMzQ1Njc4OWFiY2RlZg==\"\n\
              timeout = \"{SINK_TIMEOUT_MS}ms\"\nbackoff_max = \"300ms\"\n",
             self.url
         )

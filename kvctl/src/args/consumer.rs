@@ -20,12 +20,16 @@ pub enum Consumer {
     List,
     /// Show a consumer's settings, and its state and lag in each shard
     Describe { name: String },
-    /// Set or change the dead-letter keyspace of a consumer with a sink; its position is kept
+    /// Change a consumer's --on-full or --dead-letter; its position is kept
+    #[command(group = clap::ArgGroup::new("setting").args(["dead_letter", "on_full"]).required(true).multiple(true))]
     Alter {
         name: String,
         /// Store events that the sink rejects in this keyspace
         #[arg(long, value_name = "KEYSPACE", value_parser = NonEmptyStringValueParser::new())]
-        dead_letter: String,
+        dead_letter: Option<String>,
+        /// When the backlog exceeds storage.change_bytes_max: refuse writes, or mark the consumer lost
+        #[arg(long, value_name = "lose|refuse")]
+        on_full: Option<BacklogPolicy>,
     },
     /// Send a consumer's dead letters to its sink again, and delete those that are delivered
     Replay { name: String },
@@ -39,7 +43,7 @@ pub enum Consumer {
         /// Where to start: now, begin (the oldest change that is kept), or initial (the current rows)
         #[arg(long, value_name = "now|begin|initial")]
         from: Start,
-        /// Do not ask before `--from now` skips what is not acknowledged
+        /// Do not ask before skipping what is not acknowledged
         #[arg(long)]
         yes: bool,
     },
@@ -52,7 +56,7 @@ pub enum Consumer {
     },
     /// Compare a consumer's PostgreSQL table with its keyspace; exits with 4 if they differ
     Verify { name: String },
-    /// Run a command for each batch of events, and acknowledge the batch if it succeeds
+    /// Run a command for each batch of events, and acknowledge those that it has read if it succeeds
     Run(RunConsumer),
 }
 
@@ -73,8 +77,7 @@ pub struct CreateConsumer {
     /// Store events that the sink rejects in this keyspace [default: such an event stops its shard]
     #[arg(long, value_name = "KEYSPACE", requires = "sink", value_parser = NonEmptyStringValueParser::new())]
     pub dead_letter: Option<String>,
-    /// When the backlog exceeds storage.change_bytes_max: mark the consumer lost, or refuse writes [default: lose, but
-    /// refuse with a PostgreSQL sink]
+    /// When the backlog exceeds storage.change_bytes_max: refuse writes, or mark the consumer lost [default: refuse]
     #[arg(long, value_name = "lose|refuse")]
     pub on_full: Option<BacklogPolicy>,
     /// Keep the changes, but deliver none until `kvctl consumer resume`

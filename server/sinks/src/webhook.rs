@@ -10,8 +10,8 @@ use sha2::Sha256;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// Marks a secret that is written in Base64.
-const ENCODED_SECRET_PREFIX: &str = "whsec_";
+/// The Base64 of the key follows it.
+const SECRET_PREFIX: &str = "whsec_";
 
 const SECRET_BYTES_MIN: usize = 16;
 
@@ -106,12 +106,15 @@ fn retry_after(text: &str, now_ms: u64) -> Option<Duration> {
 }
 
 fn signing_key(secret: &str) -> Result<Vec<u8>, SinkError> {
-    let key = match secret.strip_prefix(ENCODED_SECRET_PREFIX) {
-        None => secret.as_bytes().to_vec(),
-        Some(encoded) => match BASE64.decode(encoded) {
-            Ok(key) => key,
-            Err(_) => return Err(SinkError::failed("the secret starts with whsec_, but the rest is not Base64")),
-        },
+    // The standard's libraries decode every secret from Base64, so any other reading would never verify.
+    let Some(encoded) = secret.strip_prefix(SECRET_PREFIX) else {
+        return Err(SinkError::failed(
+            "the secret does not start with whsec_: if it is Base64, put that in front. If the receiver uses the text \
+             itself as the key, `echo whsec_$(printf %s \"$SECRET\" | base64 -w0)` prints the same key",
+        ));
+    };
+    let Ok(key) = BASE64.decode(encoded) else {
+        return Err(SinkError::failed("the secret starts with whsec_, but the rest is not Base64"));
     };
     if key.len() < SECRET_BYTES_MIN {
         let fix = "make one with `echo whsec_$(openssl rand -base64 32)`";
@@ -157,7 +160,7 @@ mod tests {
     #[test]
     fn signature_covers_id_time_and_body() {
         let key = signing_key("whsec_MDEyMzQ1Njc4OWFiY2RlZg==").unwrap();
-        assert_eq!(key, signing_key("0123456789abcdef").unwrap());
+        assert_eq!(key, b"0123456789abcdef");
         assert_eq!(signature(&key, "msg_1", 1_700_000_000, b"{}"), "v1,3uojc/2kvL+KpJkw4ZNrA/5YjEs9cdfKdc3lXIvRjkk=");
     }
 
@@ -173,7 +176,7 @@ mod tests {
 
     #[test]
     fn weak_secret_is_refused_without_being_shown() {
-        for secret in ["hunter2", "whsec_hunter2!"] {
+        for secret in ["hunter2hunter2hunter2000", "whsec_hunter2!", "whsec_hunter20"] {
             assert!(!signing_key(secret).unwrap_err().to_string().contains("hunter2"));
         }
     }

@@ -118,8 +118,81 @@ async fn only_a_command_that_succeeds_acknowledges(cluster: &Cluster, client: &C
     assert_eq!(delivered[1]["key"], HOSTILE_KEY);
     assert_eq!((&delivered[1]["value"], &delivered[1]["previous"]), (&json!("two"), &json!("one")));
     orders.put(HOSTILE_KEY, "three").await.unwrap();
-    assert!(run_script(cluster, &["--count", "1"], "true").await.ok().err.contains("unread"));
-    assert_eq!(consumer(cluster, "run jobs --until-idle 100ms").await.ok().out, "");
+    let unread = run_script(cluster, &["--count", "1"], "true").await;
+    assert!(unread.code == 1 && unread.err.contains("read no event"), "{unread:?}");
+    assert_eq!(events(&consumer(cluster, "run jobs --until-idle 100ms").await.ok())[0]["value"], "three");
+}
+
+/// `head` reads a whole buffer, and the shell's `read` byte by byte. Rows of the scan follow the changes.
+#[tokio::test]
+async fn only_the_events_that_were_read_are_acknowledged() {
+    let cluster = Cluster::start(1).await;
+    let orders = connect(&cluster).await.keyspace("orders");
+    kvctl(&cluster, &["keyspace", "create", "orders", "--changes", "new", "--shard-by", "hash:1"]).await.ok();
+    for number in 0..8 {
+        orders.put(format!("row/{number}"), "x".repeat(3_000 * number)).await.unwrap();
+    }
+    consumer(&cluster, "create jobs -k orders --from initial --paused").await.ok();
+    for number in 0..4 {
+        orders.delete(format!("row/{number}")).await.unwrap();
+    }
+    let paused = consumer(&cluster, "run jobs --until-idle 100ms").await;
+    assert!(paused.code == 1 && paused.err.contains("consumer resume jobs"), "{paused:?}");
+    consumer(&cluster, "resume jobs").await.ok();
+    consumer(&cluster, "reset jobs --from initial").await.refused(&["--yes"]);
+
+    let piped = async |reader: &str| {
+        let worker = format!("'{}' -e {} --timeout 60s consumer run jobs", program().display(), cluster.endpoints()[0]);
+        let mut shell = tokio::process::Command::new("/bin/sh");
+        let output = shell.args(["-c", &format!("{worker} | {reader}")]).output().await.unwrap();
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let mut lines = piped("/bin/sleep 0.5").await;
+    lines += &piped("/usr/bin/head -n 1").await;
+    lines += &run_script(&cluster, &["--count", "4"], "/usr/bin/head -n 2").await.ok().out;
+    lines += &run_script(&cluster, &["--until-idle", "100ms"], "read -r line && echo \"$line\"").await.ok().out;
+    let keys: Vec<Value> =
+        lines.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()["key"].take()).collect();
+    assert_eq!(keys[..4], ["row/0", "row/1", "row/2", "row/3"]);
+    let mut rows = Vec::from_iter(keys[4..].iter().filter_map(Value::as_str));
+    rows.sort_unstable();
+    assert_eq!(rows, ["row/4", "row/5", "row/6", "row/7"]);
+}
+
+#[tokio::test]
+async fn backlog_is_reported_at_half_and_refuses_writes_unless_it_may_be_lost() {
+    let cluster = Cluster::start_with(1, |_| "[storage]\nchange_bytes_max = \"1MiB\"\n".to_owned()).await;
+    let orders = connect(&cluster).await.keyspace("orders");
+    kvctl(&cluster, &["keyspace", "create", "orders", "--changes", "new"]).await.ok();
+    consumer(&cluster, "create jobs -k orders").await.ok();
+    let until_state = async |state: &str| {
+        let described = async || consumer(&cluster, "describe jobs -o json").await.ok().json();
+        wait_until(state, async || (described().await["state"] == state).then_some(())).await;
+    };
+    let value = "v".repeat(600 << 10);
+    orders.put("a", value.clone()).await.unwrap();
+    let is_reported = async || kvctl(&cluster, &["doctor"]).await.out.contains("has a backlog of 58 %");
+    wait_until("the warning", async || is_reported().await.then_some(())).await;
+    orders.put("b", value).await.unwrap();
+    until_state("full").await;
+    let refused = orders.put("c", "v").timeout(Duration::from_secs(1)).await.unwrap_err();
+    assert_eq!(refused.failure().unwrap().reason, "BACKLOG_FULL");
+
+    apply(&cluster, &[], "consumers: {jobs: {keyspace: orders, on-full: lose}}").await.ok();
+    until_state("lost").await;
+    orders.put("c", "v").await.unwrap();
+    assert_eq!(consumer(&cluster, "alter jobs --on-full refuse -o json").await.ok().json()["on_full"], "refuse");
+    consumer(&cluster, "reset jobs --from initial").await.ok();
+}
+
+#[tokio::test]
+async fn run_from_begin_is_lost_at_a_put_without_its_value() {
+    let cluster = Cluster::start(1).await;
+    kvctl(&cluster, &["put", "a", "1"]).await.ok();
+    kvctl(&cluster, &["keyspace", "alter", "default", "--changes", "new"]).await.ok();
+    consumer(&cluster, "create jobs --from begin").await.ok();
+    let lost = consumer(&cluster, "run jobs --until-idle 10s").await;
+    assert!(lost.code == 3 && lost.err.contains("--from initial"), "{lost:?}");
 }
 
 async fn interrupted_command_does_not_acknowledge(cluster: &Cluster, client: &Client) {
@@ -141,7 +214,7 @@ async fn reset_and_drop(cluster: &Cluster) {
     assert_eq!(paused["paused"], true);
     consumer(cluster, "resume jobs").await.ok();
     consumer(cluster, "reset jobs --from now").await.refused(&["--yes"]);
-    let reset = consumer(cluster, "reset jobs --from initial -o json").await.ok().json();
+    let reset = consumer(cluster, "reset jobs --from initial --yes -o json").await.ok().json();
     assert!(reset["run"].as_u64() > paused["run"].as_u64());
     let rows = events(&consumer(cluster, "run jobs --count 2").await.ok());
     assert!(rows.len() == 2 && rows.iter().all(|row| row["initial"] == true), "{rows:?}");

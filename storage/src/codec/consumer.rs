@@ -4,7 +4,7 @@
 //!   table      │ 1 │ count │ (id │ run │ policy │ position │ waits │ cause?) … │
 //!   command    id │ run │ action                       position   next seq │ scan key?
 //!   action     1 open │ start │ policy    2 ack │ position    3 mark lost │ cause
-//!              4 release    5 close    6 set start │ seq
+//!              4 release    5 close    6 set start │ seq    7 set policy │ policy
 //! ```
 
 use super::field::{self, DecodeResult};
@@ -33,6 +33,7 @@ tagged!(ConsumerAction {
     4 => Release {},
     5 => Close {},
     6 => SetStart { 0: seq },
+    7 => SetPolicy { 0: policy },
 });
 
 pub(crate) fn encode_table(table: &ConsumerTable) -> Bytes {
@@ -85,6 +86,7 @@ mod tests {
             (ConsumerAction::Release, "4"),
             (ConsumerAction::Close, "5"),
             (ConsumerAction::SetStart(4), "6 u64:4"),
+            (ConsumerAction::SetPolicy(FullPolicy::Refuse), "7 2"),
         ];
         for (action, words) in actions {
             let command = Command::Consumer(ConsumerCommand { id: 1, run: 2, action });

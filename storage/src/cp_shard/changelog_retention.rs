@@ -120,6 +120,7 @@ impl ChangelogTrimmer {
         state.change_bytes -= trimmed.bytes;
         state.put_changelog_bounds_into(&mut batch, shard.spec.shard);
         shard.engine.write_consuming(batch)?;
+        shard.consumers.note_trimmed(trimmed.bytes);
         shard.publish(state);
         Ok(trimmed)
     }

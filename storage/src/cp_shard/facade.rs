@@ -92,7 +92,7 @@ impl CpShard {
     /// I/O.
     ///
     /// # Errors
-    /// [`ChangesError::Truncated`] if this replica lacks the first change, an engine error, or `Installing`.
+    /// [`ChangesError::Truncated`] if this replica lacks the first change or a value, an engine error, or `Installing`.
     pub fn read_for_consumer(&self, read: &ConsumerRead) -> Result<ConsumerBatch, ChangesError> {
         BatchBuilder::new(self, read).fill()
     }
@@ -109,6 +109,12 @@ impl CpShard {
         let first_seq = first.map_or(batch.end.next_seq, |change| change.seq);
         let changes = self.state.read().change_next_seq.saturating_sub(first_seq);
         Ok(Backlog { changes, oldest_time_ms: first.map(|change| change.time_ms) })
+    }
+
+    /// About how many bytes of the changelog lie from `position` on. No I/O.
+    #[must_use]
+    pub fn backlog_bytes(&self, position: &ConsumerPosition) -> u64 {
+        self.consumers.bytes_from(position.next_seq, &self.state())
     }
 
     /// Finds out which positions have more than `bytes_max` of changelog after them. Call it after trimming: it reads

@@ -61,9 +61,7 @@ impl Cursor {
 
     /// Whether the row at `logged` is behind.
     pub(super) fn is_ahead_of(&self, logged: &ConsumerPosition) -> bool {
-        let mut advanced = logged.clone();
-        advanced.advance(&self.position);
-        advanced != *logged
+        is_ahead(&self.position, logged)
     }
 
     /// Moves to `end`. Everything before it must be acknowledged, or of no interest to the consumer.
@@ -90,13 +88,14 @@ impl Cursor {
         self.acknowledged_lease == Some(id)
     }
 
-    /// Acknowledges the part of a batch before `position`, and keeps its lease. Returns false as [`Cursor::hold`] does.
+    /// Acknowledges the part of a batch before `position`, and keeps its lease. Returns false as [`Cursor::hold`] does,
+    /// and for a position beyond the batch.
     pub(super) fn acknowledge_part(&mut self, id: u64, position: &ConsumerPosition) -> bool {
-        let is_newest = self.lease.as_ref().is_some_and(|lease| lease.id == id);
-        if is_newest {
+        let is_within = self.lease.as_ref().is_some_and(|lease| lease.id == id && !is_ahead(position, &lease.end));
+        if is_within {
             self.advance(position);
         }
-        is_newest
+        is_within
     }
 
     /// Makes sure that a lease that has ended is not extended. Returns false if the lease still runs.
@@ -112,6 +111,12 @@ impl Cursor {
         self.lease_changes.send_replace(());
         true
     }
+}
+
+fn is_ahead(position: &ConsumerPosition, other: &ConsumerPosition) -> bool {
+    let mut advanced = other.clone();
+    advanced.advance(position);
+    advanced != *other
 }
 
 #[cfg(test)]
@@ -147,7 +152,8 @@ mod tests {
         let mut cursor = Cursor::new(1, 1, at(10));
         cursor.grant(1, at(30), now);
         cursor.grant(2, at(20), now + SECOND);
-        assert!(!cursor.acknowledge_part(1, &at(25)));
+        assert!(!cursor.acknowledge_part(1, &at(15)));
+        assert!(!cursor.acknowledge_part(2, &at(25)));
         assert_eq!(cursor.position(), &at(10));
         assert!(cursor.acknowledge_part(2, &at(15)));
         assert_eq!(cursor.position(), &at(15));

@@ -48,13 +48,13 @@ pub(super) fn to_batch(consumer: ConsumerId, keyspace: &KeyspaceRow, shard: Shar
     Batch::new(BatchToken::new(consumer, leased.run, shard, leased.lease, end), events)
 }
 
-/// The position at which `event` of the token's batch comes first.
-pub(super) fn position_of(event: &Event, token: &BatchToken, sharding: Sharding) -> ConsumerPosition {
-    match event.seq {
+/// The position at which the event of the token's batch with this seq and key comes first.
+pub(super) fn position_of(seq: Option<u64>, key: &Bytes, token: &BatchToken, sharding: Sharding) -> ConsumerPosition {
+    match seq {
         // The empty key advances no scan, and restarts none.
         Some(seq) => ConsumerPosition { next_seq: seq, scan: Some(Bytes::new()) },
         // The rows follow all changes of the batch.
-        None => ConsumerPosition { next_seq: token.end.next_seq, scan: Some(sharding.placement_key(&event.key)) },
+        None => ConsumerPosition { next_seq: token.end.next_seq, scan: Some(sharding.placement_key(key)) },
     }
 }
 

@@ -463,9 +463,12 @@ pub(super) fn open_command(consumer: &ConsumerRow) -> ConsumerCommand {
         Start::Initial => StartAt::Initial,
         _ => StartAt::Now,
     };
-    let when_full = if consumer.when_full == BacklogPolicy::Refuse { FullPolicy::Refuse } else { FullPolicy::Lose };
-    let action = ConsumerAction::Open { start, when_full };
+    let action = ConsumerAction::Open { start, when_full: full_policy(consumer) };
     ConsumerCommand { id: consumer.id.0, run: consumer.run, action }
+}
+
+pub(super) fn full_policy(consumer: &ConsumerRow) -> FullPolicy {
+    if consumer.when_full == BacklogPolicy::Refuse { FullPolicy::Refuse } else { FullPolicy::Lose }
 }
 
 /// The command that starts a run from `begin` at this replica's oldest change, if its row has no start yet. Such a row

@@ -30,7 +30,7 @@ use crate::{
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use kvorum_api::{
-    KeyspaceId, ReadError, ShardId,
+    Feature, KeyspaceId, ReadError, ShardId,
     consumer::{Batch, BatchToken, ConsumerError, ConsumerId, Event, FetchOptions, ShardStatus},
 };
 use kvorum_storage::StorageError;
@@ -228,7 +228,7 @@ impl Consumers {
         let Some(replica) = leader.replicas.get(token.shard.into()) else { return };
         let map = self.map();
         let Ok((_, keyspace)) = find_with_keyspace(&map, token.consumer) else { return };
-        let position = events::position_of(event, token, keyspace.sharding);
+        let position = events::position_of(event.seq, &event.key, token, keyspace.sharding);
         _ = leader.settle(&replica, token.consumer, |cursor| cursor.acknowledge_part(token.lease, &position));
     }
 
@@ -238,6 +238,26 @@ impl Consumers {
     /// As [`Consumers::ack`].
     pub async fn nack(&self, token: &BatchToken, time_limit: Duration) -> Result<bool, ConsumerError> {
         self.extend(token, Duration::ZERO, time_limit).await
+    }
+
+    /// As [`Consumers::nack`], but it acknowledges the events before the one with this seq and key. Below feature
+    /// version 7 those are handed out again too.
+    ///
+    /// # Errors
+    /// As [`Consumers::ack`].
+    pub async fn nack_from(
+        &self,
+        token: &BatchToken,
+        seq: Option<u64>,
+        key: &Bytes,
+        time_limit: Duration,
+    ) -> Result<bool, ConsumerError> {
+        let map = self.map();
+        if !map.has(Feature::PartialAcks) {
+            return self.nack(token, time_limit).await;
+        }
+        let position = events::position_of(seq, key, token, find_with_keyspace(&map, token.consumer)?.1.sharding);
+        self.settle(token, Call::NackFrom { lease: token.lease, position }, time_limit).await
     }
 
     /// Makes a batch's lease end `lease` from now. Returns false if the token is stale.

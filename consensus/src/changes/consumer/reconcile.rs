@@ -4,7 +4,7 @@
 //! they are lost. It releases them only after its last acknowledgement is logged.
 
 use super::{
-    leader::{Leader, children_of, delivering, is_in_charge, log, open_command, start_command},
+    leader::{Leader, children_of, delivering, full_policy, is_in_charge, log, open_command, start_command},
     router::Router,
     wire::{Call, ShardError},
 };
@@ -14,7 +14,7 @@ use crate::{
     shared::worker::{StepResult, join_failures},
 };
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use kvorum_api::ConsumerId;
+use kvorum_api::{ConsumerId, Feature};
 use kvorum_storage::consumer::{ConsumerAction, ConsumerCommand, ConsumerPosition, ConsumerRow, LossCause};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -89,6 +89,15 @@ fn plan(leader: &Arc<Leader>, map: &ClusterMap, replica: &Arc<CpReplica>) -> Vec
     for consumer in map.consumers_of(shard.spec().keyspace) {
         if !has_split && table.get(&consumer.id.0).is_none_or(|row| row.run < consumer.run) {
             steps.push(Step::Log(open_command(consumer)));
+        }
+        let policy = full_policy(consumer);
+        let is_altered =
+            table.get(&consumer.id.0).is_some_and(|row| row.run == consumer.run && row.when_full != policy);
+        if is_altered && map.has(Feature::BacklogPolicies) {
+            // A loss that the former policy calls for is decided again in the next round.
+            steps.retain(|step| !matches!(step, Step::Log(command) if command.id == consumer.id.0));
+            let action = ConsumerAction::SetPolicy(policy);
+            steps.push(Step::Log(ConsumerCommand { id: consumer.id.0, run: consumer.run, action }));
         }
     }
     for (id, row) in table.iter() {

@@ -1,6 +1,7 @@
 //! Delivers a consumer's call to the leader of a shard, on this node or over the peer connections.
 
 use super::{
+    cursor::Cursor,
     leader::{Leader, check_serves, children_of, confirm_leadership, log},
     status::{SinkReports, shard_status},
     wire::{self, Answer, Call, Request, Response, ShardError},
@@ -13,7 +14,7 @@ use crate::{
     },
 };
 use kvorum_api::{
-    ConsumerId, NodeId, ShardId,
+    ConsumerId, Feature, NodeId, ShardId,
     limits::{CONSUMER_BATCH_EVENTS_MAX, CONSUMER_LEASE_MS_MAX, CONSUMER_WAIT_MS_MAX},
 };
 use kvorum_storage::consumer::ConsumerCommand;
@@ -92,7 +93,7 @@ impl Router {
         let id = request.consumer;
         let deadline = Instant::now() + Duration::from_millis(request.timeout_ms.min(u32::MAX.into()));
         let replica = leader.replicas.get(request.shard.into()).ok_or(ShardError::NotLeader(None))?;
-        if !matches!(request.call, Call::Ack { .. } | Call::Hold { .. } | Call::Log { .. }) {
+        if !matches!(request.call, Call::Ack { .. } | Call::NackFrom { .. } | Call::Hold { .. } | Call::Log { .. }) {
             let mut maps = leader.metadata.watch();
             let is_current = timeout_at(deadline, maps.wait_for(|map| map.revision >= request.revision)).await.is_ok();
             if !is_current {
@@ -111,6 +112,12 @@ impl Router {
                 leader.take(&replica, id, events_max, lease, deadline).await.map(Answer::Batch)
             }
             Call::Ack { lease } => leader.settle(&replica, id, |cursor| cursor.acknowledge(lease)).map(Answer::done_if),
+            Call::NackFrom { lease, position } => {
+                let give_back = |cursor: &mut Cursor| {
+                    cursor.acknowledge_part(lease, &position) && cursor.hold(lease, Duration::ZERO, Instant::now())
+                };
+                leader.settle(&replica, id, give_back).map(Answer::done_if)
+            }
             Call::Hold { lease, hold_ms } => {
                 // The worker goes on with its batch, so a deposed leader must not answer.
                 if hold_ms > 0 {
@@ -136,10 +143,13 @@ impl Router {
             confirm_leadership(replica, deadline).await?;
         }
         let map = self.leader.metadata.map();
-        let status = match map.consumers.get(&id) {
+        let mut status = match map.consumers.get(&id) {
             Some(consumer) => shard_status(&self.leader, &self.sinks, replica, consumer).await,
             None => return Err(ShardError::Unavailable("the consumer was dropped".to_owned())),
         };
+        if let Some(status) = status.as_mut().filter(|_| !map.has(Feature::BacklogSizes)) {
+            status.backlog_percent = 0;
+        }
         let children = children_of(&map, replica).map(Vec::from);
         Ok(Answer::Status(status, children.unwrap_or_default()))
     }

@@ -106,6 +106,8 @@ pub(super) async fn shard_status(
     if !shard.has_backlog(&position) {
         return Some(status);
     }
+    let bytes_max = leader.context.size_limits.change_bytes_max.max(1);
+    status.backlog_percent = (shard.backlog_bytes(&position).saturating_mul(100) / bytes_max).min(100) as u8;
     let head = shard.state().change_next_seq;
     match leader.context.env.blocking.run(move || shard.backlog(&position)).await {
         Ok(backlog) => {

@@ -3,7 +3,7 @@
 //! ```text
 //!   request  │ 1 │ shard │ consumer │ map revision │ timeout ms │ call │
 //!   call     1 open   2 wait: ms   3 take: events, lease ms   4 ack: lease   5 hold: lease, ms   6 status
-//!            7 log: run, action   8 wake
+//!            7 log: run, action   8 wake   9 nack from: lease, position
 //!   answer   │ 1 │ 0 │ 1 done: flag   2 batch?   3 status?, children │      │ 1 │ 1 │ error │
 //! ```
 
@@ -19,13 +19,16 @@ use kvorum_storage::{
         Reader, Writer,
         field::{DecodeResult, Field, decode, encode},
     },
-    consumer::ConsumerAction,
+    consumer::{ConsumerAction, ConsumerPosition},
     cp_shard::Row,
     message, record, tagged,
 };
 use thiserror::Error;
 
 const FORMAT: u8 = 1;
+
+/// Set in the state byte of a status whose last byte is the size of the backlog, from feature version 7.
+const WITH_BACKLOG: u8 = 0x80;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Request {
@@ -67,6 +70,11 @@ pub(super) enum Call {
     },
     /// Wakes the group, and answers once it has a leader.
     Wake,
+    /// Acknowledges a batch up to a position, and ends its lease. From feature version 7.
+    NackFrom {
+        lease: u64,
+        position: ConsumerPosition,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -146,6 +154,7 @@ tagged!(Call {
     6 => Status {},
     7 => Log { run, action },
     8 => Wake {},
+    9 => NackFrom { lease, position },
 });
 tagged!(Answer {
     2 => Batch { 0: batch },
@@ -178,19 +187,22 @@ impl Field<Wire> for Change {
 impl Field<Wire> for ShardStatus {
     fn put(&self, writer: &mut Writer) {
         writer.u64(self.shard.0);
-        writer.u8(self.state as u8);
+        writer.u8(self.state as u8 | if self.backlog_percent > 0 { WITH_BACKLOG } else { 0 });
         <Option<NodeId> as Field>::put(&self.leader, writer);
         <String as Field>::put(&self.message, writer);
         <bool as Field>::put(&self.is_scanning, writer);
         for number in [self.next_seq, self.lag_changes, self.lag_ms, self.dead_letters] {
             writer.u64(number);
         }
+        if self.backlog_percent > 0 {
+            writer.u8(self.backlog_percent);
+        }
     }
 
     fn get(reader: &mut Reader) -> DecodeResult<Self> {
         let shard = ShardId(reader.u64()?);
         let number = reader.u8()?;
-        let Some(state) = ConsumerState::from_number(number) else {
+        let Some(state) = ConsumerState::from_number(number & !WITH_BACKLOG) else {
             return Err(reader.format_error(format!("consumer state {number}")));
         };
         let mut status = ShardStatus::new(shard, state);
@@ -201,6 +213,12 @@ impl Field<Wire> for ShardStatus {
         status.lag_changes = reader.u64()?;
         status.lag_ms = reader.u64()?;
         status.dead_letters = reader.u64()?;
+        if number & WITH_BACKLOG != 0 {
+            status.backlog_percent = reader.u8()?;
+            if status.backlog_percent == 0 {
+                return Err(reader.format_error("an empty backlog with a size"));
+            }
+        }
         Ok(status)
     }
 }

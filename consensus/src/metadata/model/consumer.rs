@@ -43,6 +43,8 @@ pub struct ConsumerRow {
     pub run_cause: RunCause,
     /// Unix milliseconds.
     pub created_ms: u64,
+    /// The identity of the PostgreSQL table that the run goes to, once a node has named it. It is encoded apart.
+    pub table: Option<String>,
 }
 
 /// A sink of the nodes' configuration.
@@ -76,7 +78,7 @@ pub struct ConsumerRequest {
     pub is_paused: bool,
 }
 
-/// A change of the map that concerns a consumer. `SetPaused`, `SetDeadLetter` and `Drop` are idempotent.
+/// A change of the map that concerns a consumer. All but `Create` and `Reset` are idempotent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConsumerChange {
     Create(ConsumerRequest),
@@ -97,11 +99,21 @@ pub enum ConsumerChange {
         /// The name of the keyspace for events that the sink rejects.
         keyspace: String,
     },
+    SetBacklogPolicy {
+        id: ConsumerId,
+        policy: BacklogPolicy,
+    },
+    /// Names the table of `run`, or starts a run for it if that has another. Does nothing once `run` has ended.
+    SetTable {
+        id: ConsumerId,
+        run: u64,
+        table: String,
+    },
 }
 
 record!(ConsumerRow {
     name, keyspace, prefix, start as Meta, sink, dead_letter, when_full as Meta, is_paused, run, run_cause, created_ms
-} skip { id: ConsumerId::default() });
+} skip { id: ConsumerId::default(), table: None });
 record!(SinkRef { name, kind as Meta });
 record!(ConsumerRequest { name, keyspace, prefix, start as Meta, sink, dead_letter, when_full as Meta, is_paused });
 tagged!(RunCause { 1 => Create {}, 2 => Reset {}, 3 => Recovery {} });
@@ -111,6 +123,8 @@ tagged!(ConsumerChange {
     3 => Reset { id, start as Meta },
     4 => Drop { id },
     5 => SetDeadLetter { id, keyspace },
+    6 => SetBacklogPolicy { id, policy as Meta },
+    7 => SetTable { id, run, table },
 });
 
 /// Stores enums as their numbers.
@@ -154,7 +168,7 @@ impl ConsumerRequest {
             start: spec.start,
             sink: spec.sink.clone().zip(sink_kind).map(|(name, kind)| SinkRef { name, kind }),
             dead_letter: spec.dead_letter.clone(),
-            when_full: spec.backlog_policy(sink_kind),
+            when_full: spec.on_full.unwrap_or_default(),
             is_paused: spec.start_paused,
         }
     }
@@ -171,6 +185,7 @@ impl ConsumerRow {
         self.run = now_ms.max(self.run + 1);
         self.start = start;
         self.run_cause = cause;
+        self.table = None;
     }
 }
 

@@ -6,8 +6,8 @@ use crate::metadata::{
     codec::unshared,
 };
 use kvorum_api::{
-    AdminError, MergeRule, Mode,
-    consumer::{ConsumerId, ConsumerSpec, Start},
+    AdminError, Feature, MergeRule, Mode,
+    consumer::{BacklogPolicy, ConsumerId, ConsumerSpec, Start},
     limits::{CLUSTER_CONSUMERS_MAX, KEYSPACE_CONSUMERS_MAX},
 };
 use kvorum_storage::command::ChangeImages;
@@ -25,6 +25,14 @@ impl PlanBuilder<'_> {
             }
             ConsumerChange::Reset { id, start } => self.reset_consumer(*id, *start, now_ms)?,
             ConsumerChange::SetDeadLetter { id, keyspace } => self.set_dead_letter(*id, keyspace)?,
+            ConsumerChange::SetBacklogPolicy { id, policy } => {
+                Feature::BacklogPolicies.require(self.map.feature_version.0).map_err(|it| it.invalid("on_full"))?;
+                let row = self.existing_consumer(*id)?;
+                if row.when_full != *policy {
+                    self.put(Row::Consumer(ConsumerRow { when_full: *policy, ..row }));
+                }
+            }
+            ConsumerChange::SetTable { id, run, table } => self.set_table(*id, *run, table, now_ms)?,
             ConsumerChange::Drop { id } => {
                 if self.map.consumers.contains_key(id) {
                     self.edits.push(RowEdit::Remove(RowKey::Consumer(*id)));
@@ -64,6 +72,7 @@ impl PlanBuilder<'_> {
             run: now_ms.max(1),
             run_cause: RunCause::Create,
             created_ms: now_ms,
+            table: None,
         };
         if row.has_table() {
             check_table(self.map, keyspace, &row)?;
@@ -95,6 +104,28 @@ impl PlanBuilder<'_> {
             self.put(Row::Consumer(ConsumerRow { dead_letter: Some(target.to_owned()), ..row }));
         }
         Ok(())
+    }
+
+    fn set_table(&mut self, id: ConsumerId, run: u64, table: &str, now_ms: u64) -> Result<(), AdminError> {
+        Feature::SinkTables.require(self.map.feature_version.0).map_err(|it| it.invalid("sink"))?;
+        let mut row = self.existing_consumer(id)?;
+        if row.run != run || row.table.as_deref() == Some(table) {
+            return Ok(());
+        }
+        if row.table.is_some() {
+            row.start_run(Start::Initial, RunCause::Reset, now_ms);
+        }
+        row.table = Some(table.to_owned());
+        self.put(Row::Consumer(row));
+        Ok(())
+    }
+
+    /// Replaces the default policy of feature version 6, which its rows cannot tell from a choice. The consumers of
+    /// dropped keyspaces change too, so that an undrop brings back none that discards changes.
+    pub(super) fn raise_older_backlog_policies(&mut self) {
+        for row in self.map.consumers.values().filter(|row| row.when_full == BacklogPolicy::Lose) {
+            self.put(Row::Consumer(ConsumerRow { when_full: BacklogPolicy::Refuse, ..row.clone() }));
+        }
     }
 
     fn reset_consumer(&mut self, id: ConsumerId, start: Start, now_ms: u64) -> Result<(), AdminError> {

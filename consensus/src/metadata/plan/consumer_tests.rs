@@ -243,6 +243,10 @@ fn row_and_commands_golden_bytes() {
     assert_eq!(row.key().encode(), golden("99 u64:7"));
     assert_eq!(row.encode(), golden(&format!("1 text:k u32:1 {settings} u64:9 1 u64:8")));
     assert_eq!(Row::decode(row.key(), row.encode()), Ok(row));
+    let row = ConsumerRow { id, run: 9, created_ms: 8, ..map.consumer("k").unwrap().clone() };
+    let row = Row::Consumer(ConsumerRow { table: Some("t".to_owned()), ..row });
+    assert_eq!(row.encode(), golden(&format!("2 text:k u32:1 {settings} u64:9 1 u64:8 text:t")));
+    assert_eq!(Row::decode(row.key(), row.encode()), Ok(row));
     assert_eq!(ClusterMap::decode(map.encode()).unwrap(), map);
     for (change, words) in [
         (ConsumerChange::Create(request), format!("1 text:k text:k {settings}")),
@@ -250,6 +254,8 @@ fn row_and_commands_golden_bytes() {
         (ConsumerChange::Reset { id, start: Start::Begin }, "3 u64:7 2".to_owned()),
         (ConsumerChange::Drop { id }, "4 u64:7".to_owned()),
         (ConsumerChange::SetDeadLetter { id, keyspace: "k".to_owned() }, "5 u64:7 text:k".to_owned()),
+        (ConsumerChange::SetBacklogPolicy { id, policy: BacklogPolicy::Lose }, "6 u64:7 1".to_owned()),
+        (ConsumerChange::SetTable { id, run: 9, table: "t".to_owned() }, "7 u64:7 u64:9 text:t".to_owned()),
     ] {
         let message = MetadataRequest::DryRun(MetadataCommand::Consumer(change));
         assert_eq!(message.encode(), golden(&format!("2 2 29 {words}")));

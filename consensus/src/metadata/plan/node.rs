@@ -163,6 +163,7 @@ impl PlanBuilder<'_> {
         }
         if Feature::DefaultReplicas.is_in(wanted.0) && !self.map.has(Feature::DefaultReplicas) {
             self.raise_older_defaults();
+            self.raise_older_backlog_policies();
         }
         Ok(())
     }

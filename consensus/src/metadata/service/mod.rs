@@ -533,10 +533,7 @@ fn is_idempotent(command: &MetadataCommand) -> bool {
                 | ConvertCommand::Swap { .. }
         ),
         MetadataCommand::Consumer(change) => {
-            matches!(
-                change,
-                ConsumerChange::SetPaused { .. } | ConsumerChange::SetDeadLetter { .. } | ConsumerChange::Drop { .. }
-            )
+            !matches!(change, ConsumerChange::Create(_) | ConsumerChange::Reset { .. })
         }
         MetadataCommand::Join { .. }
         | MetadataCommand::Announce { .. }

@@ -246,7 +246,7 @@ impl ConsumerBackup {
             prefix: Base64(spec.prefix.clone()),
             sink: spec.sink.clone(),
             dead_letter: spec.dead_letter.clone(),
-            on_full: spec.backlog_policy(status.sink_kind).to_string(),
+            on_full: spec.on_full.unwrap_or_default().to_string(),
         }
     }
 }

@@ -14,6 +14,7 @@ use kvorum_api::Feature;
 use kvorum_client::{
     ClientError,
     admin::{Admin, KeyspaceSpec, upgrade::UpgradeReply},
+    consumer::BacklogPolicy,
 };
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, process::ExitCode};
@@ -69,6 +70,15 @@ async fn raised_defaults(admin: &Admin, status: &UpgradeReply) -> Result<Vec<Str
         if has_older_read_level(&spec) {
             raised.push(format!(
                 "keyspace {name} from read level session to quorum; {undo} --read-level session` afterwards"
+            ));
+        }
+    }
+    for consumer in admin.consumer_definitions().await? {
+        let name = consumer.spec.name;
+        if consumer.spec.on_full == Some(BacklogPolicy::Lose) {
+            raised.push(format!(
+                "consumer {name} from --on-full lose to refuse, so that its full backlog refuses writes; to keep it, \
+                 run `kvctl consumer alter {name} --on-full lose` afterwards"
             ));
         }
     }

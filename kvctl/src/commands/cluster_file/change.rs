@@ -14,7 +14,7 @@ use kvorum_client::{
     Client, ClientError,
     admin::{BoundOptions, DropOptions, KeyspaceDescription, KeyspaceSettings},
     auth::Grant,
-    consumer::ConsumerSpec,
+    consumer::{BacklogPolicy, ConsumerSpec},
     snapshot::HistoryOptions,
 };
 use serde_json::{Value, json};
@@ -39,6 +39,7 @@ pub enum Action {
     CreateConsumer(Box<ConsumerSpec>),
     /// Gives a consumer this dead-letter keyspace.
     SetDeadLetter(String),
+    SetBacklogPolicy(BacklogPolicy),
     /// `false` resumes it.
     PauseConsumer(bool),
     DropConsumer,
@@ -107,6 +108,7 @@ impl Change {
                 format!("+ create consumer {name}: {}", values_text(&consumers::values(spec)))
             }
             Action::SetDeadLetter(keyspace) => format!("~ alter consumer {name}: dead-letter {keyspace}"),
+            Action::SetBacklogPolicy(policy) => format!("~ alter consumer {name}: on-full {policy}"),
             Action::PauseConsumer(true) => format!("~ pause consumer {name}"),
             Action::PauseConsumer(false) => format!("~ resume consumer {name}"),
             Action::DropConsumer => format!("- drop consumer {name}"),
@@ -146,6 +148,7 @@ impl Change {
                 ("create_consumer", json!({ "settings": Value::from_iter(consumers::values(spec)) }))
             }
             Action::SetDeadLetter(keyspace) => ("alter_consumer", json!({ "settings": { "dead-letter": keyspace } })),
+            Action::SetBacklogPolicy(it) => ("alter_consumer", json!({ "settings": { "on-full": it.as_str() } })),
             Action::PauseConsumer(true) => ("pause_consumer", json!({})),
             Action::PauseConsumer(false) => ("resume_consumer", json!({})),
             Action::DropConsumer => ("drop_consumer", json!({})),
@@ -230,6 +233,7 @@ impl Change {
             Action::DropIndex(index) => return admin.drop_index(name, &index.field).await,
             Action::CreateConsumer(spec) => return admin.create_consumer(ConsumerSpec::clone(spec)).await.map(drop),
             Action::SetDeadLetter(keyspace) => return admin.set_consumer_dead_letter(name, keyspace).await.map(drop),
+            Action::SetBacklogPolicy(policy) => return admin.alter_consumer(name, None, Some(*policy)).await.map(drop),
             Action::PauseConsumer(true) => return admin.pause_consumer(name).await.map(drop),
             Action::PauseConsumer(false) => return admin.resume_consumer(name).await.map(drop),
             Action::DropConsumer => return admin.drop_consumer(name).await,

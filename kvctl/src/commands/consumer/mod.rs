@@ -1,5 +1,6 @@
 //! `kvctl consumer`: manages durable consumers, and works on their events.
 
+mod pipe;
 mod print;
 mod verify;
 mod worker;
@@ -11,7 +12,7 @@ use crate::{
     commands::keyspace::drops::confirm,
     output::{Output, escaped},
 };
-use kvorum_client::consumer::{ConsumerSpec, ConsumerStatus, ReplaySummary, Start};
+use kvorum_client::consumer::{ConsumerSpec, ConsumerState, ConsumerStatus, ReplaySummary, SinkKind, Start};
 use serde_json::{Value, json};
 use std::process::ExitCode;
 
@@ -48,9 +49,12 @@ pub async fn run(
             let status = admin.describe_consumer(&name).await?;
             report(output, &status, &print::status_text(&status))?;
         }
-        Consumer::Alter { name, dead_letter } => {
-            let status = admin.set_consumer_dead_letter(&name, &dead_letter).await?;
-            report(output, &status, &format!("altered consumer {name}: rejected events go to {dead_letter}"))?;
+        Consumer::Alter { name, dead_letter, on_full } => {
+            let status = admin.alter_consumer(&name, dead_letter.as_deref(), on_full).await?;
+            let mut changes = Vec::new();
+            changes.extend(dead_letter.map(|keyspace| format!("rejected events go to {keyspace}")));
+            changes.extend(on_full.map(|policy| format!("on full {policy}")));
+            report(output, &status, &format!("altered consumer {name}: {}", changes.join(", ")))?;
         }
         Consumer::Replay { name } => report_replay(output, &name, admin.replay_consumer(&name).await?)?,
         Consumer::Pause { name } => {
@@ -62,9 +66,8 @@ pub async fn run(
             report(output, &status, &format!("resumed consumer {name}"))?;
         }
         Consumer::Reset { name, from, yes } => {
-            if from == Start::Now && !yes {
-                admin.describe_consumer(&name).await?;
-                confirm(&name, &format!("resetting {name} to now skips what it has not acknowledged"))?;
+            if !yes && may_skip_events(&admin.describe_consumer(&name).await?, from) {
+                confirm(&name, &format!("resetting {name} to {from} skips what it has not acknowledged"))?;
             }
             let status = admin.reset_consumer(&name, from).await?;
             report(output, &status, &format!("reset consumer {name}: run {}, from {from}", status.run))?;
@@ -85,6 +88,20 @@ pub async fn run(
         Consumer::Run(args) => return Box::pin(worker::run(&client, args)).await,
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Whether a new run from `start` may leave out an event that the current run would still deliver.
+fn may_skip_events(status: &ConsumerStatus, start: Start) -> bool {
+    match start {
+        // A lost consumer delivers nothing more, and a scan makes a table equal to its keyspace.
+        Start::Initial if status.state() == ConsumerState::Lost || status.sink_kind == Some(SinkKind::Postgres) => {
+            false
+        }
+        Start::Initial => status.shards.iter().any(|it| it.lag_changes > 0 || it.state == ConsumerState::Unavailable),
+        // The changelog reaches back to the position, but has no rows of a scan.
+        Start::Begin => status.shards.iter().any(|shard| shard.is_scanning),
+        _ => true,
+    }
 }
 
 /// What a user confirms before a drop.

@@ -40,6 +40,9 @@ pub fn status_text(status: &ConsumerStatus) -> String {
     if status.lag_changes() > 0 {
         lag += &format!(", the oldest {} old", text::duration(status.lag_ms()));
     }
+    if status.backlog_percent() > 0 {
+        lag += &format!(", {} % of the limit", status.backlog_percent());
+    }
     let fields = [
         ("name", spec.name.clone()),
         ("keyspace", spec.keyspace.clone()),
@@ -145,6 +148,7 @@ fn shard_json(shard: &ShardStatus) -> Value {
         "scanning": shard.is_scanning,
         "lag_changes": shard.lag_changes,
         "lag_ms": shard.lag_ms,
+        "backlog_percent": shard.backlog_percent,
         "dead_letters": shard.dead_letters,
     })
 }

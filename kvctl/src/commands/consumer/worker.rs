@@ -1,8 +1,9 @@
 //! `kvctl consumer run`: hands each batch to a command or to stdout, and acknowledges it.
 //!
-//! **Invariant.** A batch is acknowledged only if its command exited with 0 unprompted, or stdout took all of it. The
-//! lease is extended while a command runs. The command ends before it, even if this process is suspended or killed.
+//! **Invariant.** An event is acknowledged only if a command has read it and exited with 0 unprompted, or if it has left
+//! stdout. The lease is extended meanwhile. A command ends before it, even if this process is suspended or killed.
 
+use super::pipe::Transfer;
 use crate::{
     args::RunConsumer,
     commands::lock::{
@@ -10,25 +11,18 @@ use crate::{
         signals::{self, Signals},
     },
     exit::{self, NotFound, print_stderr},
-    output::{Stdout, json_text},
+    output::{OutputClosed, Stdout, json_text},
 };
 use anyhow::Context as _;
 use kvorum_api::backoff;
 use kvorum_client::{
-    Client, ClientError, ShardId,
+    Admin, Client, ClientError, ShardId,
     consumer::{Batch, BatchToken, Consumer, is_transient},
 };
+use rustix::fs::{FileType, fstat};
 use serde_json::json;
-use std::{
-    collections::BTreeMap,
-    io::{self, Write as _},
-    process::ExitCode,
-    time::Duration,
-};
-use tokio::{
-    task::spawn_blocking,
-    time::{Instant, sleep},
-};
+use std::{collections::BTreeMap, io, os::fd::AsFd as _, process::ExitCode, time::Duration};
+use tokio::time::{Instant, sleep};
 
 /// The pause after a failure doubles between these.
 const PAUSE_MIN: Duration = Duration::from_millis(200);
@@ -41,6 +35,7 @@ const EXTENSION_INTERVAL_MAX: Duration = Duration::from_secs(1);
 const CANNOT_RUN: [u8; 2] = [126, 127];
 
 struct Worker {
+    admin: Admin,
     consumer: Consumer,
     args: RunConsumer,
     signals: Signals,
@@ -50,7 +45,8 @@ struct Worker {
 
 /// What became of a batch.
 enum Outcome {
-    Done,
+    /// So many of its events were read.
+    Read(usize),
     /// With the command's exit code.
     Failed(u8),
     LeaseLost,
@@ -62,7 +58,8 @@ pub async fn run(client: &Client, args: RunConsumer) -> anyhow::Result<ExitCode>
     let consumer = client.consumer(&args.name).with_lease(args.lease);
     // A wrong endpoint is an error. Once the cluster has answered, the worker outlasts its failures.
     client.stamp().await?;
-    let mut worker = Worker { consumer, args, signals: Signals::listen()?, failures: BTreeMap::new() };
+    let admin = client.admin();
+    let mut worker = Worker { admin, consumer, args, signals: Signals::listen()?, failures: BTreeMap::new() };
     worker.work().await.map(ExitCode::from)
 }
 
@@ -76,12 +73,19 @@ impl Worker {
                 signal = self.signals.next() => return Ok(signals::exit_code(signal.as_raw())),
                 fetched = Box::pin(fetch(&consumer, self.args.until_idle)) => fetched.map_err(explain)?,
             };
-            let Some(batch) = fetched else { break };
-            let outcome = if self.args.command.is_empty() { print(&batch) } else { self.run_command(&batch).await };
-            if matches!(outcome, Ok(Outcome::Done)) {
+            let Some(batch) = fetched else {
+                self.check_not_paused().await?;
+                break;
+            };
+            let outcome =
+                if self.args.command.is_empty() { self.print(&batch).await } else { self.run_command(&batch).await };
+            if let Ok(Outcome::Read(count)) = outcome {
                 self.failures.remove(&batch.token.shard);
-                self.acknowledge(&batch).await?;
-                left = left.saturating_sub(batch.events.len() as u64);
+                self.acknowledge(&batch, count).await?;
+                left = left.saturating_sub(count as u64);
+                if count < batch.events.len() {
+                    self.follow_short_read(count)?;
+                }
                 continue;
             }
             // If this fails, the batch comes again when its lease ends.
@@ -93,16 +97,59 @@ impl Worker {
         Ok(0)
     }
 
+    /// A paused consumer hands out no events, which must not pass for having none.
+    async fn check_not_paused(&self) -> anyhow::Result<()> {
+        let name = &self.args.name;
+        let status = self.admin.describe_consumer(name).await?;
+        let has_events = status.shards.iter().any(|shard| shard.lag_changes > 0 || shard.is_scanning);
+        if status.is_paused && has_events {
+            anyhow::bail!("consumer {name} is paused, and has events that wait: run `kvctl consumer resume {name}`");
+        }
+        Ok(())
+    }
+
+    /// Acts on a reader that has taken only `count` events of its batch.
+    fn follow_short_read(&mut self, count: usize) -> anyhow::Result<()> {
+        if self.args.command.is_empty() {
+            return Err(OutputClosed.into());
+        }
+        if count == 0 {
+            anyhow::bail!(
+                "the command exited with 0, but read no event from stdin, so none is acknowledged. If it needs none, \
+                 let it run `cat >/dev/null`"
+            );
+        }
+        self.args.batch = count as u64;
+        Ok(())
+    }
+
+    async fn print(&mut self, batch: &Batch) -> anyhow::Result<Outcome> {
+        let lines = json_lines(batch);
+        if FileType::from_raw_mode(fstat(io::stdout())?.st_mode) != FileType::Fifo {
+            let mut stdout = Stdout::new();
+            stdout.write(lines.concat().as_bytes())?;
+            stdout.flush()?;
+            return Ok(Outcome::Read(lines.len()));
+        }
+        let mut transfer = Transfer::start(io::stdout().as_fd().try_clone_to_owned()?, lines)?;
+        loop {
+            tokio::select! {
+                biased;
+                signal = self.signals.next() => return Ok(Outcome::Interrupted(signals::exit_code(signal.as_raw()))),
+                count = transfer.wait() => return Ok(Outcome::Read(count?)),
+                // The acknowledgement reports a lease that was lost.
+                _ = Box::pin(extend(&self.consumer, &batch.token, self.args.lease)) => {}
+            }
+        }
+    }
+
     async fn run_command(&mut self, batch: &Batch) -> anyhow::Result<Outcome> {
         let mut deadline = command_deadline(self.args.lease);
-        let (reader, mut writer) = io::pipe()?;
-        let mut rest = reader.try_clone()?;
+        let (reader, writer) = io::pipe()?;
         let environment = [("KVORUM_CONSUMER", self.args.name.clone())];
         let child = Child::spawn(&self.args.command, &environment, Some(reader), self.args.lease / 20);
         let mut child = child.context("cannot start the command's supervisor")?;
-        let input = json_lines(batch);
-        // If the command leaves its input unread, this ends once `rest` is drained or dropped.
-        spawn_blocking(move || writer.write_all(input.as_bytes()));
+        let transfer = Transfer::start(writer.into(), json_lines(batch))?;
         child.run_until(deadline);
         let mut extension = Box::pin(extend(&self.consumer, &batch.token, self.args.lease));
         let mut interrupted = None;
@@ -131,18 +178,16 @@ impl Worker {
         if code != 0 {
             return Ok(if Instant::now() >= deadline { Outcome::LeaseLost } else { Outcome::Failed(code) });
         }
-        let unread = spawn_blocking(move || io::copy(&mut rest, &mut io::sink())).await??;
-        if unread > 0 {
-            print_stderr(&format!(
-                "warning: the command left {unread} bytes of events unread, and they are acknowledged too: read stdin \
-                 to its end, or pass --batch 1"
-            ));
-        }
-        Ok(Outcome::Done)
+        Ok(Outcome::Read(transfer.stop().await?))
     }
 
-    async fn acknowledge(&self, batch: &Batch) -> anyhow::Result<()> {
-        let cause = match self.consumer.ack(&batch.token).await {
+    /// Acknowledges the first `count` events, and gives the others back.
+    async fn acknowledge(&self, batch: &Batch, count: usize) -> anyhow::Result<()> {
+        let settled = match batch.events.get(count) {
+            Some(unread) => self.consumer.nack_from(&batch.token, unread).await,
+            None => self.consumer.ack(&batch.token).await,
+        };
+        let cause = match settled {
             Ok(true) => return Ok(()),
             Ok(false) => "its lease has ended, its leader has changed, or the consumer was reset".to_owned(),
             Err(error) if is_transient(&error) => error.to_string(),
@@ -156,7 +201,7 @@ impl Worker {
     async fn back_off(&mut self, shard: ShardId, outcome: Outcome) -> Option<u8> {
         let mut code = exit::LOCAL;
         let problem = match outcome {
-            Outcome::Done => return None,
+            Outcome::Read(_) => return None,
             Outcome::Interrupted(code) => return Some(code),
             Outcome::LeaseLost => format!("was ended (its --lease of {:?} could not be extended)", self.args.lease),
             Outcome::Failed(own) => {
@@ -212,20 +257,8 @@ async fn fetch(consumer: &Consumer, idle: Option<Duration>) -> Result<Option<Bat
     }
 }
 
-fn print(batch: &Batch) -> anyhow::Result<Outcome> {
-    let mut stdout = Stdout::new();
-    stdout.write(json_lines(batch).as_bytes())?;
-    stdout.flush()?;
-    Ok(Outcome::Done)
-}
-
-fn json_lines(batch: &Batch) -> String {
-    let mut lines = String::new();
-    for event in &batch.events {
-        lines += &json_text(&json!(event));
-        lines.push('\n');
-    }
-    lines
+fn json_lines(batch: &Batch) -> Vec<String> {
+    batch.events.iter().map(|event| json_text(&json!(event)) + "\n").collect()
 }
 
 /// Missed changes have the exit code that they have in a watch.

@@ -107,7 +107,7 @@ pub static METHODS: &[Method] = &[
 
     method("Consumers/Fetch", HANDLER, unary!(proto::FetchBatchRequest, worker::fetch)),
     method("Consumers/Ack", HANDLER, unary!(proto::AckBatchRequest, worker::ack)),
-    method("Consumers/Nack", HANDLER, unary!(proto::AckBatchRequest, worker::nack)),
+    method("Consumers/Nack", HANDLER, unary!(proto::NackBatchRequest, worker::nack)),
     method("Consumers/Extend", HANDLER, unary!(proto::ExtendBatchRequest, worker::extend)),
     method("Consumers/Create", HANDLER, unary!(proto::ConsumerSpec, manage::create)),
     method("Consumers/Reset", HANDLER, unary!(proto::ResetConsumerRequest, manage::reset)),

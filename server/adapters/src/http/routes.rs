@@ -282,7 +282,7 @@ pub static ROUTES: &[Route] = &[
     admin("POST", "/v1/consumers/{consumer}/ack", "Consumers/Ack", "name", "Acknowledge a batch"),
     admin("POST", "/v1/consumers/{consumer}/nack", "Consumers/Nack", "name", "Give a batch back"),
     admin("POST", "/v1/consumers/{consumer}/extend", "Consumers/Extend", "name", "Extend the lease of a batch"),
-    admin("POST", "/v1/consumers/{consumer}/alter", "Consumers/Alter", "name", "Set the dead-letter keyspace"),
+    admin("POST", "/v1/consumers/{consumer}/alter", "Consumers/Alter", "name", "Set on_full or the dead letters"),
     admin("POST", "/v1/consumers/{consumer}/replay", "Consumers/Replay", "name", "Send dead letters again"),
     admin("POST", "/v1/consumers/{consumer}/pause", "Consumers/Pause", "name", "Stop delivering, and keep the changes"),
     admin("POST", "/v1/consumers/{consumer}/resume", "Consumers/Resume", "name", "Deliver again"),

@@ -17,7 +17,11 @@ async fn sink_needs_the_cluster_and_a_worker_its_grant_at_every_call() {
     secured.call::<()>(&owner, "Consumers/Create", spec).await.unwrap();
     let copy = proto::ConsumerSpec { name: "copy".to_owned(), ..with_sink };
     secured.call::<()>(&secured.root(), "Consumers/Create", copy).await.unwrap();
-    let alter = proto::AlterConsumerRequest { name: "copy".to_owned(), dead_letter: "default".to_owned() };
+    let alter = proto::AlterConsumerRequest {
+        name: "copy".to_owned(),
+        dead_letter: "default".to_owned(),
+        ..Default::default()
+    };
     let denial = refusal(secured.call::<()>(&owner, "Consumers/Alter", alter.clone()).await);
     assert!(denial.message.contains("lacks admin on the cluster"), "{denial:?}");
     secured.call::<()>(&secured.root(), "Consumers/Alter", alter).await.unwrap();

@@ -84,7 +84,8 @@ async fn batch_is_leased_until_it_is_acknowledged(cluster: &Cluster, client: &Cl
     assert_eq!(event.id, format!("{}-{}-{}", created.run, batch.shard, event.seq.unwrap()));
     assert_eq!(stub(third).fetch(fetching("mailer")).await.unwrap().into_inner().batch, None);
 
-    assert!(stub(third).nack(acking("mailer", &batch.token)).await.unwrap().into_inner().accepted);
+    let nack = proto::NackBatchRequest { name: "mailer".to_owned(), token: batch.token.clone(), from: None };
+    assert!(stub(third).nack(nack).await.unwrap().into_inner().accepted);
     let again = next_batch(first, "mailer").await;
     assert_eq!(ids(&again), ids(&batch));
     for node in &cluster.nodes {

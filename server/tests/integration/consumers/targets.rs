@@ -68,8 +68,8 @@ impl Bench {
     async fn start() -> Bench {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
-        let sink =
-            format!("[sinks.hook]\nkind = \"webhook\"\nurl = \"http://{address}/\"\nsecret = \"0123456789abcdef\"\n");
+        let secret = "whsec_MDEyMzQ1Njc4OWFiY2RlZg==";
+        let sink = format!("[sinks.hook]\nkind = \"webhook\"\nurl = \"http://{address}/\"\nsecret = \"{secret}\"\n");
         let cluster = Cluster::start_with(3, |_| sink.clone()).await;
         let options = Options { timeout: Duration::from_secs(30), ..Options::default() };
         let client = Client::new(cluster.endpoints(), options).unwrap();

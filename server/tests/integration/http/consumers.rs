@@ -33,7 +33,7 @@ fn call(curl: &Curl, path: &str, body: Value) -> Reply {
 fn worker_fetches_and_acknowledges(curl: &Curl) {
     curl.put(&format!("{KEYS}/a%22b"), "<i>").is(204);
     let created = curl.json("POST", CONSUMERS, json!({ "name": "mailer", "keyspace": "default", "from": "initial" }));
-    assert_eq!(created.json()["spec"]["on_full"], "lose");
+    assert_eq!(created.json()["spec"]["on_full"], "refuse");
     call(curl, "mailer/fetch", json!({ "wait": "2m" })).refuses("wait");
     call(curl, "mailer/fetch", json!({ "limit": 1 })).is(400);
     call(curl, "nobody/fetch", json!({})).fails(404, "NOT_FOUND");

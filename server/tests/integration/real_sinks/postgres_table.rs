@@ -191,30 +191,33 @@ async fn rolling_restart_fills_another_table() {
     let sql = postgres.session().await;
     let (mut cluster, client) = start(&postgres, 3, "--shard-by hash:6 --leaders spread").await;
     fill(&client).await;
-    let file = format!("sink-table-{}", client.admin().describe_consumer("copy").await.unwrap().id.0);
-    for node in &cluster.nodes {
-        let path = node.data().join(&file);
-        wait_until("the table's identity", || async { path.exists().then_some(()) }).await;
-    }
     sql.run("CREATE TABLE corrected (LIKE accounts INCLUDING ALL)").await;
     sql.run(&format!("CREATE USER other SUPERUSER PASSWORD '{PASSWORD}'")).await;
     let section = postgres.section("accounts").replace("table = \"accounts\"", "table = \"corrected\"");
-    let reset = "its consumer was reset to fill it";
-    for id in 1..=3 {
+    for id in 1..=2 {
         restart_with(&mut cluster, id, &section).await;
-        let path = cluster.node(id).data().join(&file);
-        wait_until("the switch", || async { fs::read_to_string(&path).ok().filter(|it| it.contains("corrected")) })
-            .await;
         for key in (id as usize * 20..).take(20) {
             rename(&client, key, key).await;
         }
-        wait_until_delivered(&client, "copy").await;
-        assert_eq!(cluster.node(id).log_count(reset), 1);
     }
+    // The last node with the old table leads a shard, delivers nothing, and dies.
+    let shard = client.admin().describe_consumer("copy").await.unwrap().shards[0].shard;
+    run(&cluster, &format!("shard transfer-leader accounts/{shard} --to 3")).await;
+    wait_until("the stop", || async {
+        client.admin().describe_consumer("copy").await.ok()?.message().contains("node 3 names another").then_some(())
+    })
+    .await;
+    cluster.node(3).kill();
+    let resets = cluster.nodes.iter().map(|node| node.log_count("its consumer was reset to fill it"));
+    assert_eq!(resets.sum::<usize>(), 1);
     sql.wait_for_contents("corrected", &contents(&client, "accounts").await).await;
 
     // Another URL of the same table causes no reset.
     let current = client.admin().describe_consumer("copy").await.unwrap().run;
+    let configuration = cluster.configuration(&section);
+    cluster.node(3).configure(&configuration);
+    cluster.node(3).start();
+    cluster.node(3).ready().await;
     for id in 1..=3 {
         restart_with(&mut cluster, id, &section.replace("//postgres:", "//other:")).await;
     }

@@ -97,7 +97,7 @@ impl Webhook {
 
     pub fn section(&self) -> String {
         let url = format!("http://127.0.0.1:{}/", self.port);
-        format!("[sinks.webhook]\nkind = \"webhook\"\nurl = \"{url}\"\nsecret = \"{SECRET}\"\n")
+        format!("[sinks.webhook]\nkind = \"webhook\"\nurl = \"{url}\"\nsecret = \"whsec_MDEyMzQ1Njc4OWFiY2RlZg==\"\n")
     }
 
     pub async fn start(&mut self) {

@@ -422,7 +422,11 @@ async fn sink_that_cannot_be_used_stops_the_start_before_any_data_is_written() {
     node.configure(&format!("{}{}", small_config(), webhook(&receiver).replace(SECRET, "hunter2")));
     node.start();
     assert!(!node.exit().await.success());
-    assert!(node.exit_message().contains("sinks.hook cannot be used: the secret has fewer"), "{}", node.log_tail());
+    assert!(
+        node.exit_message().contains("sinks.hook cannot be used: the secret does not start"),
+        "{}",
+        node.log_tail()
+    );
     assert_eq!(node.log_count("hunter2"), 0);
     assert!(!node.data().exists());
 }

@@ -12,7 +12,10 @@ use tokio::{
     task::JoinSet,
 };
 
-pub const SECRET: &str = "a secret of the test's webhook";
+pub const SECRET: &str = "whsec_MDEyMzQ1Njc4OWFiY2RlZg==";
+
+/// The key that [`SECRET`] encodes.
+const KEY: &[u8] = b"0123456789abcdef";
 
 /// A request whose body has this word is rejected.
 pub const POISON: &str = "poison";
@@ -99,7 +102,7 @@ impl Receiver {
     pub fn events(&self, consumer: &str) -> Vec<Value> {
         let mut events = Vec::new();
         for Request { headers, body, .. } in self.requests().into_iter().filter(|request| request.is_accepted) {
-            let mut mac = Hmac::<Sha256>::new_from_slice(SECRET.as_bytes()).unwrap();
+            let mut mac = Hmac::<Sha256>::new_from_slice(KEY).unwrap();
             mac.update(format!("{}.{}.{body}", headers["webhook-id"], headers["webhook-timestamp"]).as_bytes());
             assert_eq!(headers["webhook-signature"], format!("v1,{}", BASE64.encode(mac.finalize().into_bytes())));
             let document: Value = serde_json::from_str(&body).unwrap();

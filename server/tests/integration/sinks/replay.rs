@@ -10,6 +10,8 @@ use crate::{
     splits::run,
 };
 use kvorum_api::consumer::ConsumerState;
+use serde_json::Value;
+use std::collections::BTreeSet;
 
 const EVENTS: usize = 30;
 
@@ -81,4 +83,42 @@ async fn run_of_rejected_events_passes_and_is_replayed_in_order() {
     let expected: Vec<String> = (0..EVENTS).map(|number| format!("order/{number}")).collect();
     assert_eq!(keys(&receiver.events("mail")), expected);
     shop.until_drained("mail").await;
+}
+
+#[tokio::test]
+async fn replay_ends_with_the_state_of_each_key_and_leaves_the_letters_of_an_earlier_consumer() {
+    let mut receiver = Receiver::new();
+    receiver.start();
+    let shop = Shop::start(1, 1, &webhook(&receiver)).await;
+    let create = async || shop.create("mail", "hook", |spec| spec.dead_letter = Some("default".to_owned())).await;
+    create().await;
+    shop.put("earlier", POISON).await;
+    shop.until_drained("mail").await;
+    run(&shop.cluster, "consumer drop mail --yes").await.ok();
+    create().await;
+    for key in ["deleted", "replaced", "same"] {
+        shop.put(key, POISON).await;
+    }
+    shop.client.keyspace("orders").delete("deleted").await.unwrap();
+    shop.put("replaced", "new").await;
+    shop.until_drained("mail").await;
+    assert_eq!(shop.dead_letters("mail").await, 3);
+    run(&shop.cluster, "keyspace create other").await.ok();
+    run(&shop.cluster, "consumer alter mail --dead-letter other").await.refused(&["consumer replay mail"]);
+
+    receiver.behave(Behaviour::AcceptAll);
+    let before = receiver.events("mail").len();
+    run(&shop.cluster, "consumer replay mail").await.ok();
+    let events = receiver.events("mail");
+    let shown = |event: &Value| format!("{} {} {}", event["kind"], event["key"], event["value"]).replace('"', "");
+    let expected = [
+        "insert deleted poison",
+        "remove deleted null",
+        "insert replaced poison",
+        "modify replaced new",
+        "insert same poison",
+    ];
+    assert_eq!(Vec::from_iter(events[before..].iter().map(shown)), expected);
+    assert_eq!(BTreeSet::from_iter(events.iter().map(|event| event["id"].to_string())).len(), events.len());
+    run(&shop.cluster, "consumer alter mail --dead-letter other").await.ok();
 }

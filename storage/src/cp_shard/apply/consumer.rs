@@ -69,6 +69,7 @@ fn change_row(slot: &mut Option<ConsumerRow>, command: &ConsumerCommand, state: 
         (ConsumerAction::Ack(position), Some(row)) => acknowledge(row, position, state),
         (ConsumerAction::MarkLost(cause), Some(row)) => row.lost = row.lost.or(Some(*cause)),
         (ConsumerAction::Release, Some(row)) => row.waits_for_parent = false,
+        (ConsumerAction::SetPolicy(policy), Some(row)) => row.when_full = *policy,
         (ConsumerAction::Close, Some(_)) => *slot = None,
     }
     TxnOutcome::Done.into()

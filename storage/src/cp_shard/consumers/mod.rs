@@ -4,13 +4,14 @@
 //! wakes at a position sees its table.
 
 mod limit;
+mod offsets;
 #[cfg(test)]
 mod proptests;
 mod read;
 
 pub(super) use read::BatchBuilder;
 
-use super::CpShard;
+use super::{CpShard, ShardState};
 use crate::{
     codec::consumer::decode_table,
     consumer::{ConsumerAction, ConsumerCommand, ConsumerTable, FullPolicy},
@@ -20,6 +21,7 @@ use crate::{
 };
 use kvorum_api::ShardId;
 use limit::BacklogLimit;
+use offsets::ChangelogOffsets;
 use parking_lot::{Mutex, RwLock};
 use std::{
     collections::VecDeque,
@@ -40,6 +42,8 @@ pub(super) struct Consumers {
     /// The last seqs of the newest pages, which are their keys. Ascending, but with a gap after a snapshot install.
     page_ends: Mutex<VecDeque<u64>>,
     limit: BacklogLimit,
+    /// `None` until a backlog is measured, so that a shard without consumers stays small.
+    offsets: Mutex<Option<Box<ChangelogOffsets>>>,
 }
 
 /// The table while a batch is applied.
@@ -76,6 +80,8 @@ impl Consumers {
 
     pub(super) fn load(&self, view: &dyn View, shard: ShardId) -> Result<(), StorageError> {
         self.publish(ConsumerWriter { table: Arc::new(table_in(view, shard)?), page_ends: Vec::new() });
+        // A snapshot brings another changelog.
+        *self.offsets.lock() = None;
         Ok(())
     }
 
@@ -90,7 +96,21 @@ impl Consumers {
     }
 
     pub(super) fn measure_backlogs(&self, shard: &CpShard, bytes_max: u64) -> Result<(), StorageError> {
+        if self.has_rows() {
+            let state = shard.state();
+            self.offsets.lock().get_or_insert_default().sample(&state, bytes_max);
+        }
         self.limit.measure(shard, bytes_max)
+    }
+
+    pub(super) fn bytes_from(&self, seq: u64, state: &ShardState) -> u64 {
+        self.offsets.lock().get_or_insert_default().bytes_from(seq, state)
+    }
+
+    pub(super) fn note_trimmed(&self, bytes: u64) {
+        if let Some(offsets) = &mut *self.offsets.lock() {
+            offsets.add_trimmed(bytes);
+        }
     }
 
     /// The `MarkLost` commands that are due if the changelog begins at `oldest_seq`. The caller reads that first,

@@ -31,20 +31,30 @@ pub(crate) struct BatchBuilder<'a> {
     skipped: usize,
     skipped_bytes: usize,
     is_full: bool,
+    /// The seq of a wanted put that the changelog has without its value.
+    without_value: Option<u64>,
 }
 
 impl<'a> BatchBuilder<'a> {
     pub(crate) fn new(shard: &'a CpShard, read: &'a ConsumerRead) -> Self {
         let batch = ConsumerBatch { end: read.from.clone(), ..ConsumerBatch::default() };
-        BatchBuilder { shard, read, batch, bytes: 0, skipped: 0, skipped_bytes: 0, is_full: false }
+        BatchBuilder { shard, read, batch, bytes: 0, skipped: 0, skipped_bytes: 0, is_full: false, without_value: None }
     }
 
     pub(crate) fn fill(mut self) -> Result<ConsumerBatch, ChangesError> {
-        let BatchBuilder { shard, read, .. } = self;
+        self.read_events()?;
+        match self.without_value {
+            Some(seq) => Err(ChangesError::Truncated { oldest: seq + 1 }),
+            None => Ok(self.batch),
+        }
+    }
+
+    fn read_events(&mut self) -> Result<(), ChangesError> {
+        let BatchBuilder { shard, read, .. } = *self;
         if read.from.scan.is_none() || shard.sealed().is_some() {
             let is_at_end = shard.has_no_change_from(read.from.next_seq);
             if is_at_end || shard.unless_installing(|| self.read_recent_pages())? {
-                return Ok(self.batch);
+                return Ok(());
             }
         }
         let (view, state) = shard.pinned()?;
@@ -58,7 +68,7 @@ impl<'a> BatchBuilder<'a> {
         if self.batch.end.next_seq == state.change_next_seq && state.range().is_some() {
             self.read_scan_page(&*view, &state)?;
         }
-        Ok(self.batch)
+        Ok(())
     }
 
     /// Returns whether the newest pages had the first change.
@@ -146,9 +156,12 @@ impl<'a> BatchBuilder<'a> {
             }
             let bytes = encoded.len();
             let change = Change::decode(seq, encoded)?;
+            let is_wanted = self.has_prefix(&change.key);
             // Only `Begin` reaches back to when the shard kept no values.
-            let lacks_value = matches!(change.kind, ChangeKind::Insert | ChangeKind::Modify) && change.new.is_none();
-            let is_wanted = !lacks_value && self.has_prefix(&change.key);
+            if is_wanted && matches!(change.kind, ChangeKind::Insert | ChangeKind::Modify) && change.new.is_none() {
+                self.without_value = Some(seq);
+                self.is_full = true;
+            }
             if !self.admit(is_wanted, bytes) {
                 break;
             }

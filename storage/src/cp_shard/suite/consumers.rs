@@ -26,6 +26,10 @@ pub(super) const CASES: &[Case] = &[
     ("commands_are_idempotent_and_bound_to_their_run", commands_are_idempotent_and_bound_to_their_run),
     ("consumer_always_gets_values", consumer_always_gets_values),
     ("trimming_stops_at_the_lowest_position", trimming_stops_at_the_lowest_position),
+    (
+        "backlog_of_few_large_changes_after_many_small_ones_has_its_size",
+        backlog_of_few_large_changes_after_many_small_ones_has_its_size,
+    ),
     ("full_backlog_loses_or_refuses", full_backlog_loses_or_refuses),
     ("older_snapshot_loses_no_consumer", older_snapshot_loses_no_consumer),
     ("full_disk_trims_only_backlogs_that_may_be_lost", full_disk_trims_only_backlogs_that_may_be_lost),
@@ -158,6 +162,10 @@ fn consumer_always_gets_values(fixture: &mut dyn Fixture) {
     apply_next(shard, BEGIN_MS, vec![Command::Configure(settings()), put_command(&["before"])]);
     act_ok(shard, 1, open(StartAt::Begin, FullPolicy::Lose));
     apply_next(shard, BEGIN_MS, vec![Command::Configure(keys_only), put_command(&["after"])]);
+    let from = at(1);
+    let read = ConsumerRead { from, sharding: Sharding::Range, prefix: Bytes::new(), events_max: 10, bytes_max: 1_000 };
+    assert!(matches!(shard.read_for_consumer(&read), Err(ChangesError::Truncated { oldest: 2 })));
+    act_ok(shard, 1, ConsumerAction::Ack(at(2)));
     let batch = next_batch(shard, 1, 10);
     assert_eq!(changed_keys(&batch), ["before", "after"]);
     assert!(batch.changes.iter().all(|change| change.new.is_some()));
@@ -189,6 +197,21 @@ fn trimming_stops_at_the_lowest_position(fixture: &mut dyn Fixture) {
     assert_eq!(oldest_after_trim(0, 0), 6);
 }
 
+fn backlog_of_few_large_changes_after_many_small_ones_has_its_size(fixture: &mut dyn Fixture) {
+    let replica = TestReplica::new(fixture);
+    let shard = &replica.shard;
+    act_ok(shard, 1, open(StartAt::Now, FullPolicy::Refuse));
+    put_each(shard, &["small"; 100]);
+    shard.measure_backlogs(100_000).unwrap();
+    let small_bytes = shard.state().change_bytes;
+    put_each(shard, &[&"large".repeat(800)]);
+    let large_bytes = shard.state().change_bytes - small_bytes;
+    assert_eq!(shard.backlog_bytes(&at(101)), large_bytes);
+    act_ok(shard, 1, ConsumerAction::Ack(at(51)));
+    shard.trim_changelog(u64::MAX, 0).unwrap();
+    assert_eq!([51, 101, 102].map(|seq| shard.backlog_bytes(&at(seq))), [shard.state().change_bytes, large_bytes, 0]);
+}
+
 fn full_backlog_loses_or_refuses(fixture: &mut dyn Fixture) {
     let replica = TestReplica::new(fixture);
     let shard = &replica.shard;
@@ -209,6 +232,9 @@ fn full_backlog_loses_or_refuses(fixture: &mut dyn Fixture) {
     assert!(shard.consumers_to_lose().is_empty());
     act_ok(shard, 1, ConsumerAction::Ack(at(3)));
     assert_eq!(shard.refusing_consumer(), Some(1));
+    act_ok(shard, 1, ConsumerAction::SetPolicy(FullPolicy::Lose));
+    assert!(shard.refusing_consumer().is_none() && shard.consumers_to_lose().len() == 1);
+    act_ok(shard, 1, ConsumerAction::SetPolicy(FullPolicy::Refuse));
     act_ok(shard, 1, ConsumerAction::Ack(at(4)));
     assert_eq!(shard.refusing_consumer(), None, "writes resume without a new measurement");
 

@@ -18,7 +18,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 
 /// The keys that a consumer has for good. `from` is not compared, because it only says where a new consumer starts.
-const FIXED: [&str; 4] = ["keyspace", "prefix", "sink", "on-full"];
+const FIXED: [&str; 3] = ["keyspace", "prefix", "sink"];
 
 pub fn plan(input: Input<'_>, plan: &mut Plan) {
     let Input { file, state, .. } = input;
@@ -111,6 +111,9 @@ fn compare(input: Input<'_>, entry: &ConsumerEntry, current: &ConsumerStatus, pl
             refuse(entry, "dead-letter", &unknown(keyspace), plan);
         }
         plan.changes.push(Change::new(name, Action::SetDeadLetter(keyspace.clone())));
+    }
+    if let Some(policy) = entry.spec.on_full.filter(|policy| Some(*policy) != current.spec.on_full) {
+        plan.changes.push(Change::new(name, Action::SetBacklogPolicy(policy)));
     }
     if entry.given.contains_key("paused") && entry.spec.start_paused != current.is_paused {
         plan.changes.push(Change::new(name, Action::PauseConsumer(entry.spec.start_paused)));

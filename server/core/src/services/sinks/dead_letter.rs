@@ -1,6 +1,7 @@
 //! Dead letters: a rejected event becomes a row of the consumer's dead-letter keyspace.
 //!
-//! **Invariant.** The rows are the only record of dead letters, so their count survives restarts and failovers.
+//! **Invariant.** The rows are the only record of dead letters, so their count survives restarts and failovers. The rows
+//! of an earlier consumer of the same name, perhaps of another keyspace, are neither counted nor replayed.
 
 use super::node_caller;
 use crate::{
@@ -96,7 +97,7 @@ impl CountLimits {
 pub struct DeadLetters {
     frontend: Arc<Frontend>,
     keyspace: String,
-    prefix: String,
+    keys: LetterKeys,
     level: ReadLevel,
     sharding: Sharding,
 }
@@ -109,8 +110,8 @@ impl DeadLetters {
         let row = map.keyspace(&keyspace)?;
         let level = if row.mode == Mode::Cp { ReadLevel::Linearizable } else { ReadLevel::Quorum };
         let sharding = row.sharding;
-        let prefix = format!("{}/", consumer.name);
-        Some(DeadLetters { frontend: frontend.clone(), keyspace, prefix, level, sharding })
+        let keys = LetterKeys { prefix: format!("{}/", consumer.name), run_min: consumer.created_ms };
+        Some(DeadLetters { frontend: frontend.clone(), keyspace, keys, level, sharding })
     }
 
     /// Reads any one replica, which needs no leader.
@@ -130,7 +131,7 @@ impl DeadLetters {
             request.range = KeyRange::default();
         }
         let pages = timeout_at(until, self.scan(request)).await.ok()?.ok()?;
-        count_letters(pages, &self.prefix, limits, until).await
+        count_letters(pages, &self.keys, limits, until).await
     }
 
     /// The lowest ids above `after`. It reads all keys, because they are stored in another order.
@@ -138,7 +139,7 @@ impl DeadLetters {
         let mut pages = self.scan(self.scan_request(timeout)).await?;
         let mut ids = BTreeSet::new();
         while let Some(page) = pages.try_next().await? {
-            let found = page.entries.iter().filter_map(|entry| id_of(&self.prefix, &entry.key));
+            let found = page.entries.iter().filter_map(|entry| self.keys.id_of(&entry.key));
             ids.extend(found.filter(|id| Some(id) > after));
             while ids.len() > LETTERS_MAX {
                 ids.pop_last();
@@ -166,7 +167,7 @@ impl DeadLetters {
     fn scan_request(&self, timeout: Duration) -> ScanRequest {
         ScanRequest {
             header: RequestHeader { timeout: Some(timeout), ..self.header() },
-            range: KeyRange::of_prefix(self.prefix.clone().into()),
+            range: KeyRange::of_prefix(self.keys.prefix.clone().into()),
             level: Some(self.level),
             keys_only: true,
             full_scan: true,
@@ -185,23 +186,32 @@ impl DeadLetters {
     }
 
     fn key_of(&self, id: &LetterId) -> Bytes {
-        format!("{}{}", self.prefix, id.text).into()
+        format!("{}{}", self.keys.prefix, id.text).into()
     }
 }
 
-/// `None` for another row of the keyspace.
-fn id_of(prefix: &str, key: &[u8]) -> Option<LetterId> {
-    LetterId::parse(str::from_utf8(key).ok()?.strip_prefix(prefix)?)
+/// Tells one consumer's dead letters by their keys.
+struct LetterKeys {
+    prefix: String,
+    /// A run is at least the time of its start, so the runs of earlier consumers are below the time of the creation.
+    run_min: u64,
 }
 
-async fn count_letters(mut pages: ScanStream, prefix: &str, limits: CountLimits, until: Instant) -> Option<u64> {
+impl LetterKeys {
+    /// `None` for another row of the keyspace.
+    fn id_of(&self, key: &[u8]) -> Option<LetterId> {
+        LetterId::parse(str::from_utf8(key).ok()?.strip_prefix(&self.prefix)?).filter(|id| id.run >= self.run_min)
+    }
+}
+
+async fn count_letters(mut pages: ScanStream, own: &LetterKeys, limits: CountLimits, until: Instant) -> Option<u64> {
     let mut letters: usize = 0;
     let mut keys = 0;
     while letters < limits.letters_max && keys < limits.keys_max {
         let Ok(Ok(page)) = timeout_at(until, pages.try_next()).await else { break };
         let Some(page) = page else { return Some(letters as u64) };
         keys += page.entries.len();
-        letters += page.entries.iter().filter_map(|entry| id_of(prefix, &entry.key)).count();
+        letters += page.entries.iter().filter_map(|entry| own.id_of(&entry.key)).count();
     }
     if letters == 0 { None } else { Some(letters.min(limits.letters_max) as u64) }
 }
@@ -218,12 +228,19 @@ mod tests {
     }
 
     async fn count(pages: ScanStream) -> Option<u64> {
-        count_letters(pages, "mail/", CountLimits::STATUS, Instant::now()).await
+        count_letters(
+            pages,
+            &LetterKeys { prefix: "mail/".to_owned(), run_min: 1 },
+            CountLimits::STATUS,
+            Instant::now(),
+        )
+        .await
     }
 
     #[tokio::test]
     async fn count_of_a_large_or_silent_keyspace_ends_and_is_never_zero() {
         assert_eq!(count(endless("other/1-2-3").take(2).boxed()).await, Some(0));
+        assert_eq!(count(endless("mail/0-2-3").take(2).boxed()).await, Some(0));
         assert_eq!(count(endless("other/1-2-3")).await, None);
         assert_eq!(count(endless("mail/1-2-3")).await, Some(10_000));
         assert_eq!(count(stream::pending().boxed()).await, None);

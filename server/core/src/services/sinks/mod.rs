@@ -12,10 +12,11 @@ mod current_row;
 pub(super) mod dead_letter;
 pub(super) mod outlet;
 pub(super) mod replay;
+mod rolling_upgrade;
 mod scan_end;
 mod schedule;
 mod table;
-mod table_switch;
+pub(super) mod table_switch;
 mod worker;
 
 use crate::{

@@ -1,6 +1,6 @@
 //! An open sink with the limits on its calls: how many run at once, when and for how long, and what errors show.
 
-use super::{schedule::BACKOFF_MIN, table_switch::KnownTables};
+use super::{rolling_upgrade::KnownTables, schedule::BACKOFF_MIN, table_switch::OwnRuns};
 use futures::{FutureExt as _, future::BoxFuture};
 use kvorum_api::{backoff::Backoff, consumer::Event};
 use kvorum_sinks::{Delivery, Outcome, Report, Sink, SinkConfig, SinkError, Source, Table};
@@ -29,6 +29,7 @@ pub struct Outlet {
     pub config: SinkConfig,
     pub dead_letters: Counter,
     pub(super) known_tables: KnownTables,
+    pub(super) own_runs: OwnRuns,
     sink: Box<dyn Sink>,
     calls: Semaphore,
     /// The end of the pause that the receiver has asked for.
@@ -49,6 +50,7 @@ impl Outlet {
             name: name.to_owned(),
             config: config.clone(),
             known_tables: KnownTables::new(data_directory),
+            own_runs: OwnRuns::default(),
             sink: kvorum_sinks::open(config)?,
             calls: Semaphore::new(CALLS_MAX),
             resume_at: Mutex::new(Instant::now()),

@@ -1,7 +1,8 @@
 //! Replays dead letters: sends them to the sink again, oldest first. They go one at a time, since any of them is
 //! likely to be rejected.
 //!
-//! **Invariant.** A dead letter is deleted only after the receiver has confirmed its event.
+//! **Invariant.** A dead letter is deleted only after the receiver has confirmed its event, and the last that the
+//! receiver has of the key is, or will be, the key's current state.
 
 use super::{
     current_row,
@@ -14,6 +15,9 @@ use kvorum_sinks::{Outcome, Source, json};
 use serde_json::Value;
 use std::{slice, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep_until};
+
+/// How long the delivery of a key's state is tried, even if the call's time is up.
+const STATE_TIME_MIN: Duration = Duration::from_secs(1);
 
 pub struct Replay<'a> {
     pub frontend: &'a Frontend,
@@ -36,7 +40,7 @@ impl Replay<'_> {
                 break;
             }
             let outcome = match event {
-                Some(event) => self.send(&event, until).await,
+                Some(event) => self.send_with_state(event, until).await?,
                 None => Ok(Outcome::Rejected("its row holds no event of this consumer".to_owned())),
             };
             if matches!(outcome, Ok(Outcome::Conflict(_))) {
@@ -73,7 +77,7 @@ impl Replay<'_> {
     async fn event_of(&self, row: &[u8]) -> Result<Option<Event>, Error> {
         let document: Value = serde_json::from_slice(row).unwrap_or_default();
         let Some(mut event) = json::parse_event(&document["event"]) else { return Ok(None) };
-        if !event.key.starts_with(&self.source.prefix) {
+        if *event.keyspace != self.source.keyspace || !event.key.starts_with(&self.source.prefix) {
             return Ok(None);
         }
         if self.outlet.wants_current_row() {
@@ -81,6 +85,40 @@ impl Replay<'_> {
             current_row::refresh(self.frontend, &self.source.keyspace, slice::from_mut(&mut event)).await?;
         }
         Ok(Some(event))
+    }
+
+    /// Sends an event, and then the current state of its key for as long as that differs from what was sent last. The
+    /// state is read after each delivery, because a worker may have delivered a newer event meanwhile.
+    async fn send_with_state(&self, letter: Event, until: Instant) -> Result<Result<Outcome, String>, Error> {
+        let mut sent = letter.clone();
+        let mut outcome = self.send(&sent, until).await;
+        // A table ignores what is older than its row.
+        while outcome == Ok(Outcome::Done) && !self.outlet.wants_current_row() {
+            let state = self.state_after(&letter).await?;
+            // A key that is written between two reads gets its event from a worker, after all that was sent here.
+            if has_same_state(&state, &sent) || !has_same_state(&state, &self.state_after(&letter).await?) {
+                break;
+            }
+            if !self.is_consumer_unchanged() {
+                return Ok(Ok(Outcome::Retry));
+            }
+            // An event that has arrived without its correction must not wait for the next call.
+            outcome = self.send(&state, until.max(Instant::now() + STATE_TIME_MIN)).await;
+            sent = state;
+        }
+        Ok(outcome)
+    }
+
+    /// The current state of the letter's key, as a row of a scan with an id of its own.
+    async fn state_after(&self, letter: &Event) -> Result<Event, Error> {
+        let mut state = letter.clone();
+        state.seq = None;
+        state.follows = letter.id();
+        state.principal.clear();
+        state.transaction.clear();
+        current_row::refresh(self.frontend, &self.source.keyspace, slice::from_mut(&mut state)).await?;
+        state.time_ms = state.time_ms.max(state.version.stamp.ms());
+        Ok(state)
     }
 
     /// When the time is up, it returns the last failure, or `Retry` if the receiver has only asked for a pause.
@@ -104,4 +142,9 @@ impl Replay<'_> {
         }
         result
     }
+}
+
+/// Whether both events leave their key absent, or with the same write.
+fn has_same_state(left: &Event, right: &Event) -> bool {
+    left.new.as_ref().map(|_| left.version) == right.new.as_ref().map(|_| right.version)
 }

@@ -1,6 +1,6 @@
 //! Tells a sink that all shards have delivered the initial scan of a run.
 
-use super::{outlet::Outlet, table::refill_when_lost, worker::Assignment};
+use super::{outlet::Outlet, table::refill_when_lost, table_switch, worker::Assignment};
 use kvorum_api::{
     backoff::Backoff,
     consumer::{ConsumerState, ShardStatus},
@@ -21,7 +21,13 @@ pub async fn announce(mut assignment: Assignment, outlet: Arc<Outlet>) {
         let shards = node.consumers().status(assignment.id, STATUS_TIMEOUT).await;
         // After a reset, the shards may report on the next run.
         let has_run_ended = node.map().has_ended_run(assignment.id, assignment.source.run);
-        if !has_run_ended && shards.is_ok_and(|shards| is_complete(&shards)) {
+        if has_run_ended || !shards.is_ok_and(|shards| is_complete(&shards)) {
+            continue;
+        }
+        // In another table than the run's, the sweep would mark every row deleted.
+        if Box::pin(table_switch::check(&assignment.frontend, &outlet, assignment.id)).await
+            == Ok(assignment.source.run)
+        {
             break;
         }
     }

@@ -24,7 +24,7 @@ use tokio::time::sleep;
 const COLLECTION_BYTES_MAX: usize = 8 << 20;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
-const RESET_TIMEOUT: Duration = Duration::from_secs(5);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Resets the consumer when its table was replaced or truncated. It runs from the end of the scan to that of the run.
 ///
@@ -54,8 +54,11 @@ pub async fn refill_when_lost(mut assignment: Assignment, outlet: Arc<Outlet>) {
 
 /// Starts a run that writes every key again.
 pub async fn reset(frontend: &Frontend, id: ConsumerId) -> Result<(), AdminError> {
-    let command = MetadataCommand::Consumer(ConsumerChange::Reset { id, start: Start::Initial });
-    Box::pin(frontend.node.change_metadata(command, RESET_TIMEOUT)).await.map(drop)
+    change(frontend, ConsumerChange::Reset { id, start: Start::Initial }).await
+}
+
+pub async fn change(frontend: &Frontend, change: ConsumerChange) -> Result<(), AdminError> {
+    Box::pin(frontend.node.change_metadata(MetadataCommand::Consumer(change), CHANGE_TIMEOUT)).await.map(drop)
 }
 
 /// Reads as the node itself.

@@ -1,97 +1,74 @@
-//! Resets a consumer when this node has restarted with another table for it.
+//! Keeps each run of a consumer to one table, while the nodes' configurations name different ones.
 //!
-//! During a rolling restart the nodes write to two tables, and neither gets every shard. So each node stores the
-//! identity of its table before it delivers, and compares it once after each start, even if it leads no shard. The
-//! last node's reset begins a run that goes to the new table alone.
+//! The map holds the identity of the run's table. A node with another table starts a new run for it, but only once after
+//! its start. Otherwise the nodes with the old and with the new table would reset each other during a rolling restart.
 //!
-//! **Invariant.** A stored identity is replaced only after the reset, so a crash can repeat a reset but not skip it.
+//! **Invariant.** A node writes a run only to the table that the map names for it.
 
-use super::{outlet::Outlet, table::reset};
-use crate::{datadir::atomic_file, frontend::Frontend};
-use kvorum_api::consumer::ConsumerId;
-use std::{
-    collections::BTreeMap,
-    fs, io,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
-use tokio::{sync::Mutex, task::spawn_blocking, time::sleep};
+use super::{outlet::Outlet, rolling_upgrade, table::change};
+use crate::frontend::Frontend;
+use kvorum_api::{Feature, consumer::ConsumerId};
+use kvorum_consensus::{changes::consumer::SinkProblem, metadata::ConsumerChange};
+use std::{collections::BTreeMap, sync::Arc};
+use tokio::{sync::Mutex, time::sleep};
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Step {
-    Compare,
-    Store,
-    Done,
+/// For each consumer, the last run that this process has found to have its table.
+#[derive(Default)]
+pub struct OwnRuns(Mutex<BTreeMap<ConsumerId, u64>>);
+
+fn retrying(message: String) -> SinkProblem {
+    SinkProblem { is_stopped: false, message }
 }
 
-/// The stored identities of a sink's table, one file for each consumer.
-pub struct KnownTables {
-    directory: PathBuf,
-    steps: Mutex<BTreeMap<ConsumerId, Step>>,
-}
-
-impl KnownTables {
-    pub fn new(directory: &Path) -> Self {
-        KnownTables { directory: directory.to_owned(), steps: Mutex::default() }
+/// Returns the consumer's current run, if this node may write it to the sink.
+pub async fn check(frontend: &Frontend, outlet: &Outlet, id: ConsumerId) -> Result<u64, SinkProblem> {
+    let find = || {
+        let row = frontend.node.map().consumers.get(&id).cloned();
+        row.ok_or_else(|| retrying("the consumer was dropped".to_owned()))
+    };
+    let Some(table) = outlet.table() else { return Ok(find()?.run) };
+    if !frontend.node.map().has(Feature::SinkTables) {
+        rolling_upgrade::check(frontend, outlet, id).await.map_err(retrying)?;
+        return Ok(find()?.run);
     }
-
-    async fn with_file<T: Send + 'static>(
-        &self,
-        id: ConsumerId,
-        work: impl FnOnce(&Path, &str) -> io::Result<T> + Send + 'static,
-    ) -> Result<T, String> {
-        let directory = self.directory.clone();
-        let name = format!("sink-table-{}", id.0);
-        let path = directory.join(&name);
-        let result = match spawn_blocking(move || work(&directory, &name)).await {
-            Ok(result) => result,
-            Err(error) => Err(io::Error::other(error)),
-        };
-        result.map_err(|error| format!("{} cannot be used: {error}: check the node's disk", path.display()))
+    let mut own_runs = outlet.own_runs.0.lock().await;
+    let mut row = find()?;
+    if own_runs.get(&id) == Some(&row.run) {
+        return Ok(row.run);
     }
-}
-
-fn read(directory: &Path, name: &str) -> io::Result<Option<Vec<u8>>> {
-    match fs::read(directory.join(name)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
-}
-
-/// Must succeed before a worker delivers. Later calls do nothing.
-pub async fn check(frontend: &Frontend, outlet: &Outlet, id: ConsumerId) -> Result<(), String> {
-    let Some(table) = outlet.table() else { return Ok(()) };
-    let known = &outlet.known_tables;
-    let mut steps = known.steps.lock().await;
-    let step = steps.entry(id).or_insert(Step::Compare);
-    if *step == Step::Done {
-        return Ok(());
-    }
-    let identity = outlet.turn().await.call(table.identity()).await.map_err(|error| error.to_string())?;
-    let stored = known.with_file(id, read).await?;
-    if stored.as_deref() != Some(identity.as_bytes()) {
-        if stored.is_some() && *step == Step::Compare {
-            if let Err(error) = reset(frontend, id).await {
-                return Err(format!("the sink has another table, and the reset that fills it failed: {error}"));
-            }
+    let identity = outlet.turn().await.call(table.identity()).await.map_err(|error| retrying(error.to_string()))?;
+    let is_other = row.table.as_ref().is_some_and(|table| *table != identity);
+    if row.table.is_none() || is_other && !own_runs.contains_key(&id) {
+        let named = change(frontend, ConsumerChange::SetTable { id, run: row.run, table: identity.clone() }).await;
+        named.map_err(|error| retrying(format!("the sink's table cannot be noted in the cluster map: {error}")))?;
+        if is_other {
             tracing::info!(sink = outlet.name, "a sink has another table: its consumer was reset to fill it");
         }
-        *step = Step::Store;
-        known.with_file(id, move |directory, name| atomic_file::replace(directory, name, identity.as_bytes())).await?;
+        row = find()?;
     }
-    *step = Step::Done;
-    Ok(())
+    if row.table != Some(identity) {
+        let message = format!(
+            "[sinks.{}] of node {} names another table than the run goes to: configure all nodes alike and restart \
+             them. If they are alike, run `kvctl consumer reset {} --from initial`",
+            outlet.name, frontend.id, row.name
+        );
+        return Err(SinkProblem { is_stopped: true, message });
+    }
+    own_runs.insert(id, row.run);
+    Ok(row.run)
 }
 
-/// Repeats [`check`] until it succeeds or the consumer is dropped.
+/// Repeats [`check`] until it has a result, so that a restart switches the table even if the node leads no shard.
 pub async fn check_in_background(frontend: Arc<Frontend>, outlet: Arc<Outlet>, id: ConsumerId) {
     let mut backoff = outlet.backoff();
     let mut logged = String::new();
     while frontend.node.map().consumers.contains_key(&id) {
-        let Err(problem) = Box::pin(check(&frontend, &outlet, id)).await else { return };
-        if problem != logged {
-            tracing::warn!(sink = outlet.name, %problem, "a sink's table cannot be checked");
-            logged = problem;
+        let Err(SinkProblem { is_stopped: false, message }) = Box::pin(check(&frontend, &outlet, id)).await else {
+            return;
+        };
+        if message != logged {
+            tracing::warn!(sink = outlet.name, problem = message, "a sink's table cannot be checked");
+            logged = message;
         }
         sleep(backoff.next_delay()).await;
     }

@@ -121,19 +121,9 @@ impl Worker {
         options.events_max = self.outlet.config.batch_events_max;
         options.lease = self.lease();
         let id = self.assignment.id;
-        loop {
-            let checked = Box::pin(table_switch::check(&self.assignment.frontend, &self.outlet, id)).await;
-            let Err(why) = checked else { break };
-            if !self.assignment.is_current() {
-                return;
-            }
-            let pause = self.fail(why);
-            self.assignment.pause(pause).await;
-        }
-        self.assignment.clear_problem();
         let mut maps = node.watch_map();
         while self.assignment.is_current() {
-            let Some(run) = node.map().consumers.get(&id).map(|row| row.run) else { return };
+            let Some(run) = self.own_run().await else { return };
             if let Err(error) = self.start_run(run).await {
                 let pause = self.fail(error.to_string());
                 self.assignment.pause(pause).await;
@@ -168,7 +158,7 @@ impl Worker {
             self.fetched = Instant::now();
             let next_fetch = self.fetched + self.interval_after(&batch);
             // A token that is stale by now has no effect, and its events are fetched again.
-            if self.deliver(&batch).await {
+            if batch.token.run == run && self.deliver(&batch).await {
                 _ = node.consumers().ack(&batch.token, SHARD_CALL_TIMEOUT).await;
                 sleep_until(next_fetch).await;
             } else {
@@ -177,6 +167,26 @@ impl Worker {
                 sleep(self.outlet.backoff().next_delay()).await;
             }
         }
+    }
+
+    /// Waits until this node may deliver the consumer's run, and returns that. `None` if the assignment ends first.
+    async fn own_run(&mut self) -> Option<u64> {
+        let mut has_failed = false;
+        while self.assignment.is_current() {
+            match Box::pin(table_switch::check(&self.assignment.frontend, &self.outlet, self.assignment.id)).await {
+                Ok(run) => {
+                    if has_failed {
+                        self.assignment.clear_problem();
+                    }
+                    return Some(run);
+                }
+                Err(SinkProblem { is_stopped, message }) => self.assignment.report(is_stopped, message),
+            }
+            has_failed = true;
+            let pause = self.schedule.record_failure();
+            self.assignment.pause(pause).await;
+        }
+        None
     }
 
     /// Records the run in the sink's table. It precedes the first fetch, which ends an empty scan without a batch.

@@ -12,17 +12,18 @@ use crate::{
         sinks::{
             dead_letter::{CountLimits, DeadLetters, LetterId},
             replay::Replay,
+            table_switch,
         },
         snapshot::moment::refresh_map,
     },
 };
 use futures::future::join_all;
 use kvorum_api::{
-    AdminError, Retry,
-    consumer::{ConsumerError, ConsumerSpec, ConsumerStatus, SinkKind, Start},
+    AdminError, Feature, Retry,
+    consumer::{BacklogPolicy, ConsumerError, ConsumerSpec, ConsumerStatus, SinkKind, Start},
     proto,
 };
-use kvorum_consensus::metadata::{ConsumerChange, ConsumerRequest, MetadataCommand, RunCause};
+use kvorum_consensus::metadata::{ConsumerChange, ConsumerRequest, ConsumerRow, MetadataCommand, RunCause};
 use kvorum_sinks::Source;
 use std::time::Duration;
 
@@ -80,8 +81,41 @@ pub async fn alter(call: &AdminCall, request: proto::AlterConsumerRequest) -> Re
     // As at creation: the nodes write dead letters as themselves, to any keyspace.
     let scope = if consumer.row.sink.is_none() { consumer.keyspace.as_str() } else { "" };
     call.authorize(&request, scope).await?;
-    change(call, ConsumerChange::SetDeadLetter { id: consumer.row.id, keyspace: request.dead_letter }).await?;
+    let id = consumer.row.id;
+    let mut policy = None;
+    if !request.on_full.is_empty() {
+        let parsed = request.on_full.parse::<BacklogPolicy>();
+        policy = Some(parsed.map_err(|it| AdminError::Invalid { field: "on_full", problem: it.to_string() })?);
+        Feature::BacklogPolicies
+            .require(call.frontend().node.map().feature_version.0)
+            .map_err(|it| it.invalid("on_full"))?;
+    } else if request.dead_letter.is_empty() {
+        let problem = "it changes nothing: give on_full or dead_letter".to_owned();
+        return Err(AdminError::Invalid { field: "request", problem }.into());
+    }
+    if !request.dead_letter.is_empty() {
+        check_no_letters_left(call, &consumer.row, &request.dead_letter).await?;
+        change(call, ConsumerChange::SetDeadLetter { id, keyspace: request.dead_letter }).await?;
+    }
+    if let Some(policy) = policy {
+        change(call, ConsumerChange::SetBacklogPolicy { id, policy }).await?;
+    }
     changed(call, &request.name, deadline).await
+}
+
+/// A status and a replay read only the current dead-letter keyspace, so they would miss the letters in a former one.
+async fn check_no_letters_left(call: &AdminCall, row: &ConsumerRow, keyspace: &str) -> Result<(), AdminError> {
+    let Some(former) = row.dead_letter.as_deref().filter(|former| *former != keyspace) else { return Ok(()) };
+    let Some(letters) = DeadLetters::of(&call.context.frontend, row) else { return Ok(()) };
+    if Box::pin(letters.count(CountLimits::FIRST)).await.unwrap_or(0) == 0 {
+        return Ok(());
+    }
+    let problem = format!(
+        "keyspace {former:?} has dead letters of this consumer, which would no longer be replayed: first run `kvctl \
+         consumer replay {0}`, or delete the rows under {0}/",
+        row.name
+    );
+    Err(AdminError::Invalid { field: "dead_letter", problem })
 }
 
 pub async fn replay(
@@ -109,6 +143,7 @@ pub async fn replay(
         let problem = "it is no event id: pass that of the last reply, or none".to_owned();
         return Err(AdminError::Invalid { field: "after", problem }.into());
     }
+    Box::pin(table_switch::check(call.frontend(), &outlet, row.id)).await.map_err(|it| invalid(it.message))?;
     let source = Source { consumer: row.name, keyspace, prefix: row.prefix, run: row.run, lease: 0 };
     let replay = Replay { frontend: call.frontend(), outlet, source, letters };
     let duration = REPLAY_DURATION_MAX.min(deadline.time_left() / 2);

@@ -15,6 +15,7 @@ pub async fn render(context: &ServerContext) -> String {
     }
     let mut changes = Family::new("kv_consumer_lag_changes", "gauge");
     let mut seconds = Family::new("kv_consumer_lag_seconds", "gauge");
+    let mut backlogs = Family::new("kv_consumer_backlog_ratio", "gauge");
     let mut states = Family::new("kv_consumer_shards", "gauge");
     let map = node.map();
     for (id, shards) in by_consumer {
@@ -22,14 +23,17 @@ pub async fn render(context: &ServerContext) -> String {
         let labels = format!("consumer=\"{}\"", row.name);
         let mut lag_changes = 0;
         let mut lag_ms = 0;
+        let mut percent = 0;
         let mut counts: BTreeMap<ConsumerState, u64> = BTreeMap::new();
         for shard in shards {
             lag_changes += shard.lag_changes;
             lag_ms = shard.lag_ms.max(lag_ms);
+            percent = shard.backlog_percent.max(percent);
             *counts.entry(shard.state).or_default() += 1;
         }
         changes.add("", &labels, lag_changes);
         seconds.add("", &labels, lag_ms as f64 / 1_000.0);
+        backlogs.add("", &labels, f64::from(percent) / 100.0);
         for (state, count) in counts {
             states.add("", format_args!("{labels},state=\"{state}\""), count);
         }
@@ -38,5 +42,5 @@ pub async fn render(context: &ServerContext) -> String {
     for (name, count) in context.sinks.dead_letter_counts() {
         dead_letters.add("", format_args!("consumer=\"{name}\""), count);
     }
-    with_help(&[changes, seconds, states, dead_letters].map(|family| family.text).join("\n"))
+    with_help(&[changes, seconds, backlogs, states, dead_letters].map(|family| family.text).join("\n"))
 }

@@ -70,10 +70,9 @@ pub async fn fetch(call: &AdminCall, request: proto::FetchBatchRequest) -> Resul
     Ok(proto::FetchBatchReply { batch: next_batch(call, &request).await?.map(Into::into) })
 }
 
-#[derive(Clone, Copy)]
 enum Verdict {
     Ack,
-    Nack,
+    Nack(Option<proto::EventPlace>),
     Extend(Duration),
 }
 
@@ -81,8 +80,8 @@ pub async fn ack(call: &AdminCall, request: proto::AckBatchRequest) -> Result<pr
     settle(call, &request.name, &request.token, Verdict::Ack).await
 }
 
-pub async fn nack(call: &AdminCall, request: proto::AckBatchRequest) -> Result<proto::AckBatchReply, Error> {
-    settle(call, &request.name, &request.token, Verdict::Nack).await
+pub async fn nack(call: &AdminCall, request: proto::NackBatchRequest) -> Result<proto::AckBatchReply, Error> {
+    settle(call, &request.name, &request.token, Verdict::Nack(request.from)).await
 }
 
 pub async fn extend(call: &AdminCall, request: proto::ExtendBatchRequest) -> Result<proto::AckBatchReply, Error> {
@@ -109,7 +108,10 @@ async fn settle(call: &AdminCall, name: &str, token: &str, verdict: Verdict) -> 
     }
     let accepted = match verdict {
         Verdict::Ack => Box::pin(node.consumers().ack(&token, deadline.time_left())).await?,
-        Verdict::Nack => Box::pin(node.consumers().nack(&token, deadline.time_left())).await?,
+        Verdict::Nack(None) => Box::pin(node.consumers().nack(&token, deadline.time_left())).await?,
+        Verdict::Nack(Some(from)) => {
+            Box::pin(node.consumers().nack_from(&token, from.seq, &from.key, deadline.time_left())).await?
+        }
         Verdict::Extend(lease) => Box::pin(node.consumers().extend(&token, lease, deadline.time_left())).await?,
     };
     Ok(proto::AckBatchReply { accepted })
