@@ -47,6 +47,7 @@ features! {
     BacklogPolicies = 7, "a change of a consumer's --on-full";
     BacklogSizes = 7, "the size of a consumer's backlog in its status";
     ClientLists = 7, "lists of the clients that a converted keyspace's old shards know";
+    ContinuousBackups = 7, "keyspaces that remember that their backup is continuous";
     DefaultReplicas = 7, "replica counts that rise with the cluster";
     DepartedReplicas = 7, "replaced AP replicas that hand over their writes";
     Inspections = 7, "reads that do not count as a use of their rows";

@@ -219,7 +219,17 @@ tests:
     input_series:
       - {series: 'kv_backup_age_seconds{job="kvorum",instance="n1",keyspace="orders"}', values: 100000+60x60}
       - {series: 'kv_backup_age_seconds{job="kvorum",instance="n1",keyspace="quiet"}', values: 86400+60x60}
+      - {series: 'kv_backup_age_seconds{job="kvorum",instance="n1",keyspace="carts"}', values: 0+60x60}
+      - {series: 'kv_backup_continuous{job="kvorum",instance="n1",keyspace="carts"}', values: 1x60}
+      - {series: 'kv_backup_continuous{job="kvorum",instance="n1",keyspace="quiet"}', values: 0x60}
     alert_rule_test:
+      - alertname: KvorumContinuousBackupStopped
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: kvorum, keyspace: carts}
+            exp_annotations:
+              summary: The continuous backup of carts has stopped or stalls.
+              runbook: 'Read the log of `kvctl backup create --continuous`, and start it again; see backup.md.'
       - alertname: KvorumBackupTooOld
         eval_time: 45m
         exp_alerts:

@@ -155,6 +155,13 @@ groups:
         annotations:
           summary: 'The last good backup of {{ $labels.keyspace }} is older than 26 hours.'
           runbook: 'Read the log of the job that runs `kvctl backup create`, and run it by hand; see backup.md.'
+      - alert: KvorumContinuousBackupStopped
+        expr: min by (job, keyspace) (kv_backup_age_seconds * kv_backup_continuous) > 300
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: 'The continuous backup of {{ $labels.keyspace }} has stopped or stalls.'
+          runbook: 'Read the log of `kvctl backup create --continuous`, and start it again; see backup.md.'
       - alert: KvorumNeverBackedUp
         expr: |
           count by (job, keyspace) (kv_keyspace_stored_bytes)

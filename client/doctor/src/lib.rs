@@ -13,7 +13,8 @@ pub use state::{LoadState, ShardHealth};
 use kvorum_api::{
     consumer::{BacklogPolicy, ConsumerState, ConsumerStatus},
     proto::{
-        ClusterSample, Finding, HotShard, KeyspaceSample, NodeResources, NodeSample, NodeStatusReply, UpgradeReply,
+        ClusterSample, Finding, HotShard, KeyspaceSample, LastBackupsReply, NodeResources, NodeSample, NodeStatusReply,
+        UpgradeReply,
     },
     text::{self, listed, named, plural},
     units,
@@ -63,24 +64,49 @@ pub struct Facts {
     pub sample: ClusterSample,
     pub upgrade: Result<UpgradeReply, String>,
     pub has_access_control: Result<bool, String>,
-    pub backup_ages: Result<BTreeMap<String, Duration>, String>,
+    pub backups: Result<BTreeMap<String, LastBackup>, String>,
+}
+
+/// The last good backup of a keyspace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LastBackup {
+    pub age: Duration,
+    pub is_continuous: bool,
+}
+
+impl LastBackup {
+    /// By keyspace.
+    #[must_use]
+    pub fn of_all(reply: &LastBackupsReply, now_ms: u64) -> BTreeMap<String, LastBackup> {
+        let continuous = BTreeSet::from_iter(&reply.continuous);
+        let of = |(keyspace, time_ms): (&String, &u64)| {
+            let age = Duration::from_millis(now_ms.saturating_sub(*time_ms));
+            (keyspace.clone(), LastBackup { age, is_continuous: continuous.contains(keyspace) })
+        };
+        reply.time_ms.iter().map(of).collect()
+    }
 }
 
 /// The limits that a user may choose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Thresholds {
     pub backup_age_max: Duration,
+    /// The age at which a continuous backup counts as stopped.
+    pub backup_lag_max: Duration,
     pub cert_ttl_min: Duration,
 }
 
 impl Thresholds {
-    pub const DEFAULT: Thresholds =
-        Thresholds { backup_age_max: Duration::from_secs(25 * 3_600), cert_ttl_min: Duration::from_secs(30 * 86_400) };
+    pub const DEFAULT: Thresholds = Thresholds {
+        backup_age_max: Duration::from_secs(25 * 3_600),
+        backup_lag_max: Duration::from_secs(5 * 60),
+        cert_ttl_min: Duration::from_secs(30 * 86_400),
+    };
 
-    /// Whether a backup of this age is too old.
+    /// Whether a later backup is overdue.
     #[must_use]
-    pub fn is_old(&self, backup_age: Duration) -> bool {
-        backup_age > self.backup_age_max
+    pub fn is_old(&self, backup: LastBackup) -> bool {
+        backup.age > self.backup_age_max || backup.is_continuous && backup.age > self.backup_lag_max
     }
 }
 
@@ -247,6 +273,9 @@ fn partition_caution(sample: &ClusterSample) -> String {
 
 const CLOCK_FIX: &str = "synchronise its clock: `timedatectl set-ntp true`, or `chronyc makestep`";
 
+const CERTIFICATE_FIX: &str =
+    "`kvctl cert issue NODE --dir DIR --hosts HOSTS`, or set node.advertise_client to a name in its certificate";
+
 fn disk_fix(id: u64) -> String {
     format!("add space, delete data, or move its replicas away with `kvctl node drain {id}`")
 }
@@ -332,6 +361,7 @@ impl Findings {
                 "slow_disk" => ("disk", format!("check its disk, or move its replicas with `kvctl node drain {id}`")),
                 "damaged" => ("damage", "check its disk; it repairs itself unless a failing task says why not".into()),
                 "broken_link" => ("network", "check the network and the firewalls between them".to_owned()),
+                "certificate" => ("certificate", CERTIFICATE_FIX.to_owned()),
                 "differs" => {
                     ("replicas_differ", "`kvctl shard describe ID`, then `kvctl shard move` the odd one".into())
                 }
@@ -654,17 +684,25 @@ impl Findings {
     }
 
     fn backups(&mut self, facts: &Facts, thresholds: Thresholds) {
-        let Some(ages) = self.known("backup", &facts.backup_ages) else { return };
+        let Some(backups) = self.known("backup", &facts.backups) else { return };
         let mut never = Vec::new();
         let mut old = Vec::new();
+        let mut stopped = Vec::new();
         for KeyspaceSample { name, .. } in keyspaces_in_use(&facts.sample) {
-            match ages.get(name) {
+            match backups.get(name) {
                 None => never.push(name.clone()),
-                Some(age) if thresholds.is_old(*age) => {
-                    old.push(format!("{name} ({})", text::duration(age.as_millis() as u64)));
+                Some(backup) if thresholds.is_old(*backup) => {
+                    let names = if backup.is_continuous { &mut stopped } else { &mut old };
+                    names.push(format!("{name} ({})", text::duration(backup.age.as_millis() as u64)));
                 }
                 Some(_) => {}
             }
+        }
+        if !stopped.is_empty() {
+            let message = format!("the continuous backup of {} has stopped or stalls", named("keyspace", &stopped));
+            let fix =
+                "its log says why; start it again, or end this finding with one `kvctl backup create DESTINATION`";
+            self.warn("backup", message, fix);
         }
         for (what, names) in [("no backup", never), ("no recent backup", old)] {
             if !names.is_empty() {
@@ -748,8 +786,12 @@ mod tests {
             sample: ClusterSample { nodes, keyspaces, metadata_available: true, ..Default::default() },
             upgrade: Ok(UpgradeReply::default()),
             has_access_control: Ok(true),
-            backup_ages: Ok([("k".to_owned(), Duration::ZERO)].into()),
+            backups: backups(Duration::ZERO, true),
         }
+    }
+
+    fn backups(age: Duration, is_continuous: bool) -> Result<BTreeMap<String, LastBackup>, String> {
+        Ok([("k".to_owned(), LastBackup { age, is_continuous })].into())
     }
 
     fn status(facts: &mut Facts) -> &mut NodeStatusReply {
@@ -788,7 +830,7 @@ mod tests {
     #[test]
     fn each_fault_gives_exactly_its_finding() {
         type Fault = fn(&mut Facts);
-        let faults: [(&str, Fault); 22] = [
+        let faults: [(&str, Fault); 25] = [
             ("", |it| set(it, "raft.clock_offset_max", "0.5s")),
             ("error node_down", |it| it.sample.nodes[0].status = None),
             ("error no_majority", |it| it.sample.metadata_available = false),
@@ -806,8 +848,11 @@ mod tests {
             ("warning restore", |it| it.sample.keyspaces[0].name = "restoring-k-0862575d".to_owned()),
             ("warning config_drift", |it| set(it, "encryption.key_file", "(set)")),
             ("warning tls", |it| set(it, "node.insecure", "true")),
-            ("warning backup", |it| it.backup_ages = Ok([("k".to_owned(), 2 * DAY)].into())),
-            ("warning backup", |it| it.backup_ages = Err("no answer".to_owned())),
+            ("", |it| it.backups = backups(DAY, false)),
+            ("warning backup", |it| it.backups = backups(2 * DAY, false)),
+            ("warning backup", |it| it.backups = backups(DAY / 24, true)),
+            ("error certificate", |it| status(it).degraded.push("certificate: for another name".to_owned())),
+            ("warning backup", |it| it.backups = Err("no answer".to_owned())),
             ("warning upgrade", |it| it.upgrade.as_mut().unwrap().newest = 4),
             ("warning upgrade", |it| status(it).build = "other".to_owned()),
             ("warning move", |it| {

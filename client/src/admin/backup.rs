@@ -48,7 +48,7 @@ impl Backups {
     /// # Errors
     /// No node responded, or the caller lacks the read grant on the cluster.
     pub async fn last(&self) -> Result<BTreeMap<String, SystemTime>, ClientError> {
-        let reply: proto::LastBackupsReply = call!(self.last(proto::LastBackupsRequest {}), Always)?;
+        let reply = self.last_backups().await?;
         let time = |unix_ms| SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(unix_ms));
         Ok(reply.time_ms.into_iter().filter_map(|(name, unix_ms)| Some((name, time(unix_ms)?))).collect())
     }
@@ -64,6 +64,10 @@ impl Backups {
 impl Backups {
     pub async fn catalog(&self) -> Result<proto::BackupCatalog, ClientError> {
         call!(self.catalog(proto::BackupCatalogRequest {}), Always)
+    }
+
+    pub async fn last_backups(&self) -> Result<proto::LastBackupsReply, ClientError> {
+        call!(self.last(proto::LastBackupsRequest {}), Always)
     }
 
     pub async fn record(&self, times: proto::BackupTimes) -> Result<proto::BackupTimes, ClientError> {

@@ -228,6 +228,8 @@ pub enum MetadataCommand {
     ChangeAccess(AccessChange),
     /// Notes up to when keyspaces are backed up, in Unix milliseconds.
     RecordBackup(Vec<(KeyspaceId, u64)>),
+    /// As `RecordBackup`, for a backup that goes on. Needs feature version 7.
+    RecordContinuousBackup(Vec<(KeyspaceId, u64)>),
     /// Gives a keyspace that has been restored its name.
     FinishRestore(KeyspaceId, String),
     /// Reports that new shards have applied their initial `Configure`, or that a majority of each of these children of

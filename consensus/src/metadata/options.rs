@@ -35,6 +35,8 @@ const CLOCK_ORDER: u8 = 32;
 /// Only in a request: it is the default of a row.
 const QUORUM_ORDER: u8 = 64;
 const HAS_ZONES: u8 = 128;
+/// Only in a row, which has no use for [`HAS_ZONES`].
+const IS_BACKUP_CONTINUOUS: u8 = 128;
 
 /// The options of a keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -53,6 +55,8 @@ pub struct KeyspaceOptions {
     pub is_restoring: bool,
     /// The time of its last good backup, in Unix milliseconds; 0 = none.
     pub backup_ms: u64,
+    /// Whether that backup is continuous, so that its time must keep up with the clock. Needs feature version 7.
+    pub is_backup_continuous: bool,
     /// It is encoded apart from the other options.
     pub drop: DropState,
     /// As `drop`.
@@ -261,7 +265,9 @@ impl KeyspaceOptions {
 
 impl Field for KeyspaceOptions {
     fn put(&self, writer: &mut Writer) {
-        let backup = flag(IS_RESTORING, self.is_restoring) | flag(HAS_BACKUP, self.backup_ms > 0);
+        let backup = flag(IS_RESTORING, self.is_restoring)
+            | flag(HAS_BACKUP, self.backup_ms > 0)
+            | flag(IS_BACKUP_CONTINUOUS, self.is_backup_continuous);
         let order = flag(CLOCK_ORDER, self.write_order == WriteOrder::Clock);
         writer.u8(flag(HAS_CHANGELOG, self.ap_changelog) | flag(IS_COLUMNAR, self.columnar) | backup | order);
         self.row_cache.put(writer);
@@ -272,7 +278,8 @@ impl Field for KeyspaceOptions {
     }
 
     fn get(reader: &mut Reader) -> DecodeResult<Self> {
-        let flags = reader.flags(HAS_CHANGELOG | IS_COLUMNAR | IS_RESTORING | HAS_BACKUP | CLOCK_ORDER)?;
+        let flags = reader
+            .flags(HAS_CHANGELOG | IS_COLUMNAR | IS_RESTORING | HAS_BACKUP | CLOCK_ORDER | IS_BACKUP_CONTINUOUS)?;
         let options = KeyspaceOptions {
             ap_changelog: flags & HAS_CHANGELOG != 0,
             columnar: flags & IS_COLUMNAR != 0,
@@ -281,6 +288,7 @@ impl Field for KeyspaceOptions {
             is_restoring: flags & IS_RESTORING != 0,
             write_order: if flags & CLOCK_ORDER != 0 { WriteOrder::Clock } else { WriteOrder::Quorum },
             backup_ms: if flags & HAS_BACKUP != 0 { reader.u64()? } else { 0 },
+            is_backup_continuous: flags & IS_BACKUP_CONTINUOUS != 0,
             ..KeyspaceOptions::default()
         };
         if flags & HAS_BACKUP != 0 && options.backup_ms == 0 {

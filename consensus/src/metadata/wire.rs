@@ -226,6 +226,7 @@ tagged!(MetadataCommand {
     34 => Convert { 0: command },
     35 => HandedOver { shard, replica, epoch },
     36 => RaiseReplicas { keyspace },
+    37 => RecordContinuousBackup { 0: times },
 } put(writer) {
     Self::CreateKeyspace { name, spec } => put_keyspace_command(writer, &CREATE, name, spec),
     Self::AlterKeyspace { name, spec } => put_keyspace_command(writer, &ALTER, name, spec),
@@ -813,6 +814,7 @@ mod tests {
         let change = AccessChange { serial: 3, edits: vec![(4, Some("v".into())), (5, None)] };
         assert_command_bytes(Command::ChangeAccess(change), "18 u64:3 u32:2 u128:4 1 text:v u128:5 0");
         assert_command_bytes(Command::RecordBackup(vec![(KeyspaceId(2), 3)]), "19 u32:1 u32:2 u64:3");
+        assert_command_bytes(Command::RecordContinuousBackup(vec![(KeyspaceId(2), 3)]), "37 u32:1 u32:2 u64:3");
         assert_command_bytes(Command::FinishRestore(KeyspaceId(2), "k".into()), "20 u32:2 text:k");
         assert_command_bytes(Command::Drop(DropCommand::Begin { name: "k".into() }), "21 2 text:k");
         let history = Command::ConfigureHistory { name: "k".into(), keep_ms: Some(5), bytes_max: None };

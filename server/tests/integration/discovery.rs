@@ -1,6 +1,10 @@
 //! Tests of forming a cluster from `cluster.peers`, and of sizing by `limits.memory`.
 
-use crate::cluster::{self, Cluster, Kvd, Ports, program, small_config, wait_until};
+use crate::cluster::{
+    self, Cluster, Kvd, Ports,
+    certificates::{TestCa, write_identity},
+    program, small_config, wait_until,
+};
 use std::fs;
 
 const WAITING: &str = "waiting for the nodes of cluster.peers";
@@ -101,4 +105,40 @@ async fn list_needs_a_key_and_does_not_adopt_the_directory_of_another_cluster() 
     node.start();
     assert_eq!(node.exit().await.code(), Some(1));
     assert!(node.exit_message().contains("has none of the nodes of cluster.peers"), "{}", node.exit_message());
+}
+
+#[tokio::test]
+async fn node_whose_certificate_lacks_its_address_does_not_join_unasked_and_stops_no_backup() {
+    let ca = TestCa::new();
+    let mut cluster = prepare(4);
+    for node in &mut cluster.nodes {
+        let config = node.directory.join("node.toml");
+        let text = fs::read_to_string(&config).unwrap();
+        fs::write(config, text + &ca.tls_config(&node.directory)).unwrap();
+        write_identity(&node.directory, "node", &ca.issue("node", &["localhost", "127.0.0.1"]));
+    }
+    write_identity(&cluster.node(4).directory, "node", &ca.issue("node", &["elsewhere.example"]));
+    cluster.nodes.iter_mut().for_each(Kvd::start);
+    let stray = cluster.node(4);
+    assert_eq!(stray.exit().await.code(), Some(1));
+    assert!(stray.exit_message().contains("Set node.advertise_peer"), "{}", stray.exit_message());
+
+    // A renewal can bring a member into the same state.
+    for id in 1..=3 {
+        cluster.node(id).ready().await;
+    }
+    let endpoint = format!("localhost:{}", cluster.node(1).ports.client);
+    let ca_file = cluster.node(1).directory.join("ca.pem").display().to_string();
+    let environment = [("KVCTL_ENDPOINTS", endpoint.as_str()), ("KVCTL_CACERT", ca_file.as_str())];
+    program::kvctl_with(&environment, &["keyspace", "create", "wide", "--shard-by", "hash:6"]).await.ok();
+    write_identity(&cluster.node(2).directory, "node", &ca.issue("node", &["elsewhere.example"]));
+    logged(cluster.node(2), "does not cover the advertised client host").await;
+    let doctor = program::kvctl_with(&environment, &["doctor"]).await;
+    assert_eq!(doctor.code, 4, "{doctor:?}");
+    assert!(
+        doctor.out.contains("error [certificate]: node 2: certificate: tls.cert_file does not cover"),
+        "{doctor:?}"
+    );
+    let place = cluster.root().join("backups").display().to_string();
+    program::kvctl_with(&environment, &["backup", "create", &place]).await.ok();
 }

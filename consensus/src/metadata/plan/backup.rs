@@ -2,14 +2,15 @@
 
 use super::{PlanBuilder, conversion::check_not_converting, keyspace_spec};
 use crate::metadata::Row;
-use kvorum_api::{AdminError, KeyspaceId};
+use kvorum_api::{AdminError, Feature, KeyspaceId};
 
 impl PlanBuilder<'_> {
     /// Skips keyspaces that were dropped.
-    pub(super) fn record_backup(&mut self, times: &[(KeyspaceId, u64)]) {
+    pub(super) fn record_backup(&mut self, times: &[(KeyspaceId, u64)], is_continuous: bool) {
         for (id, time_ms) in times {
             if let Some(mut row) = self.map.keyspaces.get(id).filter(|it| it.options.backup_ms < *time_ms).cloned() {
                 row.options.backup_ms = *time_ms;
+                row.options.is_backup_continuous = is_continuous && self.map.has(Feature::ContinuousBackups);
                 self.put(Row::Keyspace(row));
             }
         }

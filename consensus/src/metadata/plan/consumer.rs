@@ -26,7 +26,7 @@ impl PlanBuilder<'_> {
             ConsumerChange::Reset { id, start } => self.reset_consumer(*id, *start, now_ms)?,
             ConsumerChange::SetDeadLetter { id, keyspace } => self.set_dead_letter(*id, keyspace)?,
             ConsumerChange::SetBacklogPolicy { id, policy } => {
-                Feature::BacklogPolicies.require(self.map.feature_version.0).map_err(|it| it.invalid("on_full"))?;
+                Feature::BacklogPolicies.require(self.map.feature_version.0).map_err(|it| it.invalid("consumer"))?;
                 let row = self.existing_consumer(*id)?;
                 if row.when_full != *policy {
                     self.put(Row::Consumer(ConsumerRow { when_full: *policy, ..row }));

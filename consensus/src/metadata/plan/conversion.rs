@@ -268,6 +268,7 @@ impl PlanBuilder<'_> {
         let new = &mut target.options;
         new.is_restoring = false;
         new.backup_ms = old.backup_ms;
+        new.is_backup_continuous = old.is_backup_continuous;
         new.drop.is_protected = old.drop.is_protected;
         if old.bound.is_set() {
             new.bound = old.bound;

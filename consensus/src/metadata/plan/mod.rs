@@ -142,7 +142,8 @@ pub fn plan(
         }
         MetadataCommand::Recover(recovery) => builder.recover(recovery, now_ms, lost)?,
         MetadataCommand::ChangeAccess(change) => builder.change_access(change)?,
-        MetadataCommand::RecordBackup(times) => builder.record_backup(times),
+        MetadataCommand::RecordBackup(times) => builder.record_backup(times, false),
+        MetadataCommand::RecordContinuousBackup(times) => builder.record_backup(times, true),
         MetadataCommand::FinishRestore(keyspace, name) => builder.finish_restore(*keyspace, name)?,
         MetadataCommand::ShardsReady { shards } => builder.shards_ready(shards),
     }

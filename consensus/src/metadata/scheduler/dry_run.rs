@@ -85,6 +85,7 @@ pub fn dry_run(map: &ClusterMap, command: &MetadataCommand, stats: &ClusterStats
         | MetadataCommand::CreateIndex { .. }
         | MetadataCommand::DropIndex { .. }
         | MetadataCommand::RecordBackup(_)
+        | MetadataCommand::RecordContinuousBackup(_)
         | MetadataCommand::FinishRestore(..)
         | MetadataCommand::HandedOver { .. }
         | MetadataCommand::ShardsReady { .. } => Ok(DryRun::default()),

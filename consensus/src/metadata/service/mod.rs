@@ -550,6 +550,7 @@ fn is_idempotent(command: &MetadataCommand) -> bool {
         | MetadataCommand::ShareBound { .. }
         | MetadataCommand::ShareHistory { .. }
         | MetadataCommand::RecordBackup(_)
+        | MetadataCommand::RecordContinuousBackup(_)
         | MetadataCommand::Leaders(_)
         | MetadataCommand::FinishRestore(..)
         | MetadataCommand::HandedOver { .. }

@@ -12,6 +12,7 @@ use super::{
     destination::{Destination, FileSummary},
     manifest::{Base64, DataFile, FileKind, ShardBackup, Window},
     progress::Progress,
+    retry::is_denied,
 };
 use bytes::Bytes;
 use kvorum_api::proto::{self, BackupPageFlag, backup_page::Kind};
@@ -224,8 +225,8 @@ impl ShardCopy {
             if began.max(last_page).elapsed() > STALL_MIN {
                 connections.note_stall(node);
             }
-            let is_denied = failure.kind == FailureKind::Denied;
-            if is_denied {
+            let is_denied = is_denied(&failure);
+            if failure.kind == FailureKind::Denied {
                 connections.renew();
             }
             let what = format!("cannot read shard {} of keyspace {keyspace}", route.id);

@@ -3,7 +3,9 @@
 //! **Invariant.** A replay gives the same records in the same order every time, so their count is a position in it.
 //! A page is sent only once the row of its collection is stored, since a shard skips it otherwise.
 
-use super::{Cluster, RETRY_PAUSE, destination::Destination, manifest::ShardFiles, progress::Progress, replay};
+use super::{
+    Cluster, RETRY_PAUSE, destination::Destination, manifest::ShardFiles, progress::Progress, replay, retry::is_denied,
+};
 use crate::{exit::print_stderr, output::escaped};
 use futures::{StreamExt as _, TryStreamExt as _, future::try_join_all, stream};
 use kvorum_api::{
@@ -246,8 +248,7 @@ impl<'a> Loader<'a> {
             let Err(failure) = self.send_once(&nodes[turn % nodes.len()], route.id, &records).await else {
                 return Ok(());
             };
-            let is_final =
-                matches!(failure.kind, FailureKind::Request | FailureKind::Denied) || failure.reason == "NOT_FOUND";
+            let is_final = failure.kind == FailureKind::Request || is_denied(&failure) || failure.reason == "NOT_FOUND";
             if self.has_counters && failure.effect == Effect::Unknown {
                 anyhow::bail!("a batch of counters may have been applied, and cannot be sent twice: {failure}");
             } else if is_final || Instant::now() >= deadline {

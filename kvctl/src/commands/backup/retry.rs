@@ -2,7 +2,7 @@
 
 use super::store_error::StoreError;
 use crate::exit::{NotFound, Usage};
-use kvorum_client::{ClientError, FailureKind};
+use kvorum_client::{ClientError, Failure, FailureKind, Retry};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -50,10 +50,15 @@ impl Retries {
     }
 }
 
+/// Whether the credentials are refused. TLS may fail with one node only, whose certificate the others do not share.
+pub fn is_denied(failure: &Failure) -> bool {
+    failure.kind == FailureKind::Denied && failure.retry != Retry::Elsewhere
+}
+
 /// Whether waiting does not end the failure.
 fn is_refusal(error: &anyhow::Error) -> bool {
     if let Some(client) = error.downcast_ref::<ClientError>() {
-        return client.failure().is_none_or(|it| matches!(it.kind, FailureKind::Denied | FailureKind::Request));
+        return client.failure().is_none_or(|it| is_denied(it) || it.kind == FailureKind::Request);
     }
     if let Some(store) = error.downcast_ref::<StoreError>() {
         return store.problem.is_refusal();

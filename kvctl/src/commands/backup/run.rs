@@ -12,11 +12,11 @@ use super::{
 };
 use crate::{
     commands::keyspace::history,
-    exit::{NotFound, print_stderr},
+    exit::{Incomplete, NotFound, print_stderr},
 };
 use anyhow::Context as _;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kvorum_api::proto;
+use kvorum_api::{proto, text};
 use kvorum_client::{
     ClientError, FailureKind,
     admin::{Admin, BoundSettings, Placement, SplitMode, WriteOrder},
@@ -66,7 +66,7 @@ pub struct Run {
     /// Whether the directory has its manifest.
     is_published: bool,
     /// Whether every shard has been resolved, so that the manifest can be published.
-    is_caught_up: bool,
+    pub is_caught_up: bool,
     /// Whether the shards have had a time in common.
     has_cut: bool,
     /// Whether a continuous backup has published such a time.
@@ -216,48 +216,53 @@ impl Run {
         }
     }
 
-    /// Waits until the shards that can be read have resolved the present, so that a stop loses no earlier write.
-    pub async fn wait_for_last_writes(&mut self) {
-        if !self.is_caught_up {
-            return;
-        }
+    /// Waits until the shards have resolved the present, so that a stop loses no earlier write. Fails if one has not.
+    pub async fn wait_for_last_writes(&mut self) -> anyhow::Result<()> {
         let Ok(Ok(catalog)) = timeout(SAVE_INTERVAL, self.shared.connections.catalog()).await else {
-            return sleep(SAVE_INTERVAL / 2).await;
+            sleep(SAVE_INTERVAL / 2).await;
+            return Err(Incomplete("the cluster's metadata cannot be read".to_owned()).into());
         };
         let deadline = Instant::now() + LAST_WRITES_TIMEOUT;
-        let mut time_ms = catalog.time_ms;
+        let present_ms = catalog.time_ms;
         // The last writes may be in a keyspace that was just converted or created.
-        if let Err(error) = Box::pin(self.follow_catalog(catalog, true)).await {
-            print_stderr(&format!("warning: the backup may lack the last writes: {error:#}"));
-            return;
-        }
-        self.wait_for_time(time_ms, deadline).await;
+        Box::pin(self.follow_catalog(catalog, true)).await?;
+        self.wait_for_time(present_ms, deadline).await?;
         // The times of such a keyspace begin later, and the others must have one of them too.
+        let mut time_ms = present_ms;
         for copy in self.copies.values() {
             if let Ok(Some((from, _))) = timeout_at(deadline, copy.window()).await {
                 time_ms = time_ms.max(from);
             }
         }
-        self.wait_for_time(time_ms, deadline).await;
+        self.wait_for_time(time_ms, deadline).await?;
+        let behind = self.shards_behind(time_ms).await;
+        if behind.is_empty() {
+            return Ok(());
+        }
+        Err(Incomplete(format!("{} did not send them in time", text::named("shard", &behind))).into())
     }
 
-    async fn wait_for_time(&mut self, time_ms: u64, deadline: Instant) {
-        while Instant::now() < deadline && timeout_at(deadline, self.has_resolved(time_ms)).await == Ok(false) {
-            if self.follow_splits().await.is_err() {
-                return;
+    /// Does not wait for shards that cannot be read.
+    async fn wait_for_time(&mut self, time_ms: u64, deadline: Instant) -> anyhow::Result<()> {
+        while let Ok(behind) = timeout_at(deadline, self.shards_behind(time_ms)).await {
+            if Instant::now() >= deadline || behind.iter().all(|id| self.copies[id].outage.lock().is_some()) {
+                break;
             }
+            self.follow_splits().await?;
             sleep(POLL_INTERVAL).await;
         }
+        Ok(())
     }
 
-    /// Whether every shard that can be read has resolved a time.
-    async fn has_resolved(&self, time_ms: u64) -> bool {
-        for copy in self.copies.values() {
-            if copy.window().await.is_none_or(|(_, to)| to < time_ms) && copy.outage.lock().is_none() {
-                return false;
+    /// The shards that have not resolved a time.
+    async fn shards_behind(&self, time_ms: u64) -> Vec<u64> {
+        let mut behind = Vec::new();
+        for (id, copy) in &self.copies {
+            if copy.window().await.is_none_or(|(_, to)| to < time_ms) {
+                behind.push(*id);
             }
         }
-        true
+        behind
     }
 
     /// Saves what has been copied, for the next run to continue from.
@@ -522,7 +527,7 @@ impl Run {
     /// A failure costs only the metric.
     async fn record(&mut self) {
         let times = self.manifest.keyspaces.iter().filter_map(|keyspace| Some((keyspace.id, keyspace.newest_ms()?)));
-        let times = proto::BackupTimes { time_ms: times.collect() };
+        let times = proto::BackupTimes { time_ms: times.collect(), continuous: self.shared.is_continuous };
         self.next_record = Instant::now() + RECORD_INTERVAL;
         let limit = if self.shared.is_continuous { SAVE_INTERVAL } else { self.shared.connections.timeout };
         let cluster = self.shared.connections.cluster();

@@ -21,6 +21,7 @@ use crate::{
     exit::{self, NotFound, print_stderr},
     output::Output,
 };
+use anyhow::Context as _;
 use futures::{FutureExt as _, future::BoxFuture};
 use indicatif::HumanCount;
 use rand::{RngExt as _, rand_core::UnwrapErr, rngs::SysRng};
@@ -101,6 +102,7 @@ impl Schedule<'_> {
             let began = Instant::now();
             let made =
                 if self.args.continuous { Box::pin(self.continuous()).await } else { Box::pin(self.single()).await };
+            let has_failed = made.is_err();
             let pause = match (made, self.args.every) {
                 (Ok(code), None) => return Ok(code),
                 (Ok(_), Some(every)) => every.saturating_sub(began.elapsed()),
@@ -113,7 +115,7 @@ impl Schedule<'_> {
                 }
             };
             if self.unless_interrupted(sleep(pause)).await.is_none() {
-                return Ok(ExitCode::SUCCESS);
+                return Ok(if has_failed { self.unfinished() } else { ExitCode::SUCCESS });
             }
         }
     }
@@ -138,8 +140,7 @@ impl Schedule<'_> {
         let mut may_build_on = self.args.incremental;
         loop {
             let Some(run) = self.finished_run(may_build_on).await? else {
-                note(self.output, "interrupted: run the same command again to continue the backup");
-                return Ok(exit::INTERRUPTED.into());
+                return Ok(self.unfinished());
             };
             self.cluster_clock = Some((run.cluster_ms, Instant::now()));
             match self.prune(Some(&run.manifest.id)).await {
@@ -165,7 +166,7 @@ impl Schedule<'_> {
 
     /// While a new full backup is made, the old one goes on, so that no moment is missed.
     async fn continuous(&mut self) -> anyhow::Result<ExitCode> {
-        let Some(mut run) = self.start(true).await? else { return Ok(ExitCode::SUCCESS) };
+        let Some(mut run) = self.start(true).await? else { return Ok(self.unfinished()) };
         let mut previous = None::<Run>;
         let mut is_reported = false;
         let mut is_damaged = false;
@@ -209,11 +210,23 @@ impl Schedule<'_> {
                 is_reported = false;
             }
         }
-        previous.as_mut().unwrap_or(&mut run).wait_for_last_writes().await;
+        let newest = previous.as_mut().unwrap_or(&mut run);
+        if !newest.is_caught_up {
+            run.stop().await?;
+            return Ok(self.unfinished());
+        }
+        let last_writes = newest.wait_for_last_writes().await;
         for mut run in previous.into_iter().chain([run]) {
             run.stop().await?;
         }
+        last_writes.context("the backup is stopped, and may lack the last writes")?;
         Ok(ExitCode::SUCCESS)
+    }
+
+    /// Ends a command that is interrupted before it has a backup.
+    fn unfinished(&self) -> ExitCode {
+        note(self.output, "interrupted: run the same command again to continue the backup");
+        exit::INTERRUPTED.into()
     }
 
     /// Prunes, which may take long, while the run goes on. Reports the backup unless that has found it damaged.

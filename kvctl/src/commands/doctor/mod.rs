@@ -18,7 +18,9 @@ use kvorum_client::{
         hot::{HotShard, ListHotRequest},
     },
 };
-use kvorum_doctor::{self as checks, ConversionFacts, ERROR, Facts, RunningConversion, Thresholds, WARNING};
+use kvorum_doctor::{
+    self as checks, ConversionFacts, ERROR, Facts, LastBackup, RunningConversion, Thresholds, WARNING,
+};
 use serde_json::{Value, json};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -38,12 +40,22 @@ pub struct Doctor {
     /// Warn of a keyspace whose last backup is older
     #[arg(long, value_name = "TIME", default_value = "25h", value_parser = parse::duration)]
     backup_age_max: Duration,
+    /// Warn of a continuous backup that is further behind
+    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = parse::duration)]
+    backup_lag_max: Duration,
     /// Warn of a certificate that expires sooner
     #[arg(long, value_name = "TIME", default_value = "30d", value_parser = parse::duration)]
     cert_ttl_min: Duration,
     /// Also write status, settings and metrics to this new JSON file, without secrets, keys or values
     #[arg(long, value_name = "FILE")]
     bundle: Option<PathBuf>,
+}
+
+impl Doctor {
+    fn thresholds(&self) -> Thresholds {
+        let Doctor { backup_age_max, backup_lag_max, cert_ttl_min, .. } = *self;
+        Thresholds { backup_age_max, backup_lag_max, cert_ttl_min }
+    }
 }
 
 pub async fn run(globals: &Globals, output: &Output, doctor: Doctor) -> anyhow::Result<ExitCode> {
@@ -54,8 +66,7 @@ pub async fn run(globals: &Globals, output: &Output, doctor: Doctor) -> anyhow::
     let (facts, hot_shards, consumers, probed) =
         tokio::join!(Box::pin(facts(&client)), Box::pin(hot_shards(&client)), Box::pin(admin.consumers(None)), probing);
     let facts = facts?;
-    let thresholds = Thresholds { backup_age_max: doctor.backup_age_max, cert_ttl_min: doctor.cert_ttl_min };
-    let mut findings = checks::check(&facts, thresholds);
+    let mut findings = checks::check(&facts, doctor.thresholds());
     findings.extend(checks::check_load(&hot_shards));
     findings.extend(checks::check_consumers(&consumers.map_err(|error| error.to_string()), &facts.sample));
     findings.extend(checks::check_splits(&Box::pin(split_sizes(&client)).await, &facts.sample));
@@ -98,15 +109,13 @@ async fn facts(client: &Client) -> anyhow::Result<Facts> {
     let auth = client.auth();
     let backups = client.backups();
     let sample = admin.sample_across_partitions().await?;
-    let (upgrade, caller, times) = tokio::join!(admin.upgrade_status(), auth.who_am_i(), backups.last());
-    let ages = |times: BTreeMap<String, SystemTime>| {
-        times.into_iter().map(|(keyspace, time)| (keyspace, time.elapsed().unwrap_or_default())).collect()
-    };
+    let (upgrade, caller, last) = tokio::join!(admin.upgrade_status(), auth.who_am_i(), backups.last_backups());
+    let now_ms = SystemTime::UNIX_EPOCH.elapsed()?.as_millis() as u64;
     Ok(Facts {
         sample,
         upgrade: upgrade.map_err(|error| error.to_string()),
         has_access_control: caller.map(|caller| caller.enabled).map_err(|error| error.to_string()),
-        backup_ages: times.map(ages).map_err(|error| error.to_string()),
+        backups: last.map(|last| LastBackup::of_all(&last, now_ms)).map_err(|error| error.to_string()),
     })
 }
 
@@ -163,7 +172,6 @@ mod tests {
     #[test]
     fn default_thresholds_are_those_of_the_console() {
         let Command::Doctor(doctor) = Cli::parse_from(["kvctl", "doctor"]).command else { panic!("another command") };
-        let thresholds = Thresholds { backup_age_max: doctor.backup_age_max, cert_ttl_min: doctor.cert_ttl_min };
-        assert_eq!(thresholds, Thresholds::DEFAULT);
+        assert_eq!(doctor.thresholds(), Thresholds::DEFAULT);
     }
 }

@@ -144,6 +144,7 @@ pub fn render(table: &RoutingTable, engine: &dyn Engine, sizes: &BTreeMap<ShardI
     let mut cache_reads = Family::new("kv_storage_row_cache_reads_total", "counter");
     let mut backup_time = Family::new("kv_backup_last_success_timestamp_seconds", "gauge");
     let mut backup_age = Family::new("kv_backup_age_seconds", "gauge");
+    let mut backup_continuous = Family::new("kv_backup_continuous", "gauge");
     for keyspace in table.keyspaces() {
         // Names consist of `a-z 0-9 -`, so they need no escaping.
         let label = format!("keyspace=\"{}\"", keyspace.row.name);
@@ -169,6 +170,7 @@ pub fn render(table: &RoutingTable, engine: &dyn Engine, sizes: &BTreeMap<ShardI
         if let backup_ms @ 1.. = keyspace.row.options.backup_ms {
             backup_time.add("", &label, backup_ms as f64 / 1e3);
             backup_age.add("", &label, now_ms.saturating_sub(backup_ms) as f64 / 1e3);
+            backup_continuous.add("", &label, u8::from(keyspace.row.options.is_backup_continuous));
         }
         if let Some(cache) = engine.row_cache().map(|cache| cache.keyspace(keyspace.row.id)) {
             for (result, source) in CACHE_RESULTS {
@@ -176,5 +178,7 @@ pub fn render(table: &RoutingTable, engine: &dyn Engine, sizes: &BTreeMap<ShardI
             }
         }
     }
-    [requests, seconds, lookups, stored, cache_reads, backup_time, backup_age].map(|family| family.text).join("\n")
+    [requests, seconds, lookups, stored, cache_reads, backup_time, backup_age, backup_continuous]
+        .map(|family| family.text)
+        .join("\n")
 }

@@ -114,8 +114,10 @@ struct Certificates {
     expiries: Vec<Expiry>,
     /// Why kvctl and the libraries refuse the certificate. More lenient clients, such as curl, may not.
     flaw: Option<String>,
+    /// Why every client that is sent to the advertised address refuses it.
+    name_mismatch: Option<String>,
     /// Why some clients may refuse it.
-    doubts: Vec<String>,
+    doubt: Option<String>,
 }
 
 impl Certificates {
@@ -139,17 +141,12 @@ impl Certificates {
         config.alpn_protocols = vec![b"h2".to_vec()];
         let leaf = ParsedCertificate::try_from(&own.key.cert[0])?;
         let flaw = verify(&leaf, &[], &RootCertStore::empty()).filter(|why| !is_of_other_ca(why));
-        let mut doubts = Vec::new();
-        doubts.extend(doubt_of_name(&leaf, address));
-        if flaw.is_none()
-            && let Some(roots) = roots
-        {
-            doubts.extend(doubt_of_issuer(&leaf, &own.key.cert[1..], &roots));
-        }
+        let doubt = roots.filter(|_| flaw.is_none()).and_then(|it| doubt_of_issuer(&leaf, &own.key.cert[1..], &it));
         Ok(Certificates {
             expiries: source.0.expiries(&own, source.1.as_ref(), ["client", "client_ca"]),
             flaw: flaw.map(|why| format!("the certificate {}", problem(&why))),
-            doubts,
+            name_mismatch: name_mismatch(&leaf, address),
+            doubt,
             source,
             verifier,
             config: Arc::new(config),
@@ -157,11 +154,16 @@ impl Certificates {
         })
     }
 
+    fn faults(&self) -> Vec<String> {
+        let flaw = self.flaw.iter().map(|it| format!("kvctl and the client libraries will reject tls.cert_file: {it}"));
+        flaw.chain(self.name_mismatch.clone()).collect()
+    }
+
     fn log_problems(&self) {
-        if let Some(flaw) = &self.flaw {
-            tracing::error!("kvctl and the client libraries will reject tls.cert_file: {flaw}");
+        for fault in self.faults() {
+            tracing::error!("{fault}");
         }
-        for doubt in &self.doubts {
+        if let Some(doubt) = &self.doubt {
             tracing::warn!("{doubt}");
         }
     }
@@ -180,7 +182,7 @@ fn verify(
     }
 }
 
-fn doubt_of_name(leaf: &ParsedCertificate<'_>, address: &str) -> Option<String> {
+fn name_mismatch(leaf: &ParsedCertificate<'_>, address: &str) -> Option<String> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
     let why = match ServerName::try_from(host).map(|name| verify_server_name(leaf, &name)) {
         Ok(Ok(())) => return None,
@@ -219,6 +221,19 @@ impl ClientTls {
         loaded.log_problems();
         let state = State { loaded, sessions: Sessions::new(), clients: ClientCertificates::default() };
         Ok(ClientTls { files, ca, address, state: Mutex::new(state) })
+    }
+
+    /// Why clients that are sent to `address` would refuse the certificate in `files`.
+    ///
+    /// # Errors
+    /// As [`ClientTls::load`].
+    pub fn name_mismatch(files: &CertificateFiles, address: &str) -> Result<Option<String>, TlsError> {
+        Ok(Certificates::new(read(files, None)?, address)?.name_mismatch)
+    }
+
+    /// Why clients cannot connect to the advertised address with the certificate that is in use.
+    pub(crate) fn faults(&self) -> Vec<String> {
+        self.state.lock().loaded.faults()
     }
 
     /// Adopts changed files, and ends the connections of clients whose CA was removed.

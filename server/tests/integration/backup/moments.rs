@@ -62,7 +62,7 @@ async fn restore_names_the_newer_data_that_an_unavailable_keyspace_holds_back() 
         (client.stamp().await.ok()?.ms() > down_ms + 2_500).then_some(())
     })
     .await;
-    assert_eq!(backup.terminate().await, 0);
+    assert_eq!(backup.terminate().await, 7);
 
     let whole = kvctl(&target, &["backup", "restore", &place, "-o", "json"]).await.ok();
     assert!(whole.err.contains("backup of scratch (") && whole.err.contains("newer data of default ("), "{whole:?}");

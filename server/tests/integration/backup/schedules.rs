@@ -100,3 +100,21 @@ async fn continuous_backup_replaces_a_lost_file_follows_an_undrop_and_exits_with
     cluster.node(1).kill();
     assert!(matches!(backup.exit_code().await, 6 | 7));
 }
+
+#[tokio::test]
+async fn doctor_reports_a_continuous_backup_that_has_stopped() {
+    let (cluster, client) = start(1).await;
+    let place = destination(&cluster);
+    let is_reported = async |lag: &str| {
+        let doctor = kvctl(&cluster, &["doctor", "--backup-lag-max", lag]).await;
+        doctor.out.contains("the continuous backup of keyspace default (")
+    };
+    let backup = Background::start(&cluster, &["backup", "create", &place, "--continuous"], &[]);
+    wait_until("a recorded backup", || async { client.backups().last().await.ok()?.remove("default") }).await;
+    assert!(!is_reported("5m").await);
+    assert_eq!(backup.terminate().await, 0);
+    wait_until("the finding", || async { is_reported("2s").await.then_some(()) }).await;
+
+    kvctl(&cluster, &["backup", "create", &place]).await.ok();
+    assert!(!is_reported("1ms").await);
+}

@@ -6,11 +6,11 @@ use super::{AdminCall, consumers, conversions, hot, monitor, shard_probe, upgrad
 use crate::{
     error::Error,
     frontend::router::RoutingTable,
-    services::{describe, events},
+    services::{backup::last_backups, describe, events},
 };
 use kvorum_api::{AdminError, proto};
 use kvorum_consensus::metadata::SplitMode;
-use kvorum_doctor::{self as doctor, ConversionFacts, Facts, RunningConversion, Thresholds};
+use kvorum_doctor::{self as doctor, ConversionFacts, Facts, LastBackup, RunningConversion, Thresholds};
 use std::{collections::BTreeMap, time::Duration};
 
 const EVENTS_DEFAULT: usize = 100;
@@ -24,17 +24,11 @@ pub async fn check(call: &AdminCall, _: proto::CheckRequest) -> Result<proto::Ch
     let (sample, load, consumers, probed) =
         tokio::join!(sampling, measuring, Box::pin(consumers::manage::statuses(call, &all)), probing);
     let table = frontend.router.table();
-    let mut backup_ages = BTreeMap::new();
-    for backup in backups(&table, frontend.access.now_ms()).keyspaces {
-        if let Some(age_ms) = backup.age_ms {
-            backup_ages.insert(backup.keyspace, Duration::from_millis(age_ms));
-        }
-    }
     let input = Facts {
         sample: proto::ClusterSample { node: frontend.id.0, ..sample },
         upgrade: Ok(upgrade::reply(&call.context, &table)),
         has_access_control: Ok(frontend.access.policy().1.rules.enabled),
-        backup_ages: Ok(backup_ages),
+        backups: Ok(LastBackup::of_all(&last_backups(&table), frontend.access.now_ms())),
     };
     let mut findings = doctor::check(&input, Thresholds::DEFAULT);
     findings.extend(doctor::check_load(&load.map(|load| load.shards).map_err(|error| error.to_string())));
@@ -125,9 +119,10 @@ fn backups(table: &RoutingTable, now_ms: u64) -> proto::BackupStatusReply {
         }
         let time_ms = Some(row.options.backup_ms).filter(|time_ms| *time_ms > 0);
         let age_ms = time_ms.map(|time_ms| now_ms.saturating_sub(time_ms));
-        let state = match age_ms {
+        let is_continuous = row.options.is_backup_continuous;
+        let state = match age_ms.map(|age_ms| LastBackup { age: Duration::from_millis(age_ms), is_continuous }) {
             None => "none",
-            Some(age_ms) if thresholds.is_old(Duration::from_millis(age_ms)) => "old",
+            Some(backup) if thresholds.is_old(backup) => "old",
             Some(_) => "recent",
         };
         reply.keyspaces.push(proto::LastBackup { keyspace, state: state.to_owned(), time_ms, age_ms });

@@ -23,7 +23,7 @@ use futures::{
     stream::{self, BoxStream},
 };
 use kvorum_api::{
-    AdminError, Effect, KeyspaceId, ReadError, Refused, ShardId,
+    AdminError, Effect, Feature, KeyspaceId, ReadError, Refused, ShardId,
     proto::{self, BackupPageFlag},
 };
 use kvorum_consensus::{
@@ -202,19 +202,29 @@ impl ShardBackup {
 }
 
 pub async fn record(call: &AdminCall, request: proto::BackupTimes) -> Result<proto::BackupTimes, Error> {
-    newest_table(call).await?;
+    let is_continuous = newest_table(call).await?.map.has(Feature::ContinuousBackups) && request.continuous;
     let now_ms = now_ms(call).await?;
     // A time in the future would hide missing backups until then.
     let times = request.time_ms.iter().map(|(id, time_ms)| (KeyspaceId(*id), now_ms.min(*time_ms))).collect();
-    call.change(MetadataCommand::RecordBackup(times)).await?;
+    let record = if is_continuous { MetadataCommand::RecordContinuousBackup } else { MetadataCommand::RecordBackup };
+    call.change(record(times)).await?;
     Ok(request)
 }
 
 pub async fn last(call: &AdminCall, _: proto::LastBackupsRequest) -> Result<proto::LastBackupsReply, Error> {
     let table = call.frontend().router.table();
-    let rows = table.keyspaces().map(|keyspace| &keyspace.row).filter(|row| row.options.backup_ms > 0);
-    let time_ms = rows.map(|row| (row.name.clone(), row.options.backup_ms)).collect();
-    Ok(proto::LastBackupsReply { time_ms })
+    Ok(last_backups(&table))
+}
+
+pub fn last_backups(table: &RoutingTable) -> proto::LastBackupsReply {
+    let mut reply = proto::LastBackupsReply::default();
+    for row in table.keyspaces().map(|keyspace| &keyspace.row).filter(|row| row.options.backup_ms > 0) {
+        reply.time_ms.insert(row.name.clone(), row.options.backup_ms);
+        if row.options.is_backup_continuous {
+            reply.continuous.push(row.name.clone());
+        }
+    }
+    reply
 }
 
 pub async fn begin_restore(

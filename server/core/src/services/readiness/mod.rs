@@ -180,6 +180,12 @@ impl Readiness {
         self.contest.lock().clone().filter(|(_, at)| at.elapsed() < CONTEST_SHOWN_FOR).map(|(what, _)| what)
     }
 
+    /// Why clients refuse this node's certificate. Other nodes still forward their requests, so the node stays ready.
+    #[must_use]
+    pub fn certificate_faults(&self) -> Vec<String> {
+        self.tls.iter().flat_map(|tls| tls.faults()).collect()
+    }
+
     /// What keeps the node from serving any keyspace.
     fn faults(&self, status: &NodeStatus, map: &ClusterMap) -> Vec<String> {
         let frontend = &self.frontend;

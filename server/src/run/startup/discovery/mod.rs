@@ -36,7 +36,7 @@ use kvorum_server_core::{
         join::JoinRequest,
         join_client::{self, JoinError},
     },
-    tls::PeerTls,
+    tls::{ClientTls, PeerTls},
 };
 use listening::Listener;
 use std::{net::SocketAddr, time::Duration};
@@ -145,6 +145,9 @@ async fn discover(
             Decision::Join(members) => {
                 let mut joining = config.clone();
                 advertise(&mut joining, name);
+                if !is_listed {
+                    check_guessed_address(&config, &joining)?;
+                }
                 match try_join(&joining, number, &members, tls).await {
                     Ok(()) => {
                         options.join = members;
@@ -166,6 +169,21 @@ async fn discover(
             logged = why;
         }
         sleep(backoff.next_delay()).await;
+    }
+}
+
+/// Fails if `joining` advertises a client address that nobody chose and that its certificate lacks. The node would take
+/// replicas which no client can reach directly, as a backup must.
+fn check_guessed_address(given: &Config, joining: &Config) -> Result<(), Fatal> {
+    let is_chosen = given.node.advertise_client.is_some() || given.node.advertise_peer.is_some();
+    let Some(files) = given.tls.client.as_ref().filter(|_| !is_chosen) else { return Ok(()) };
+    let (client, _) = super::addresses(joining);
+    match ClientTls::name_mismatch(files, &client).map_err(Fatal::of)? {
+        None => Ok(()),
+        Some(why) => Err(Fatal::of(format!(
+            "this node would join as {client}, but {why}. Set node.advertise_peer to a name in the certificate, with \
+             the peer port"
+        ))),
     }
 }
 

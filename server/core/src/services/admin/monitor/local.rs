@@ -55,6 +55,7 @@ pub async fn sample(context: &ServerContext, details: bool) -> proto::NodeSample
     if let Some(what) = context.readiness.contest() {
         status.degraded.push(format!("contested: {what}"));
     }
+    status.degraded.extend(context.readiness.certificate_faults().iter().map(|why| format!("certificate: {why}")));
     proto::NodeSample {
         status: Some(status),
         unready: context.unready_reasons(&node.status()),
