@@ -32,6 +32,9 @@ pub struct RestoreBackup {
     /// Restore the keyspaces without their --region rules, so that their rows may be on any node
     #[arg(long)]
     pub without_regions: bool,
+    /// Succeed although rows or settings of the backup are left out, with a warning for each
+    #[arg(long)]
+    pub allow_partial: bool,
     /// Drop what an interrupted restore has loaded and begin again, instead of continuing it
     #[arg(long)]
     pub restart: bool,

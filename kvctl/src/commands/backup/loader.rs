@@ -103,6 +103,8 @@ pub struct Loader<'a> {
     routes: Vec<proto::Shard>,
     sharding: Sharding,
     has_counters: bool,
+    /// Whether a counter that no write can set gets the nearest value, instead of failing the load.
+    pub may_clamp_counters: bool,
     /// For each shard, how many of its nodes have failed.
     failures: Vec<AtomicUsize>,
     /// One permit for each batch in flight.
@@ -127,6 +129,7 @@ impl<'a> Loader<'a> {
             pace,
             sharding: Sharding::parse(&spec.shard_by).unwrap_or(Sharding::Range),
             has_counters: spec.merge == "counter",
+            may_clamp_counters: false,
             failures: routes.iter().map(|_| AtomicUsize::new(0)).collect(),
             in_flight: Semaphore::new(pace.batches),
             pacer: Pacer::default(),
@@ -205,8 +208,11 @@ impl<'a> Loader<'a> {
         let mut batch = Batch::default();
         let count = records.len();
         for (at, mut record) in records.into_iter().enumerate() {
-            if self.has_counters {
-                clamp_counter(&mut record);
+            if self.has_counters
+                && let Some(problem) = clamp_counter(&mut record)
+            {
+                anyhow::ensure!(self.may_clamp_counters, "{problem}. Pass --allow-partial to accept that");
+                print_stderr(&format!("warning: {problem}"));
             }
             batch.add(record);
             // A record keeps its whole file in memory, so no batch waits for the next file.
@@ -280,15 +286,13 @@ fn bytes_of(record: &BackupRecord) -> usize {
     record.key.len() + record.collection.len() + record.values.iter().map(|value| value.len()).sum::<usize>()
 }
 
-/// Concurrent increments can take a counter beyond what one write can set.
-fn clamp_counter(row: &mut BackupRecord) {
-    let Some(value) = row.values.first_mut() else { return };
-    let number = str::from_utf8(value).ok().and_then(|text| text.parse::<i128>().ok());
-    if let Some(number) = number.filter(|number| i64::try_from(*number).is_err()) {
-        let clamped = if number < 0 { i64::MIN } else { i64::MAX };
-        print_stderr(&format!("warning: counter {} was {number}, and is restored as {clamped}", escaped(&row.key)));
-        *value = clamped.to_string().into();
-    }
+/// Concurrent increments can take a counter beyond what one write can set. Returns what that changes.
+fn clamp_counter(row: &mut BackupRecord) -> Option<String> {
+    let value = row.values.first_mut()?;
+    let number = str::from_utf8(value).ok()?.parse::<i128>().ok().filter(|number| i64::try_from(*number).is_err())?;
+    let clamped = if number < 0 { i64::MIN } else { i64::MAX };
+    *value = clamped.to_string().into();
+    Some(format!("counter {} was {number}, and can only be restored as {clamped}", escaped(&row.key)))
 }
 
 #[cfg(test)]

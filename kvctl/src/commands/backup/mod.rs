@@ -30,6 +30,7 @@ mod retry;
 mod run;
 mod s3;
 mod schedule;
+mod shortfall;
 mod store_error;
 
 use crate::{

@@ -94,8 +94,9 @@ async fn restore_keeps_the_zone_counts_that_its_cluster_can_hold() {
     run(&source, &format!("backup restore {place} --as copy")).await.ok();
     let options = connect(&source).admin().keyspace_options().await.unwrap();
     assert_eq!(options["copy"], options["carts"]);
-    let warned = run(&elsewhere, &format!("backup restore {place}")).await.ok();
-    assert!(warned.err.contains("without its --replicas eu=1"), "{warned:?}");
+    let refused = run(&elsewhere, &format!("backup restore {place}")).await;
+    assert_fails(refused, 2, &["nothing was restored", "--replicas eu=1", "--allow-partial"]);
+    run(&elsewhere, &format!("backup restore {place} --allow-partial")).await.ok();
 }
 
 #[tokio::test]

@@ -64,11 +64,38 @@ async fn restore_names_the_newer_data_that_an_unavailable_keyspace_holds_back() 
     .await;
     assert_eq!(backup.terminate().await, 7);
 
-    let whole = kvctl(&target, &["backup", "restore", &place, "-o", "json"]).await.ok();
-    assert!(whole.err.contains("backup of scratch (") && whole.err.contains("newer data of default ("), "{whole:?}");
+    let refused = kvctl(&target, &["backup", "restore", &place]).await;
+    assert_fails(refused, 2, &["backup of scratch (", "newer data of default (", "--allow-partial"]);
+    assert_eq!(keyspace_names(&restored).await, ["default"]);
+    let whole = kvctl(&target, &["backup", "restore", &place, "--allow-partial", "-o", "json"]).await.ok();
     assert!(whole.json()["newer_in_backup"]["default"].is_string(), "{whole:?}");
     assert_eq!(number(&restored, "default").await, 1);
     let alone = kvctl(&target, &["backup", "restore", &place, "-k", "default", "--as", "newest"]).await.ok();
     assert!(alone.err.contains("backup of scratch (") && alone.err.contains("--at"), "{alone:?}");
     assert_eq!(number(&restored, "newest").await, 2);
+}
+
+/// A backup has the settings of its end, so an earlier moment may hold more than its bound.
+#[tokio::test]
+async fn restore_that_evicts_rows_fails_unless_that_is_allowed() {
+    let (cluster, client) = start(1).await;
+    let place = destination(&cluster);
+    kvctl(&cluster, &["keyspace", "create", "pages", "--changes", "new"]).await.ok();
+    fill(&client, "pages", 0..40, 50_000).await;
+    let backup = Background::start(&cluster, &["backup", "create", &place, "--continuous", "-k", "pages"], &[]);
+    let listed = finished(&place, 1).await;
+    let at = listed[0]["times"][0]["to"].as_str().unwrap();
+    kvctl(&cluster, &["keyspace", "alter", "pages", "--max-bytes", "1MiB", "--eviction", "allkeys-lru"]).await.ok();
+    let manifest = Path::new(&place).join(listed[0]["id"].as_str().unwrap()).join("manifest");
+    wait_until("the bound in the backup", || async {
+        String::from_utf8_lossy(&fs::read(&manifest).ok()?).contains("allkeys-lru").then_some(())
+    })
+    .await;
+    assert_eq!(backup.terminate().await, 0);
+
+    let restore = ["backup", "restore", &place, "--as", "copy", "--at", at];
+    assert_fails(kvctl(&cluster, &restore).await, 2, &["has evicted", "--allow-partial"]);
+    let accepted = kvctl_json(&cluster, &[&restore[..], &["--allow-partial"]].concat()).await;
+    assert!(accepted["evicted_rows"].as_u64() > Some(0), "{accepted}");
+    assert_eq!(keyspace_names(&client).await, ["copy", "default", "pages"]);
 }

@@ -1,9 +1,9 @@
 //! Gives restored keyspaces their bounds, and finds out how many rows that evicts.
 //!
-//! **Invariant.** There is a warning unless every shard has counted its rows, and all of them fit.
+//! **Invariant.** There is a shortfall unless every shard has counted its rows, and all of them fit.
 
 use super::placement::is_refusal;
-use crate::{commands::backup::manifest::KeyspaceBackup, exit::print_stderr};
+use crate::commands::backup::manifest::KeyspaceBackup;
 use anyhow::Context as _;
 use kvorum_client::{
     FailureKind,
@@ -12,13 +12,17 @@ use kvorum_client::{
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How long the shards get to count their rows and to evict.
+/// How long the shards may make no progress in counting their rows.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the number of evicted rows. Called after the load, so that no row is evicted while its pages are loaded.
 /// Fails if a bound may be missing and another run could set it.
-pub async fn restore(admin: &Admin, keyspaces: &[(KeyspaceBackup, &str)]) -> anyhow::Result<u64> {
+pub async fn restore(
+    admin: &Admin,
+    keyspaces: &[(KeyspaceBackup, &str)],
+    shortfalls: &mut Vec<String>,
+) -> anyhow::Result<u64> {
     let mut bounded = Vec::new();
     for (backup, name) in keyspaces {
         if backup.max_bytes == 0 && backup.default_ttl_ms == 0 {
@@ -35,9 +39,8 @@ pub async fn restore(admin: &Admin, keyspaces: &[(KeyspaceBackup, &str)]) -> any
             Ok(_) if backup.max_bytes == 0 => {}
             Ok(_) => bounded.push(*name),
             Err(error) if is_refusal(&error) || error.failure().is_some_and(|it| it.kind == FailureKind::Denied) => {
-                print_stderr(&format!(
-                    "warning: keyspace {name} had --max-bytes {} and --default-ttl {}ms with --eviction {}, and has \
-                     not now: set them with `kvctl keyspace alter` ({error})",
+                shortfalls.push(format!(
+                    "keyspace {name} cannot have its --max-bytes {} and --default-ttl {}ms with --eviction {}: {error}",
                     backup.max_bytes,
                     backup.default_ttl_ms,
                     options.eviction.unwrap_or_default()
@@ -46,32 +49,36 @@ pub async fn restore(admin: &Admin, keyspaces: &[(KeyspaceBackup, &str)]) -> any
             Err(error) => return Err(error).context(format!("cannot set the bound of keyspace {name}")),
         }
     }
-    let deadline = Instant::now() + SETTLE_TIMEOUT;
     let mut evicted = 0;
     for name in bounded {
-        evicted += count_evictions(admin, name, deadline).await;
+        evicted += count_evictions(admin, name, shortfalls).await;
     }
     Ok(evicted)
 }
 
-async fn count_evictions(admin: &Admin, name: &str, deadline: Instant) -> u64 {
-    let advice = format!("`kvctl keyspace describe {name}` shows its size and evictions");
+async fn count_evictions(admin: &Admin, name: &str, shortfalls: &mut Vec<String>) -> u64 {
     let mut evicted = 0;
+    let mut counted_bytes = 0;
+    let mut progress_at = Instant::now();
     loop {
         if let Ok(bound) = admin.describe_bound(name).await {
             evicted = bound.evictions.max(evicted);
             if is_settled(&bound) {
                 break;
             }
+            if bound.used_bytes > counted_bytes && bound.shards.iter().any(|shard| shard.is_counting) {
+                counted_bytes = bound.used_bytes;
+                progress_at = Instant::now();
+            }
         }
-        if Instant::now() >= deadline {
-            print_stderr(&format!("warning: --max-bytes of keyspace {name} may still evict restored rows: {advice}"));
+        if progress_at.elapsed() >= SETTLE_TIMEOUT {
+            shortfalls.push(format!("the rows of keyspace {name} are not known to fit its --max-bytes"));
             break;
         }
         sleep(POLL_INTERVAL).await;
     }
     if evicted > 0 {
-        print_stderr(&format!("warning: --max-bytes of keyspace {name} has evicted {evicted} of its rows: {advice}"));
+        shortfalls.push(format!("--max-bytes of keyspace {name} has evicted {evicted} of its rows"));
     }
     evicted
 }

@@ -165,43 +165,46 @@ impl<'a> Request<'a> {
         moments
     }
 
-    /// Warnings about what `choice` leaves out, and about what does not fit it.
-    pub fn warnings(self, inventory: &'a Inventory, choice: &Choice<'_>) -> Vec<String> {
-        let mut warnings = Vec::new();
-        let manifest = choice.chain[0];
-        let time = time_text(choice.time_ms);
+    /// Describes the newer data that `choice` leaves out.
+    pub fn left_out(self, inventory: &'a Inventory, choice: &Choice<'_>) -> Option<String> {
         let newer = self.newer(inventory, choice);
+        if newer.is_empty() {
+            return None;
+        }
+        let mut behind = self.moments(inventory, choice.chain[0]);
+        behind.retain(|name, _| !newer.contains_key(name));
+        let mut cause = String::new();
+        if self.only.is_none() && !behind.is_empty() {
+            cause = format!(", where the backup of {} ends,", listed(&behind));
+        }
+        let time = time_text(choice.time_ms);
+        Some(format!(
+            "the moment {time}{cause} leaves out newer data of {}, which `-k KEYSPACE` restores",
+            listed(&newer)
+        ))
+    }
+
+    /// A warning if `-k` gives the other keyspaces of the backup another moment.
+    pub fn other_moments(self, inventory: &'a Inventory, choice: &Choice<'_>) -> Option<String> {
+        let manifest = choice.chain[0];
         let mut others = self.moments(inventory, manifest);
-        others.retain(|name, _| self.only != Some(*name));
-        if !newer.is_empty() {
-            let mut behind = others.clone();
-            behind.retain(|name, _| !newer.contains_key(name));
-            let mut cause = String::new();
-            if self.only.is_none() && !behind.is_empty() {
-                cause = format!(", where the backup of {} ends", listed(&behind));
-            }
-            warnings.push(format!(
-                "this restores the moment {time}{cause}. It leaves out newer data of {}: restore that with `-k \
-                 KEYSPACE --as NAME`",
-                listed(&newer)
-            ));
-        }
         others.retain(|name, time_ms| {
-            *time_ms != choice.time_ms && manifest.keyspaces.iter().any(|keyspace| keyspace.name == *name)
+            let is_other = self.only != Some(*name) && manifest.keyspaces.iter().any(|it| it.name == *name);
+            is_other && *time_ms != choice.time_ms
         });
-        if self.only.is_some() && self.args.at.is_none() && !others.is_empty() {
-            let shared = manifest.windows(None).into_iter().rfind(|(from, _)| *from <= choice.time_ms);
-            let mut fix = String::new();
-            if let Some((_, to)) = shared {
-                fix = format!(": to have them fit, restore each with --at {}", time_text(to.min(choice.time_ms)));
-            }
-            warnings.push(format!(
-                "this restores the moment {time}, but the backup of {} ends at another, so a transaction between \
-                 them may be restored in part{fix}",
-                listed(&others)
-            ));
+        if self.only.is_none() || self.args.at.is_some() || others.is_empty() {
+            return None;
         }
-        warnings
+        let mut fix = String::new();
+        if let Some((_, to)) = manifest.windows(None).into_iter().rfind(|(from, _)| *from <= choice.time_ms) {
+            fix = format!(": to have them fit, restore each with --at {}", time_text(to.min(choice.time_ms)));
+        }
+        Some(format!(
+            "this restores the moment {}, but the backup of {} ends at another, so a transaction between them may be \
+             restored in part{fix}",
+            time_text(choice.time_ms),
+            listed(&others)
+        ))
     }
 }
 

@@ -13,7 +13,7 @@ use crate::{
 };
 use kvorum_client::{
     Admin, FailureKind,
-    consumer::{ConsumerSpec, Start},
+    consumer::{BacklogPolicy, ConsumerSpec, Start},
 };
 
 /// Safe to repeat. Returns a line for each consumer that cannot be created, with the cause and the fix.
@@ -25,7 +25,13 @@ pub async fn restore(admin: &Admin, output: &Output, backup: &KeyspaceBackup, ke
             note(output, &format!("the consumer {name} is not restored, since {keyspace} is a copy under a new name"));
             continue;
         }
-        match Box::pin(create(admin, consumer, keyspace)).await {
+        let mut consumer = consumer.clone();
+        // An older backup gets the default that finalizing feature version 7 gives an older consumer.
+        if backup.has_default_replicas.is_none() && consumer.on_full == BacklogPolicy::Lose.to_string() {
+            consumer.on_full = BacklogPolicy::Refuse.to_string();
+            note(output, &format!("the consumer {name} had --on-full lose, and is restored with --on-full refuse"));
+        }
+        match Box::pin(create(admin, &consumer, keyspace)).await {
             Ok(()) => print_stderr(&format!(
                 "warning: the consumer {name} is paused, and its backlog grows: `kvctl consumer resume {name}` \
                  delivers every row of {keyspace} again, and then its changes"
@@ -33,7 +39,7 @@ pub async fn restore(admin: &Admin, output: &Output, backup: &KeyspaceBackup, ke
             Err(error) => failures.push(format!(
                 "  {name}: {}. Then run `kvctl consumer create {name} -k {keyspace} --paused --from initial {}`",
                 escaped(format!("{error:#}").as_bytes()),
-                flags(consumer)
+                flags(&consumer)
             )),
         }
     }

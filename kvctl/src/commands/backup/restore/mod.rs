@@ -26,7 +26,7 @@ use super::{
     manifest::KeyspaceBackup,
     note,
     progress::Progress,
-    time_text,
+    shortfall, time_text,
 };
 use crate::{
     args::{OutputFormat, RestoreBackup},
@@ -70,6 +70,8 @@ struct Published {
     access: access::AccessReport,
     /// A line for each consumer that could not be created.
     consumer_failures: Vec<String>,
+    /// The settings and rows that the keyspaces lack.
+    shortfalls: Vec<String>,
     evicted_rows: u64,
 }
 
@@ -83,7 +85,7 @@ pub async fn restore(
     let request = Request { destination, args, only };
     let inventory = request.inventory().await?;
     let restore = Box::pin(Restore::open(cluster, request, output, &inventory)).await?;
-    for warning in request.warnings(&inventory, &restore.choice) {
+    if let Some(warning) = request.other_moments(&inventory, &restore.choice) {
         print_stderr(&format!("warning: {warning}"));
     }
     tokio::select! {
@@ -125,10 +127,14 @@ impl<'a> Restore<'a> {
             let rows = HumanCount(saved.rows());
             let state = format!("as of {time}, which has loaded {rows} rows");
             note(output, &format!("continuing the interrupted restore {state}; --restart would begin it again"));
+            if let Some(left_out) = request.left_out(inventory, &restore.choice) {
+                print_stderr(&format!("warning: {left_out}"));
+            }
             return Ok(restore);
         }
         let chosen = chosen?;
         target::check(&chosen, request.args)?;
+        shortfall::allow(request.args, request.left_out(inventory, &chosen).as_slice())?;
         let names = chosen.keyspaces.iter().map(|(_, name)| (*name, None)).collect();
         names::check(cluster, &catalog.keyspaces, &names).await?;
         if !request.args.without_regions {
@@ -163,6 +169,7 @@ impl<'a> Restore<'a> {
             return Err(unfinished(error));
         }
         let published = Box::pin(self.publish()).await.map_err(unfinished)?;
+        shortfall::allow(self.request.args, &published.shortfalls).map_err(|error| unfinished(error.into()))?;
         // Without the checkpoint the same command is a conflict, so the result is printed first.
         let reported = self.report(inventory, &published);
         if let Err(error) = self.checkpoint.remove().await {
@@ -260,7 +267,7 @@ impl<'a> Restore<'a> {
             spec.shards = 0;
         }
         let settings = proto::BackupSettings { spec: Some(spec), options: Some(options) };
-        let keyspace = Box::pin(placement::create(self.cluster, name, settings, &wanted)).await?;
+        let keyspace = Box::pin(placement::create(self.cluster, name, args, settings, &wanted)).await?;
         let saved = SavedKeyspace {
             id: keyspace.id,
             incarnations: temporary::incarnations(&keyspace),
@@ -279,7 +286,8 @@ impl<'a> Restore<'a> {
         pace: Pace,
     ) -> anyhow::Result<()> {
         let routes = temporary::routes(self.cluster, keyspace).await?;
-        let loader = Loader::new(self.cluster, self.request.destination, progress, pace, keyspace, routes);
+        let mut loader = Loader::new(self.cluster, self.request.destination, progress, pace, keyspace, routes);
+        loader.may_clamp_counters = self.request.args.allow_partial;
         let positions = self.checkpoint.saved.lock().keyspaces[name].shards.clone();
         let shards = backup.files_in(&self.choice.chain).into_iter().zip(positions).collect();
         let advance = |shard: usize, position: ShardPosition| {
@@ -304,6 +312,7 @@ impl<'a> Restore<'a> {
         names::give(self.cluster, &self.names()).await?;
         let admin = self.cluster.client.admin();
         let mut consumer_failures = Vec::new();
+        let mut shortfalls = Vec::new();
         let mut keyspaces = Vec::new();
         for (backup, name) in &self.choice.keyspaces {
             keyspaces.push((Target::of(backup, self.request.args)?.backup, *name));
@@ -314,30 +323,30 @@ impl<'a> Restore<'a> {
             if !history::is_default(options)
                 && let Err(error) = admin.configure_history(name, options).await
             {
-                print_stderr(&format!("warning: keyspace {name} kept a history, and does not now: {error}"));
+                shortfalls.push(format!("keyspace {name} kept a history, and does not now: {error}"));
             }
             let by_clock = KeyspaceOptions::default().write_order(WriteOrder::Clock);
             if backup.is_ordered_by_clock
                 && let Err(error) = admin.alter_keyspace(name, by_clock.into()).await
             {
-                print_stderr(&format!("warning: keyspace {name} had --write-order clock, and has not now: {error}"));
+                shortfalls.push(format!("keyspace {name} had --write-order clock, and has not now: {error}"));
             }
-            self.create_indexes(backup, name).await;
+            self.create_indexes(backup, name, &mut shortfalls).await;
             consumer_failures.extend(consumers::restore(&admin, self.output, backup, name).await);
             // A copy under another name is meant to be dropped.
             if !backup.is_protected || backup.name != *name {
                 continue;
             }
             if let Err(error) = admin.protect_keyspace(name, true).await {
-                print_stderr(&format!("warning: keyspace {name} was protected from drops, and is not now: {error}"));
+                shortfalls.push(format!("keyspace {name} was protected from drops, and is not now: {error}"));
             }
         }
-        let evicted_rows = Box::pin(bound::restore(&admin, &keyspaces)).await?;
-        Ok(Published { access: restored, consumer_failures, evicted_rows })
+        let evicted_rows = Box::pin(bound::restore(&admin, &keyspaces, &mut shortfalls)).await?;
+        Ok(Published { access: restored, consumer_failures, shortfalls, evicted_rows })
     }
 
     /// Does not wait for their builds: until then queries scan.
-    async fn create_indexes(&self, backup: &KeyspaceBackup, name: &str) {
+    async fn create_indexes(&self, backup: &KeyspaceBackup, name: &str, shortfalls: &mut Vec<String>) {
         let admin = self.cluster.client.admin();
         for index in &backup.indexes {
             let definition = escaped(format!("{}:{}", index.field, index.kind).as_bytes());
@@ -345,10 +354,7 @@ impl<'a> Restore<'a> {
                 Ok(_) => note(self.output, &format!("the index {definition} of {name} is being built")),
                 // An interrupted run of this restore created it.
                 Err(error) if error.failure().is_some_and(|failure| failure.kind == FailureKind::Conflict) => {}
-                Err(error) => print_stderr(&format!(
-                    "warning: keyspace {name} had an index, and may not now: run `kvctl index create {name} \
-                     {definition}` ({error})"
-                )),
+                Err(error) => shortfalls.push(format!("keyspace {name} lacks its index {definition}: {error}")),
             }
         }
     }

@@ -5,7 +5,7 @@
 use super::{choice::Choice, temporary};
 use crate::{
     args::{RestoreBackup, parse::LOCAL_QUORUM},
-    commands::backup::{Cluster, manifest::KeyspaceBackup, options::parsed},
+    commands::backup::{Cluster, manifest::KeyspaceBackup, options::parsed, shortfall},
     exit::{Usage, print_stderr},
     output::escaped,
 };
@@ -56,7 +56,6 @@ pub async fn options(
         options.strict_regions = Some(true);
     }
     let Some(text) = &backup.zone_replicas else { return Ok(options) };
-    let warn = |rest: String| print_stderr(&format!("warning: keyspace {name} is restored {rest}"));
     if args.replicas.is_none() {
         let nodes = cluster.client.admin().nodes().await?;
         let nodes_in = |zone: &str| nodes.iter().filter(|node| node.state == "active" && node.zone == zone).count();
@@ -65,12 +64,13 @@ pub async fn options(
             return Ok(options);
         }
         let counts = escaped(text.as_bytes());
-        warn(format!("without its --replicas {counts}: add nodes to these zones, then use `kvctl keyspace convert`"));
+        let problem = format!("keyspace {name} cannot have its --replicas {counts}, since these zones lack nodes");
+        shortfall::allow(args, &[problem])?;
     }
     for (flag, level) in [("--read-level", &mut spec.read_level), ("--write-ack", &mut spec.write_ack)] {
         if *level == LOCAL_QUORUM {
             *level = "quorum".to_owned();
-            warn(format!("with {flag} quorum instead of {LOCAL_QUORUM}"));
+            print_stderr(&format!("warning: keyspace {name} is restored with {flag} quorum instead of {LOCAL_QUORUM}"));
         }
     }
     Ok(options)
@@ -123,30 +123,26 @@ fn region_problem(region: &proto::PrefixRegion, nodes: &[proto::NodeDescription]
 pub async fn create(
     cluster: &Cluster,
     name: &str,
+    args: &RestoreBackup,
     settings: proto::BackupSettings,
     wanted: &Placement,
 ) -> anyhow::Result<KeyspaceDescription> {
-    let mut first_refusal = None;
-    let least = regions_only(wanted);
-    for placement in fallbacks(wanted) {
-        match temporary::create(cluster, name, settings.clone(), placement.clone()).await {
-            Ok(keyspace) => {
-                if let Some(refusal) = first_refusal {
-                    let flags = left_out(wanted, &placement);
-                    let fix = "`kvctl keyspace alter` sets it";
-                    print_stderr(&format!(
-                        "warning: keyspace {name} is restored without its {flags}; {fix} ({refusal})"
-                    ));
-                }
-                return Ok(keyspace);
+    let mut placements = fallbacks(wanted).into_iter();
+    let mut placement = placements.next().expect("the first is the wanted one");
+    loop {
+        let error = match temporary::create(cluster, name, settings.clone(), placement.clone()).await {
+            Ok(keyspace) => return Ok(keyspace),
+            Err(error) => error,
+        };
+        match placements.next() {
+            Some(next) if is_refusal(&error) || is_default_denied(&placement, &error) => {
+                let problem = format!("keyspace {name} cannot have its {}: {error}", left_out(&placement, &next));
+                shortfall::allow(args, &[problem])?;
+                placement = next;
             }
-            Err(error) if placement != least && (is_refusal(&error) || is_default_denied(&placement, &error)) => {
-                first_refusal.get_or_insert(error);
-            }
-            Err(error) => return Err(error.into()),
+            _ => return Err(error.into()),
         }
     }
-    unreachable!("the last fallback has only the regions")
 }
 
 /// Joins neighbouring shards until a keyspace can be created with them. Splits have no limit on the size of all keys.
