@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeAlias, TypedD
 
 from . import _native, _parameters
 from ._consumers import Worker
+from ._exit import flush_at_end
 from ._parameters import Parameters
 from ._records import (
     CacheStats,
@@ -867,6 +868,10 @@ class Cache(Resource[_native.Cache]):
     # A lock may protect the writes that it buffers.
     _ends_first = True
 
+    def __init__(self, native: _native.Cache) -> None:
+        super().__init__(native)
+        self._cancel_flush_at_end = flush_at_end(self, native)
+
     def stats(self) -> CacheStats:
         """Its counters and its size."""
         return self._native.stats()
@@ -900,6 +905,7 @@ class Cache(Resource[_native.Cache]):
         return self._native.flush()
 
     def _end(self) -> Op[None]:
+        self._cancel_flush_at_end()
         return self._flush()
 
 

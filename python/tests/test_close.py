@@ -2,7 +2,10 @@
 
 import asyncio
 import os
+import subprocess
+import sys
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
@@ -79,3 +82,31 @@ def test_close_raises_the_loss_of_a_lock_and_still_closes(endpoints: list[str], 
             await keyspace.get("a")
 
     asyncio.run(main())
+
+
+WRITE_BEHIND_AND_END = """
+import sys, kvorum
+endpoint, name, ending = sys.argv[1:]
+client = kvorum.connect([endpoint])
+cache = client.keyspace(name).near_cache(60, strategy="write_behind")
+if ending == "lost":
+    client.drop_keyspace(name)
+cache.put(ending, "1")
+if ending == "collected":
+    del cache
+"""
+
+
+def test_program_that_ends_stores_its_buffered_writes_or_fails(
+    endpoints: list[str], create: Callable[..., kvorum.Keyspace]
+) -> None:
+    keyspace = create()
+
+    def run(ending: str) -> subprocess.CompletedProcess[bytes]:
+        command = [sys.executable, "-c", WRITE_BEHIND_AND_END, endpoints[0], keyspace.name, ending]
+        return subprocess.run(command, capture_output=True, timeout=120, check=False)
+
+    for ending in ("kept", "collected"):
+        assert run(ending).returncode == 0 and keyspace.get(ending) == b"1"
+    lost = run("lost")
+    assert lost.returncode == 1 and b"a cache has lost writes" in lost.stderr, lost

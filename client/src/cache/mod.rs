@@ -18,7 +18,8 @@
 //! cache has acknowledged. An entry is served only while that is proven, by its age or by a progress mark of the
 //! backend; otherwise the read goes to the backend.
 //!
-//! Apart from its backends, this module uses only tokio's time and tasks, so a simulation can run it.
+//! Apart from its backends and a check for suspends, this module uses only tokio's time and tasks, so a simulation can
+//! run it.
 
 /// Whether a planted bug acts: constant `false` without the feature `bugs`. `KVORUM_PLANTED` chooses the bugs.
 macro_rules! planted {
@@ -37,6 +38,7 @@ mod options;
 mod postgres;
 mod progress;
 mod shared;
+mod suspend;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -58,9 +60,18 @@ use crate::IntoBytes;
 use bytes::Bytes;
 use kvorum_api::{ReadLevel, Version};
 use shared::CacheCore;
-use std::{fmt, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    sync::{Arc, mpsc},
+    time::Duration,
+};
+use suspend::Suspends;
 use table::{Miss, Table};
-use tokio::{task::coop::consume_budget, time::Instant};
+use tokio::{
+    runtime::{Handle, RuntimeFlavor},
+    task::{self, coop::consume_budget},
+    time::Instant,
+};
 use write_behind::Flusher;
 use write_buffer::Write;
 
@@ -150,8 +161,9 @@ impl Stats {
 
 /// A cache in front of a [`Backend`]; cheap to clone, and clones share their entries.
 ///
-/// Dropping the last clone stops its tasks. Writes that are still pending then are not stored, but handed to
-/// [`Cache::failed_writes`]: call [`Cache::flush`] first.
+/// Dropping the last clone flushes the pending writes, and then stops its tasks. Outside a task, as at the end of
+/// `main`, the drop waits for that if the cache's runtime has several threads. Otherwise the flush goes on in the
+/// background for as long as the runtime does. Only [`Cache::flush`] tells whether the writes were stored.
 pub struct Cache<B: Backend> {
     owner: Arc<Owner<B>>,
 }
@@ -160,9 +172,37 @@ pub struct Cache<B: Backend> {
 struct Owner<B: Backend> {
     shared: Arc<CacheCore<B>>,
     flusher: Option<Arc<Flusher>>,
+    /// Runs the tasks.
+    runtime: Handle,
+    suspends: Suspends,
 }
 
 impl<B: Backend> Drop for Owner<B> {
+    fn drop(&mut self) {
+        let stop = StopOnDrop { shared: self.shared.clone(), flusher: self.flusher.clone() };
+        let Some(flusher) = self.flusher.clone().filter(|_| self.shared.table.stats().pending_writes > 0) else {
+            return;
+        };
+        let (running, ended) = mpsc::channel::<()>();
+        self.runtime.spawn(async move {
+            // Writes that fail are reported through `FailedWrites`, or logged.
+            let _ = flusher.flush().await;
+            drop((flusher, stop, running));
+        });
+        // Within a task, or on the only thread of a runtime, waiting could keep the flush from running.
+        if self.runtime.runtime_flavor() == RuntimeFlavor::MultiThread && task::try_id().is_none() {
+            let _ = ended.recv();
+        }
+    }
+}
+
+/// Stops the tasks of a cache, and hands back the writes that are still pending.
+struct StopOnDrop<B: Backend> {
+    shared: Arc<CacheCore<B>>,
+    flusher: Option<Arc<Flusher>>,
+}
+
+impl<B: Backend> Drop for StopOnDrop<B> {
     fn drop(&mut self) {
         if let Some(flusher) = &self.flusher {
             flusher.close();
@@ -195,7 +235,7 @@ impl<B: Backend> Cache<B> {
         if let Some(flusher) = &flusher {
             shared.spawn(flusher.clone().run(shared.clone()));
         }
-        Ok(Cache { owner: Arc::new(Owner { shared, flusher }) })
+        Ok(Cache { owner: Arc::new(Owner { shared, flusher, runtime: Handle::current(), suspends: Suspends::new() }) })
     }
 
     /// Reads a key within the cache's staleness bound, and loads it on a miss.
@@ -216,12 +256,20 @@ impl<B: Backend> Cache<B> {
             return Err(CacheError::CacheAside);
         }
         let shared = &self.owner.shared;
-        let now = Instant::now();
-        shared.activity.note_read();
+        let now = self.begin_read();
         match shared.table.hit(key.as_ref(), now, bound) {
             Some(reply) => Ok(reply),
             None => self.load(key.as_ref(), now, bound).await,
         }
+    }
+
+    /// Returns the time of the read. After a suspend the age of every entry is unknown, so all are dropped.
+    fn begin_read(&self) -> Instant {
+        let Owner { shared, suspends, .. } = &*self.owner;
+        let now = Instant::now();
+        suspends.check(now.into_std(), || shared.table.clear());
+        shared.activity.note_read();
+        now
     }
 
     async fn load(&self, key: &[u8], request: Instant, bound: Duration) -> Result<Reply, CacheError> {
@@ -249,9 +297,8 @@ impl<B: Backend> Cache<B> {
     pub fn lookup(&self, key: impl AsRef<[u8]>) -> Result<Lookup, CacheError> {
         let shared = &self.owner.shared;
         let key = key.as_ref();
-        let now = Instant::now();
+        let now = self.begin_read();
         let bound = self.options().staleness_max;
-        shared.activity.note_read();
         if let Some(reply) = shared.table.hit(key, now, bound) {
             return Ok(Lookup::Hit(reply));
         }
@@ -289,7 +336,7 @@ impl<B: Backend> Cache<B> {
     }
 
     async fn write(&self, key: Bytes, value: Option<Bytes>, ttl: Option<Duration>) -> Result<(), CacheError> {
-        let Owner { shared, flusher } = &*self.owner;
+        let Owner { shared, flusher, .. } = &*self.owner;
         shared.backend.check(&key, value.as_deref())?;
         let write = Write { partition: shared.partition(&key), key, value, ttl };
         if let Some(flusher) = flusher {

@@ -459,20 +459,44 @@ async fn full_buffer_applies_back_pressure_and_an_outage_hands_everything_back()
 }
 
 #[tokio::test(start_paused = true)]
-async fn dropped_cache_hands_back_its_pending_writes() {
+async fn dropped_cache_stores_its_pending_writes_and_then_stops() {
     let (backend, cache) = open(Strategy::WriteBehind(manual().flush_concurrency(1))).await;
     backend.0.lock().delay = ms(10);
     cache.put("sent", "1").await.unwrap();
-    cache.put("waiting", "1").await.unwrap();
     timeout(ms(1), cache.flush()).await.unwrap_err();
-    cache.delete("collected").await.unwrap();
-    let failed = cache.failed_writes();
+    cache.put("waiting", "1").await.unwrap();
     drop(cache);
+    sleep(BOUND).await;
+    assert_eq!(backend.log(), ["sent=1", "waiting=1"]);
+    assert_eq!(Arc::strong_count(&backend.0), 1, "a task still runs");
+}
+
+#[test]
+fn program_that_ends_normally_stores_its_pending_writes() {
+    let backend = tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let (backend, cache) = open(Strategy::WriteBehind(manual())).await;
+        backend.0.lock().delay = ms(10);
+        cache.put("last", "1").await.unwrap();
+        backend
+    });
+    assert_eq!(backend.log(), ["last=1"]);
+}
+
+#[test]
+fn runtime_that_ends_first_hands_back_the_pending_writes() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    let failed = runtime.block_on(async {
+        let (backend, cache) = open(Strategy::WriteBehind(manual().flush_concurrency(1))).await;
+        backend.0.lock().delay = ms(10);
+        cache.put("sent", "1").await.unwrap();
+        cache.put("waiting", "1").await.unwrap();
+        timeout(ms(1), cache.flush()).await.unwrap_err();
+        cache.delete("collected").await.unwrap();
+        cache.failed_writes()
+    });
+    drop(runtime);
     let effects: Vec<_> = failed.take().iter().map(|write| write.error.effect()).collect();
     assert_eq!(effects, [Effect::Unknown, Effect::None, Effect::None]);
-    sleep(BOUND).await;
-    assert_eq!(backend.log(), ["sent=1"]);
-    assert_eq!(Arc::strong_count(&backend.0), 1, "a task still runs");
 }
 
 /// Runs itself as a child process, to read its stderr.

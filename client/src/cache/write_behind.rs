@@ -216,8 +216,8 @@ impl Drop for CloseOnDrop {
     }
 }
 
-/// The buffered writes that failed. The handle outlives its cache, so it also receives the writes that were pending
-/// when the cache was dropped.
+/// The buffered writes that failed. The handle outlives its cache, so it also receives the writes that fail after
+/// the cache was dropped, and those that are pending when its runtime ends.
 #[derive(Clone)]
 pub struct FailedWrites(pub(super) Option<Arc<Flusher>>);
 
