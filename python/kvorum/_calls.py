@@ -434,12 +434,15 @@ class Keyspace(Resource[_native.Keyspace]):
         initial: bool = False,
         previous: bool = False,
         keys_only: bool = False,
+        allow_missing_values: bool = False,
     ) -> Op[tuple[_native.Stream[Change | SnapshotDone | Stalled], str]]:
         """Watches a key, a prefix, or with neither every key. Once this returns, no later write is missed.
 
-        `start` is "now", "begin" or a cursor. With `initial` the current rows come first.
+        `start` is "now", "begin" or a cursor. With `initial` the current rows come first. A replayed change whose
+        value was not kept fails the watch; with `allow_missing_values` its `entry` or `previous` is None.
         """
-        return self._native.watch(_watched(key, prefix), start, [key is None, initial, previous, keys_only])
+        flags = [key is None, initial, previous, keys_only, allow_missing_values]
+        return self._native.watch(_watched(key, prefix), start, flags)
 
     def _watch_transactions(
         self,
@@ -450,6 +453,7 @@ class Keyspace(Resource[_native.Keyspace]):
         initial: bool = False,
         previous: bool = False,
         keys_only: bool = False,
+        allow_missing_values: bool = False,
         resolved_every: Seconds | None = None,
     ) -> Op[tuple[_native.Stream[TransactionEvent | SnapshotDone | Stalled], str]]:
         """As `watch` in a CP keyspace, but yields a `Commit` for each whole transaction, in version order.
@@ -457,7 +461,7 @@ class Keyspace(Resource[_native.Keyspace]):
         A `Change` by itself is an initial row; all are of one moment. A `Resolved` comes about once a second, or at
         `resolved_every`; 0 is never.
         """
-        flags = [key is None, initial, previous, keys_only]
+        flags = [key is None, initial, previous, keys_only, allow_missing_values]
         return self._native.watch_transactions(_watched(key, prefix), start, flags, resolved_every)
 
     def _lock(self, name: Data, *, ttl: Seconds = 10.0, wait: Seconds | None = None) -> Op[_native.Lock]:

@@ -151,6 +151,10 @@ impl From<WatchError> for Error {
             WatchError::Truncated { ref oldest, .. } => {
                 Error::new("WatchTruncated", "TRUNCATED", &error, vec![("oldest", Deferred::new(oldest.to_string()))])
             }
+            WatchError::ValueNotKept { .. } => {
+                let message = format!("{error}: start again with initial=True, or pass allow_missing_values=True");
+                Error::new("NotApplied", "VALUE_NOT_KEPT", message, Vec::new())
+            }
             _ => Error::new("InvalidRequest", "MALFORMED", error, Vec::new()),
         }
     }

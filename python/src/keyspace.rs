@@ -268,12 +268,12 @@ impl Keyspace {
         Ok(Stream::new(filtered.into_future().map_ok(filtered_items).try_flatten_stream()))
     }
 
-    fn watch(&self, key: Data, start: &str, flags: [bool; 4]) -> PyResult<Op> {
+    fn watch(&self, key: Data, start: &str, flags: [bool; 5]) -> PyResult<Op> {
         let request = watch::request(self.handle()?, key, start, flags)?;
         Ok(Op::new(async move { Ok(watch::opened(request.await?)) }))
     }
 
-    fn watch_transactions(&self, key: Data, start: &str, flags: [bool; 4], every: Option<Seconds>) -> PyResult<Op> {
+    fn watch_transactions(&self, key: Data, start: &str, flags: [bool; 5], every: Option<Seconds>) -> PyResult<Op> {
         let mut request = watch::request(self.handle()?, key, start, flags)?.transactions();
         if let Some(every) = every {
             request = request.resolved_every(every.0);

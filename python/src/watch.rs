@@ -11,9 +11,9 @@ use kvorum_client::{
 };
 use pyo3::prelude::*;
 
-/// `flags` are `is_prefix`, `initial`, `previous` and `keys_only`.
-pub fn request(keyspace: &Keyspace<Cp>, key: Data, start: &str, flags: [bool; 4]) -> PyResult<Watch> {
-    let [is_prefix, initial, previous, keys_only] = flags;
+/// `flags` are `is_prefix`, `initial`, `previous`, `keys_only` and `allow_missing_values`.
+pub fn request(keyspace: &Keyspace<Cp>, key: Data, start: &str, flags: [bool; 5]) -> PyResult<Watch> {
+    let [is_prefix, initial, previous, keys_only, allow_missing_values] = flags;
     let watch = if is_prefix { keyspace.watch_prefix(key.0) } else { keyspace.watch(key.0) };
     let mut watch = watch.from(start.parse::<Start>().map_err(|error| invalid(error.to_string()))?);
     if initial {
@@ -24,6 +24,9 @@ pub fn request(keyspace: &Keyspace<Cp>, key: Data, start: &str, flags: [bool; 4]
     }
     if keys_only {
         watch = watch.keys_only();
+    }
+    if allow_missing_values {
+        watch = watch.allow_missing_values();
     }
     Ok(watch)
 }

@@ -193,8 +193,7 @@ pub enum Image {
     Present(Entry),
     /// Nothing.
     Absent,
-    /// The change was replayed from the changelog, and the keyspace's `changes` setting does not keep this side.
-    /// Or the value is a summary that the client did not [ask for](crate::Client::with_collections).
+    /// Only with [`Watch::allow_missing_values`], where the watch would fail with [`WatchError::ValueNotKept`].
     NotKept,
     /// The watch did not request it.
     NotRequested,
@@ -227,6 +226,20 @@ pub enum WatchError {
         /// Resumes at the oldest change that is left.
         oldest: Cursor,
     },
+    /// The next change lacks a value that the watch requested. The cursor is still before that change.
+    #[error(
+        "the watch cannot give the {} of key \"{}\". Either the change was replayed from a changelog that does not \
+         keep it, as `--changes {}` would, or it is a collection's summary that was not requested",
+        if *is_previous { "previous value" } else { "value" },
+        key.escape_ascii(),
+        if *is_previous { "new_and_old" } else { "new" }
+    )]
+    ValueNotKept {
+        /// The key of the change.
+        key: Bytes,
+        /// Whether only the previous value is missing.
+        is_previous: bool,
+    },
     /// The request is refused, access was revoked, or at the start a shard could not be reached.
     #[error(transparent)]
     Client(#[from] ClientError),
@@ -242,6 +255,7 @@ pub struct Watch {
     initial: bool,
     previous: bool,
     keys_only: bool,
+    allows_missing_values: bool,
     is_by_shard: bool,
 }
 
@@ -265,6 +279,11 @@ impl Watch {
     /// Leaves new values out.
     pub fn keys_only(self) -> Self {
         Watch { keys_only: true, ..self }
+    }
+
+    /// Delivers a change with [`Image::NotKept`] instead of failing with [`WatchError::ValueNotKept`].
+    pub fn allow_missing_values(self) -> Self {
+        Watch { allows_missing_values: true, ..self }
     }
 
     /// Delivers [`Event::Transaction`]s in version order, and initial rows of one moment. For CP keyspaces. Its
@@ -323,6 +342,7 @@ impl<M> Keyspace<M> {
             initial: false,
             previous: false,
             keys_only: false,
+            allows_missing_values: false,
             is_by_shard: false,
         }
     }

@@ -66,6 +66,7 @@ pub struct WatchStream {
 pub(super) struct Images {
     with_values: bool,
     with_previous: bool,
+    allows_missing_values: bool,
 }
 
 struct Current {
@@ -240,7 +241,8 @@ impl WatchStream {
     /// Whether the next event is a change that has arrived already. Use it to process changes in batches.
     #[must_use]
     pub fn has_buffered_change(&self) -> bool {
-        self.current.as_ref().is_some_and(|current| current.events.len() > 0)
+        let next = self.current.as_ref().and_then(|current| current.events.as_slice().first());
+        next.is_some_and(|event| self.images.check(event).is_ok())
     }
 
     /// A handle that sends progress marks.
@@ -278,6 +280,7 @@ impl WatchStream {
             self.finish_update();
             return Ok(None);
         };
+        self.images.check(&event)?;
         let entry = event.entry.as_ref().ok_or_else(damaged)?;
         if current.events.len() == 0 {
             self.finish_update();
@@ -397,7 +400,22 @@ impl fmt::Debug for WatchStream {
 
 impl Images {
     pub(super) fn of(watch: &Watch) -> Self {
-        Images { with_values: !watch.keys_only, with_previous: watch.previous }
+        Images {
+            with_values: !watch.keys_only,
+            with_previous: watch.previous,
+            allows_missing_values: watch.allows_missing_values,
+        }
+    }
+
+    /// Fails if the event lacks a side that the watch needs.
+    pub(super) fn check(self, event: &proto::WatchEvent) -> Result<(), WatchError> {
+        let lacks_value = self.with_values && !event.has_value && matches!(event.kind(), Kind::Insert | Kind::Modify);
+        let lacks_previous = self.with_previous && event.previous.is_none() && !event.previous_absent;
+        if self.allows_missing_values || !(lacks_value || lacks_previous) {
+            return Ok(());
+        }
+        let key = event.entry.as_ref().ok_or_else(damaged)?.key.clone();
+        Err(WatchError::ValueNotKept { key, is_previous: !lacks_value })
     }
 
     pub(super) fn change(self, event: proto::WatchEvent, cursor: Cursor) -> Result<Change, WatchError> {

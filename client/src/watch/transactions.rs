@@ -194,6 +194,7 @@ impl Source {
         let event = match merged {
             Merged::Commit(commit) => {
                 let images = self.merger.images;
+                commit.changes.iter().try_for_each(|event| images.check(event))?;
                 let changes = commit.changes.into_iter().map(|event| images.change(event, before.clone()));
                 Some(Event::Transaction(Transaction {
                     version: commit.version,

@@ -119,7 +119,8 @@ impl Application {
         let watch = match self.watches.remove(keyspace) {
             Some(watch) => Some(watch),
             None => {
-                let opened = async { Ok(self.client.keyspace(keyspace).watch_prefix(prefix).await?) };
+                let opened =
+                    async { Ok(self.client.keyspace(keyspace).watch_prefix(prefix).allow_missing_values().await?) };
                 within(caller, call("open-watch", keyspace), REQUEST_MAX, opened).await
             }
         };

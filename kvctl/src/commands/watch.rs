@@ -38,6 +38,9 @@ pub struct Watch {
     /// Also print what each change replaced
     #[arg(long)]
     prev: bool,
+    /// Go on when a replayed change lacks its value or previous value, and mark it as not kept
+    #[arg(long)]
+    allow_missing_values: bool,
     /// Print the changes of all shards in version order, with a `commit` line after each transaction
     #[arg(long)]
     transactions: bool,
@@ -78,6 +81,9 @@ pub async fn run(globals: &Globals, output: &Output, args: Watch) -> anyhow::Res
     if args.prev {
         watch = watch.previous();
     }
+    if args.allow_missing_values {
+        watch = watch.allow_missing_values();
+    }
     let mut stream: Box<dyn WatchEvents> = match (args.transactions, args.resolved_every) {
         (false, _) => Box::new(watch.await.map_err(explain)?),
         (true, None) => Box::new(watch.transactions().await.map_err(explain)?),
@@ -96,8 +102,7 @@ pub async fn run(globals: &Globals, output: &Output, args: Watch) -> anyhow::Res
         return Ok(ExitCode::SUCCESS);
     }
     note(&format!("watching {}", globals.keyspace));
-    let mut printer =
-        Printer { stdout: Stdout::new(), output, keyspace: &globals.keyspace, prev: args.prev, hinted: [false; 2] };
+    let mut printer = Printer { stdout: Stdout::new(), output, prev: args.prev };
     let followed = printer.follow(&mut stream, args.count.unwrap_or(u64::MAX)).await;
     printer.stdout.flush()?;
     // After another error the cursor is unusable, or past events that were not printed.
@@ -128,6 +133,9 @@ fn explain(error: WatchError) -> anyhow::Error {
         WatchError::Truncated { ref oldest, .. } => {
             exit::NotFound(format!("{error}\nhint: use --initial without --from, or --from {oldest}")).into()
         }
+        WatchError::ValueNotKept { .. } => {
+            exit::NotFound(format!("{error}\nhint: use --initial without --from, or --allow-missing-values")).into()
+        }
         error => Usage(error.to_string()).into(),
     }
 }
@@ -135,10 +143,7 @@ fn explain(error: WatchError) -> anyhow::Error {
 struct Printer<'a> {
     stdout: Stdout,
     output: &'a Output,
-    keyspace: &'a str,
     prev: bool,
-    /// Whether the hint for a missing value, and for a missing previous value, was given.
-    hinted: [bool; 2],
 }
 
 impl Printer<'_> {
@@ -146,22 +151,27 @@ impl Printer<'_> {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
         while left > 0 {
-            let mut next = std::pin::pin!(async {
+            let mut next = async || {
                 tokio::select! {
                     biased;
                     _ = interrupt.recv() => None,
                     _ = terminate.recv() => None,
                     event = stream.try_next() => Some(event),
                 }
-            });
+            };
             // Output is flushed only when nothing is waiting, so that a burst is written in large pieces.
-            let event = match next.as_mut().now_or_never() {
+            let ready = next().now_or_never();
+            let event = match ready {
                 Some(event) => event,
                 None => {
                     self.stdout.flush()?;
-                    next.await
+                    next().await
                 }
             };
+            if let Some(Err(WatchError::ValueNotKept { .. })) = event {
+                self.stdout.flush()?;
+                print_stderr(&format!("the watch stops at --from {}", stream.cursor()));
+            }
             match event.transpose().map_err(explain)? {
                 None => return Ok(ExitCode::from(exit::INTERRUPTED)),
                 Some(None) => break,
@@ -224,16 +234,6 @@ impl Printer<'_> {
 
     /// Unless the change `is_alone`, the `commit` line that follows has the cursor.
     fn print(&mut self, change: &Change, is_alone: bool) -> anyhow::Result<()> {
-        for (side, image, images) in [(0, &change.entry, "new"), (1, &change.previous, "new_and_old")] {
-            if *image == Image::NotKept && !std::mem::replace(&mut self.hinted[side], true) {
-                let what = ["values", "previous values"][side];
-                let name = self.keyspace;
-                print_stderr(&format!(
-                    "warning: the changelog did not keep some {what} of replayed changes; to keep them from now on: \
-                     kvctl keyspace alter {name} --changes {images}"
-                ));
-            }
-        }
         let mut line = match self.output.format {
             OutputFormat::Json => change_json(change, is_alone).to_string().into_bytes(),
             OutputFormat::Raw => match change.entry.entry() {

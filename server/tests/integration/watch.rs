@@ -77,7 +77,7 @@ fn metric(cluster: &Cluster, name: &str) -> f64 {
 }
 
 #[tokio::test]
-async fn live_events_carry_values_and_replayed_ones_say_what_was_not_kept() {
+async fn live_events_carry_values_and_replayed_ones_without_fail_unless_that_is_allowed() {
     let (mut cluster, keyspace) = start(1, "", &[]).await;
     let mut watch = keyspace.watch("a").previous().await.unwrap();
     let start = watch.cursor().to_string();
@@ -110,10 +110,29 @@ async fn live_events_carry_values_and_replayed_ones_say_what_was_not_kept() {
     cluster.node(1).start();
     cluster.node(1).ready().await;
 
-    let (replayed, hints) = events(&cluster, &["a", "--from", &start, "--prev", "--count", "2"]).await;
+    let refused = run(&cluster, &["watch", "a", "--from", &start, "--count", "1"]).await;
+    assert_eq!((refused.code, refused.out.as_str()), (3, ""), "{refused:?}");
+    assert!(refused.err.contains("--changes new`") && refused.err.contains("--allow-missing-values"), "{refused:?}");
+    let mut strict = keyspace.watch("a").from(start.parse::<Start>().unwrap()).await.unwrap();
+    let before = strict.cursor();
+    assert!(matches!(next_event(&mut strict).await, Err(WatchError::ValueNotKept { is_previous: false, .. })));
+    assert_eq!(strict.cursor(), before);
+    let request =
+        proto::WatchRequest { keyspace: "k".into(), key: "a".into(), from: start.clone(), ..Default::default() };
+    for allow_missing_values in [false, true] {
+        let request = proto::WatchRequest { allow_missing_values, ..request.clone() };
+        let mut replies = WatchClient::new(cluster.node(1).channel()).watch(request).await.unwrap().into_inner();
+        replies.message().await.unwrap();
+        match replies.message().await {
+            Ok(reply) => assert!(allow_missing_values && !reply.unwrap().events[0].has_value),
+            Err(status) => assert!(!allow_missing_values && status.message().contains("set allow_missing_values")),
+        }
+    }
+
+    let allowed = ["a", "--from", &start, "--prev", "--allow-missing-values", "--count", "2"];
+    let (replayed, _) = events(&cluster, &allowed).await;
     assert_eq!((&replayed[0]["value"], &replayed[0]["value_not_kept"]), (&Value::Null, &json!(true)));
     assert_eq!((&replayed[1]["kind"], &replayed[1]["previous_not_kept"]), (&json!("modify"), &json!(true)));
-    assert!(hints.contains("alter k --changes new\n") && hints.contains("--changes new_and_old"), "{hints}");
     let (rest, _) = events(&cluster, &["a", "--from", replayed[1]["cursor"].as_str().unwrap(), "--count", "1"]).await;
     assert_eq!(rest[0]["kind"], "remove");
     // A value that is still current is read from its row.

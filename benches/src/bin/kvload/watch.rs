@@ -117,7 +117,7 @@ async fn measure_kvorum(cluster: &Cluster, arguments: &WatchArguments) -> Result
     let clients = try_join_all((0..CONNECTIONS_MAX).map(|_| connect(cluster))).await?;
     let mut deliveries: Vec<Deliveries> = Vec::new();
     for client in clients.iter().cycle().take(arguments.watchers as usize) {
-        let watch = client.keyspace("load").watch_prefix(PREFIX).await?;
+        let watch = client.keyspace("load").watch_prefix(PREFIX).allow_missing_values().await?;
         deliveries.push((watch.map(|event| Ok(usize::from(matches!(event?, Event::Change(_))))).boxed(), 1));
     }
     let keyspace = connect(cluster).await?.keyspace("load");

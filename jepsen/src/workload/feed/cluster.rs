@@ -122,7 +122,7 @@ impl Store for ClusterStore {
     ) -> impl Future<Output = Result<ClusterWatch, CallError>> + Send + use<> {
         let keyspace = caller.keyspace(self.name);
         async move {
-            let watch = keyspace.watch_prefix(prefix);
+            let watch = keyspace.watch_prefix(prefix).allow_missing_values();
             let stream = if initial { watch.initial() } else { watch }.await?;
             Ok(ClusterWatch { stream, keyspace, prefix })
         }
@@ -191,7 +191,7 @@ impl Watch for ClusterWatch {
 
     async fn reopen(&mut self) {
         let start: Start = self.stream.cursor().to_string().parse().expect("a cursor can be read back");
-        if let Ok(stream) = self.keyspace.watch_prefix(self.prefix).from(start).await {
+        if let Ok(stream) = self.keyspace.watch_prefix(self.prefix).allow_missing_values().from(start).await {
             self.stream = stream;
         }
     }

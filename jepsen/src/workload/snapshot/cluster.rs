@@ -344,7 +344,14 @@ impl super::Client for ClusterClient {
 
     async fn watch(&self, keyspace: Sharding, length: Duration) -> Result<Replay, Failure> {
         let mut until = Instant::now() + self.deadline;
-        let mut stream = self.keyspace(keyspace).watch_prefix("").initial().transactions().await.map_err(classify)?;
+        let mut stream = self
+            .keyspace(keyspace)
+            .watch_prefix("")
+            .allow_missing_values()
+            .initial()
+            .transactions()
+            .await
+            .map_err(classify)?;
         let mut initial = Rows::new();
         let mut replay = None;
         while let Ok(Some(event)) = timeout_at(until, stream.next()).await {

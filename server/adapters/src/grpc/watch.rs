@@ -46,8 +46,19 @@ pub async fn watch(call: &Call, request: proto::WatchRequest) -> Reply<Replies<p
 }
 
 pub(super) fn request_from(request: proto::WatchRequest) -> WatchRequest {
-    let proto::WatchRequest { keyspace, key, prefix, from, initial, previous, keys_only } = request;
-    WatchRequest { keyspace, key, prefix, from, initial, previous, keys_only, ..WatchRequest::default() }
+    let proto::WatchRequest { keyspace, key, prefix, from, initial, previous, keys_only, allow_missing_values } =
+        request;
+    WatchRequest {
+        keyspace,
+        key,
+        prefix,
+        from,
+        initial,
+        previous,
+        keys_only,
+        allow_missing_values,
+        ..WatchRequest::default()
+    }
 }
 
 struct OpenWatch {

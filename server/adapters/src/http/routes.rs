@@ -201,7 +201,7 @@ pub static ROUTES: &[Route] = &[
     Route::new("GET", "/v1/keyspaces/{keyspace}/watch", "Watch/Watch", Handler::Watch)
         .about("Stream changes as server-sent events", &[(200, "Events")])
         .takes(Input::None, "key prefix from initial prev keys_only transactions resolved_every collections \
-                             streams timeout Last-Event-ID"),
+                             streams allow_missing_values timeout Last-Event-ID"),
     Route::new("POST", LEASES, "Leases/GrantLease", Handler::GrantLease)
         .about("Grant a lease", &[(200, "Lease")])
         .takes(Input::Json("LeaseRequest", 1 << 10), "timeout"),

@@ -143,6 +143,7 @@ fn parse(request: &Request<'_>) -> Result<WatchRequest, Problem> {
         initial: request.flag("initial")?,
         previous: request.flag("prev")?,
         keys_only: request.flag("keys_only")?,
+        allow_missing_values: request.flag("allow_missing_values")?,
         transactions: request.flag("transactions")?,
         resolved_every: request.parse("resolved_every", |text| units::duration(text).map_err(|it| it.to_string()))?,
     })

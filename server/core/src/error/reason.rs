@@ -82,6 +82,7 @@ reasons! {
     LockNotHeld = "LOCK_NOT_HELD", Aborted;
     SnapshotNotFound = "SNAPSHOT_NOT_FOUND", NotFound;
     HistoryUnavailable = "HISTORY_UNAVAILABLE", OutOfRange;
+    ValueNotKept = "VALUE_NOT_KEPT", OutOfRange;
     ConsumerLost = "CONSUMER_LOST", OutOfRange;
     ConsumerNotStarted = "CONSUMER_NOT_STARTED", Unavailable;
     KeyspaceDropped = "KEYSPACE_DROPPED", NotFound;

@@ -128,6 +128,9 @@ async fn check_reads_of_a_summary_fail(client: &Client) {
 }
 
 async fn check_changes_omit_a_summary(client: &Client, redis: &mut Redis) {
+    let mut strict = client.keyspace("default").watch("e-wide").initial().await.unwrap();
+    let error = strict.next().await.unwrap().unwrap_err();
+    assert!(error.to_string().contains("summary that was not requested"), "{error}");
     assert_eq!(first_image(client, "e-wide").await, Image::NotKept);
     let checked = client.transaction().check("default", "e-wide", Condition::Absent).await;
     let Err(TxnError::NotCommitted(failed)) = checked else { panic!("{checked:?}") };
@@ -179,7 +182,7 @@ async fn check_plain_grpc(node: &Kvd) {
 }
 
 async fn first_image(client: &Client, key: &str) -> Image {
-    let mut events = client.keyspace("default").watch(key).initial().await.unwrap();
+    let mut events = client.keyspace("default").watch(key).allow_missing_values().initial().await.unwrap();
     loop {
         if let Event::Change(change) = events.next().await.unwrap().unwrap() {
             return change.entry;

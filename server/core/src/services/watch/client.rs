@@ -26,6 +26,7 @@ pub struct WatchRequest {
     /// Whether a change has the entry that it replaced.
     pub previous: bool,
     pub keys_only: bool,
+    pub allow_missing_values: bool,
     /// Whether it delivers whole transactions.
     pub transactions: bool,
     /// The interval of its resolved times, if not the default.
@@ -53,6 +54,10 @@ impl From<WatchError> for WatchFailure {
         WatchFailure::Failed(match error {
             WatchError::Truncated { ref oldest, .. } => {
                 return WatchFailure::Truncated { oldest: oldest.to_string(), message: error.to_string() };
+            }
+            WatchError::ValueNotKept { .. } => {
+                let message = format!("{error}: start again with the initial rows, or set allow_missing_values");
+                Error::new(Reason::ValueNotKept, message, Retry::Never)
             }
             WatchError::Client(ClientError::Refused(refused)) => refused.into(),
             WatchError::Client(ClientError::Failed(failure)) => {
@@ -128,5 +133,6 @@ async fn build(frontend: &Frontend, request: WatchRequest) -> Result<kvorum_clie
     let watch = if request.initial { watch.initial() } else { watch };
     let watch = if request.previous { watch.previous() } else { watch };
     let watch = if request.keys_only { watch.keys_only() } else { watch };
+    let watch = if request.allow_missing_values { watch.allow_missing_values() } else { watch };
     Ok(watch.from(start))
 }
