@@ -161,7 +161,11 @@ async fn only_the_events_that_were_read_are_acknowledged() {
 
 #[tokio::test]
 async fn backlog_is_reported_at_half_and_refuses_writes_unless_it_may_be_lost() {
-    let cluster = Cluster::start_with(1, |_| "[storage]\nchange_bytes_max = \"1MiB\"\n".to_owned()).await;
+    let mut cluster = Cluster::prepare(tempfile::tempdir().unwrap(), 1);
+    let configuration = cluster.configuration("").replace("[storage]\n", "[storage]\nchange_bytes_max = \"1MiB\"\n");
+    cluster.node(1).configure(&configuration);
+    cluster.node(1).start();
+    cluster.node(1).ready().await;
     let orders = connect(&cluster).await.keyspace("orders");
     kvctl(&cluster, &["keyspace", "create", "orders", "--changes", "new"]).await.ok();
     consumer(&cluster, "create jobs -k orders").await.ok();
@@ -231,7 +235,7 @@ async fn command_keeps_its_lease_and_ends_without_it(cluster: &Cluster, client: 
     let inner = format!("'{}' --timeout 60s consumer", program().display());
     // The command is a second worker, which waits for longer than the lease and gets nothing. A busy machine can make
     // an extension late, so one round that passes is enough: without extensions none does.
-    let rival = format!("exec {inner} run jobs --until-idle 900ms");
+    let rival = format!("read -r event; exec {inner} run jobs --until-idle 900ms");
     wait_until("a command that outlasts its first lease alone", || async {
         orders.put("slow", "x").await.unwrap();
         let run = run_script(cluster, &flags, &rival).await;

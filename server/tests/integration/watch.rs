@@ -171,7 +171,7 @@ async fn live_events_carry_values_and_replayed_ones_without_fail_unless_that_is_
 #[tokio::test]
 async fn cp_watch_shows_every_change_once_across_kills_moves_and_its_own_restart() {
     let (mut cluster, keyspace) = start(3, "", &["--shard-by", "hash:4", "--leaders=spread"]).await;
-    let mut watch = keyspace.watch_prefix("n").await.unwrap();
+    let mut watch = keyspace.watch_prefix("n").allow_missing_values().await.unwrap();
     let mut seen = BTreeMap::<Bytes, Vec<_>>::new();
     let mut written = BTreeMap::<Bytes, Vec<_>>::new();
     for round in 0..5 {
@@ -201,7 +201,7 @@ async fn cp_watch_shows_every_change_once_across_kills_moves_and_its_own_restart
                 seen.entry(change.key).or_default().push(change.version);
                 if number == 40 {
                     let cursor: Cursor = change.cursor.to_string().parse().unwrap();
-                    watch = keyspace.watch_prefix("n").from(cursor).await.unwrap();
+                    watch = keyspace.watch_prefix("n").allow_missing_values().from(cursor).await.unwrap();
                 }
             }
         };

@@ -251,6 +251,10 @@ mod tests {
             (Call::Hold { lease: 6, hold_ms: 7 }, [vec![5], numbers(&[6, 7])].concat()),
             (Call::Status, vec![6]),
             (Call::Wake, vec![8]),
+            (
+                Call::NackFrom { lease: 6, position: ConsumerPosition { next_seq: 7, scan: None } },
+                [vec![9], numbers(&[6, 7]), vec![0]].concat(),
+            ),
             (Call::Log { run: 6, action: ConsumerAction::Release }, [vec![7], numbers(&[6]), vec![4]].concat()),
         ];
         for (call, tail) in calls {
@@ -271,12 +275,22 @@ mod tests {
         status.dead_letters = 6;
         let status_bytes =
             [vec![1, 0, 3, 1], numbers(&[2]), vec![9, 0, 0, 0, 0, 1, b'x', 1], numbers(&[3, 4, 5, 6]), vec![0; 4]];
+        let mut filled = status.clone();
+        filled.backlog_percent = 7;
+        let filled_bytes = [
+            vec![1, 0, 3, 1],
+            numbers(&[2]),
+            vec![137, 0, 0, 0, 0, 1, b'x', 1],
+            numbers(&[3, 4, 5, 6]),
+            vec![7, 0, 0, 0, 0],
+        ];
         let batch = LeasedBatch { run: 2, lease: 3, next_seq: 4, changes: Vec::new(), rows: Vec::new() };
         let responses = [
             (Ok(Answer::Done), vec![1, 0, 1, 1]),
             (Ok(Answer::Declined), vec![1, 0, 1, 0]),
             (Ok(Answer::Batch(Some(batch))), [vec![1, 0, 2, 1], numbers(&[2, 3, 4]), vec![0; 8]].concat()),
             (Ok(Answer::Status(Some(status), Vec::new())), status_bytes.concat()),
+            (Ok(Answer::Status(Some(filled), Vec::new())), filled_bytes.concat()),
             (Err(ShardError::NotLeader(None)), vec![1, 1, 1, 0]),
             (Err(ShardError::Unavailable("x".to_owned())), vec![1, 1, 2, 0, 0, 0, 1, b'x']),
             (Err(ShardError::Split(ShardId(2), ShardId(3))), [vec![1, 1, 3], numbers(&[2, 3])].concat()),

@@ -5,8 +5,9 @@ use super::{
     split_tests::{FIRST, KEYSPACE, alter, assert_refused, cluster_with, run, split, with_mode},
 };
 use crate::metadata::{
-    ClusterMap, ConsumerChange, ConsumerRequest, ConsumerRow, DropCommand, KeyspaceSpec, MetadataCommand,
-    RecoveredShard, Recovery, RecoveryRow, Row, RunCause, SinkRef, SplitMode, plan::plan, wire::MetadataRequest,
+    ClusterMap, ClusterVersion, ConsumerChange, ConsumerRequest, ConsumerRow, DropCommand, KeyspaceSpec,
+    MetadataCommand, RecoveredShard, Recovery, RecoveryRow, Row, RunCause, SinkRef, SplitMode, plan::plan,
+    wire::MetadataRequest,
 };
 use kvorum_api::{
     LogPosition, Mode, NodeId, ReplicaId, ShardId,
@@ -261,4 +262,35 @@ fn row_and_commands_golden_bytes() {
         assert_eq!(message.encode(), golden(&format!("2 2 29 {words}")));
         assert_eq!(MetadataRequest::decode(message.encode()), Ok(message));
     }
+}
+
+#[test]
+fn finalizing_makes_older_consumers_refuse_and_a_later_choice_stays() {
+    let mut map = new_map();
+    map.feature_version = ClusterVersion(6);
+    let id = add(&mut map, ConsumerRequest { when_full: BacklogPolicy::Lose, ..request("c", "k") }).id;
+    let lose = MetadataCommand::Consumer(ConsumerChange::SetBacklogPolicy { id, policy: BacklogPolicy::Lose });
+    assert_refused(&map, &lose, "feature version 7");
+    let finalize = MetadataCommand::RaiseFeatureVersion { feature_version: None };
+    run(&mut map, &finalize);
+    assert_eq!(map.consumers[&id].when_full, BacklogPolicy::Refuse);
+    run(&mut map, &lose);
+    run(&mut map, &finalize);
+    assert_eq!(map.consumers[&id].when_full, BacklogPolicy::Lose);
+}
+
+#[test]
+fn another_table_starts_one_new_run_with_a_scan() {
+    let mut map = new_map();
+    let first = add(&mut map, with_sink("c", "k", SinkKind::Postgres));
+    let mut set = |run_id: u64, table: &str| {
+        let change = ConsumerChange::SetTable { id: first.id, run: run_id, table: table.to_owned() };
+        run(&mut map, &MetadataCommand::Consumer(change));
+        map.consumers[&first.id].clone()
+    };
+    assert_eq!(set(first.run, "a").run, first.run);
+    let second = set(first.run, "b");
+    assert!(second.run > first.run && second.start == Start::Initial, "{second:?}");
+    assert_eq!(set(first.run, "a"), second, "the request of an earlier run is late");
+    assert_eq!(set(second.run, "b"), second);
 }

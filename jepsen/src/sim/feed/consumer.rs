@@ -8,11 +8,11 @@ use super::{
 };
 use crate::workload::{
     CallError, Caller,
-    feed::{CONSUMED, ConsumerStore, Consumers, Reply},
+    feed::{CONSUMED, ConsumerStore, Consumers, Reply, Settlement},
 };
 use kvorum_api::{
     Effect, Mode,
-    consumer::{Batch, BatchToken, ConsumerSpec, ConsumerStatus, FetchOptions},
+    consumer::{BacklogPolicy, Batch, BatchToken, ConsumerSpec, ConsumerStatus, FetchOptions},
 };
 use kvorum_consensus::{
     Node,
@@ -91,6 +91,15 @@ impl ConsumerStore for SimStore {
         })
     }
 
+    fn set_policy(&self, _: &Caller, name: &str, policy: BacklogPolicy) -> Reply<()> {
+        let name = name.to_owned();
+        on_any_node(self, move |node| async move {
+            let change = ConsumerChange::SetBacklogPolicy { id: row_of(&node, &name)?.id, policy };
+            node.change_metadata(MetadataCommand::Consumer(change), CALL_TIMEOUT).await.map_err(failed)?;
+            Ok(())
+        })
+    }
+
     fn put_together(&self, _: &Caller, keys: [String; 2], value: i64) -> Reply<()> {
         let mut request = Request::default();
         for key in keys {
@@ -120,13 +129,15 @@ impl ConsumerStore for SimStore {
         })
     }
 
-    fn settle(&self, _: &Caller, _: &str, token: BatchToken, is_processed: bool) -> Reply<bool> {
+    fn settle(&self, _: &Caller, _: &str, token: BatchToken, settlement: Settlement) -> Reply<bool> {
         on_any_node(self, move |node| async move {
-            if is_processed {
-                node.consumers().ack(&token, CALL_TIMEOUT).await.map_err(failed)
-            } else {
-                node.consumers().nack(&token, CALL_TIMEOUT).await.map_err(failed)
-            }
+            let consumers = node.consumers();
+            let settled = match settlement {
+                Settlement::Ack => consumers.ack(&token, CALL_TIMEOUT).await,
+                Settlement::Nack => consumers.nack(&token, CALL_TIMEOUT).await,
+                Settlement::NackFrom(event) => consumers.nack_from(&token, event.seq, &event.key, CALL_TIMEOUT).await,
+            };
+            settled.map_err(failed)
         })
     }
 

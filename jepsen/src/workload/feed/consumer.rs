@@ -40,15 +40,25 @@ pub trait ConsumerStore: Store {
 
     fn set_paused(&self, caller: &Caller, name: &str, is_paused: bool) -> Reply<()>;
 
+    fn set_policy(&self, caller: &Caller, name: &str, policy: BacklogPolicy) -> Reply<()>;
+
     /// Puts the value under both keys in one transaction.
     fn put_together(&self, caller: &Caller, keys: [String; 2], value: i64) -> Reply<()>;
 
     fn fetch(&self, caller: &Caller, name: &str, options: FetchOptions) -> Reply<Option<Batch>>;
 
-    /// Acknowledges a batch, or gives it back. Returns whether its token was current.
-    fn settle(&self, caller: &Caller, name: &str, token: BatchToken, is_processed: bool) -> Reply<bool>;
+    /// Returns whether the token was current.
+    fn settle(&self, caller: &Caller, name: &str, token: BatchToken, settlement: Settlement) -> Reply<bool>;
 
     fn status(&self, caller: &Caller, name: &str) -> Reply<ConsumerStatus>;
+}
+
+/// What a worker reports of a batch.
+pub enum Settlement {
+    Ack,
+    Nack,
+    /// It has processed only the events before this one.
+    NackFrom(Box<Event>),
 }
 
 /// How a consumer is used.
@@ -94,6 +104,8 @@ enum Conduct {
     /// It processes the batch, and crashes before the acknowledgement.
     Forget,
     GiveBack,
+    /// It processes the first half of the batch, and gives the rest back.
+    Half,
 }
 
 /// The consumer workload.
@@ -149,7 +161,7 @@ impl<S: ConsumerStore> Consumers<S> {
     async fn start(&self, caller: &mut Caller, spec: &ConsumerSpec, from: Start) {
         self.runs.lock().remove(&spec.name);
         // Replicas have trimmed differently before the start, so a new leader may lack what the last one began with.
-        let may_be_lost = from == Start::Begin || (self.plan.can_fill && spec.on_full != Some(BacklogPolicy::Refuse));
+        let may_be_lost = from == Start::Begin || (self.plan.can_fill && spec.on_full == Some(BacklogPolicy::Lose));
         let prefix = Value::Text(String::from_utf8_lossy(&spec.prefix).into_owned());
         let value =
             map([("from", from.as_str().into()), ("prefix", prefix), ("may_be_lost", Value::Bool(may_be_lost))]);
@@ -211,6 +223,16 @@ impl<S: ConsumerStore> Consumers<S> {
         drop(self.store.set_paused(caller, &spec.name, is_paused).await);
     }
 
+    /// Changes a policy now and then, unless a backlog can fill: the checks of such a run depend on its policy.
+    async fn alter_at_random(&self, caller: &mut Caller) {
+        if self.plan.can_fill || !caller.rng.random_ratio(1, 30) {
+            return;
+        }
+        let policy = if caller.rng.random() { BacklogPolicy::Lose } else { BacklogPolicy::Refuse };
+        let Some((spec, _)) = self.plan.consumers.choose(&mut caller.rng) else { return };
+        drop(self.store.set_policy(caller, &spec.name, policy).await);
+    }
+
     /// Puts a key in a transaction. Its other key is not checked, and often lies in another shard.
     async fn write_in_transaction(&self, caller: &mut Caller, key: &str) {
         let value = caller.unique();
@@ -231,25 +253,29 @@ impl<S: ConsumerStore> Consumers<S> {
         options.lease = LEASE;
         let slow = Duration::from_millis(caller.rng.random_range(SLOW_MS));
         let fetching = self.store.fetch(caller, &spec.name, options);
-        let mut token = None;
+        let mut held = None;
         let made = async {
             let mut processed = Vec::new();
             if let Some(batch) = fetching.await? {
                 if conduct == Conduct::Slow {
                     sleep(slow).await;
                 }
-                if !matches!(conduct, Conduct::Crash | Conduct::GiveBack) {
-                    processed = own_events(&batch.events);
-                }
-                token = Some(batch.token);
+                let half = batch.events.len() / 2;
+                let (count, settlement) = match (conduct, batch.events.get(half)) {
+                    (Conduct::Crash | Conduct::GiveBack, _) => (0, Settlement::Nack),
+                    (Conduct::Half, Some(next)) => (half, Settlement::NackFrom(Box::new(next.clone()))),
+                    _ => (batch.events.len(), Settlement::Ack),
+                };
+                processed = own_events(&batch.events[..count]);
+                held = Some((batch.token, settlement));
             }
             Ok((Value::List(processed), None))
         };
         caller.record_with(call("fetch", spec), made).await;
-        let Some(token) = token else { return false };
+        let Some((token, settlement)) = held else { return false };
         if !matches!(conduct, Conduct::Crash | Conduct::Forget) {
             // A failure means only that the events come again.
-            drop(self.store.settle(caller, &spec.name, token, conduct != Conduct::GiveBack).await);
+            drop(self.store.settle(caller, &spec.name, token, settlement).await);
         }
         true
     }
@@ -260,6 +286,7 @@ impl<S: ConsumerStore> Consumers<S> {
             2 => Conduct::Crash,
             3 => Conduct::Forget,
             4 | 5 => Conduct::GiveBack,
+            6..=8 => Conduct::Half,
             _ => Conduct::Prompt,
         };
         let Some((spec, usage)) = self.plan.consumers.choose(&mut caller.rng) else { return };
@@ -321,6 +348,7 @@ impl<S: ConsumerStore> Workload for Consumers<S> {
             if caller.number == 0 {
                 self.manage(caller).await;
                 self.pause_at_random(caller).await;
+                self.alter_at_random(caller).await;
             }
             if caller.rng.random() {
                 let key = format!("{}{KEY_SUFFIX}", KEY_STEMS[caller.rng.random_range(0..KEY_STEMS.len())]);

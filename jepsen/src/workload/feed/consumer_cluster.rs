@@ -2,7 +2,7 @@
 
 use super::{
     ClusterStore,
-    consumer::{CONSUMED, ConsumerPlan, ConsumerStore, Consumers, Reply, Usage},
+    consumer::{CONSUMED, ConsumerPlan, ConsumerStore, Consumers, Reply, Settlement, Usage},
 };
 use crate::{
     real::webhook::SINK,
@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use futures::{TryStreamExt as _, future::BoxFuture};
 use kvorum_api::{
     Effect,
-    consumer::{Batch, BatchToken, ConsumerSpec, ConsumerStatus, Event, FetchOptions},
+    consumer::{BacklogPolicy, Batch, BatchToken, ConsumerSpec, ConsumerStatus, Event, FetchOptions},
 };
 use kvorum_client::{Entry, admin::KeyspaceSpec};
 use std::{collections::BTreeSet, time::Duration};
@@ -56,6 +56,15 @@ impl ConsumerStore for ClusterStore {
         })
     }
 
+    fn set_policy(&self, caller: &Caller, name: &str, policy: BacklogPolicy) -> Reply<()> {
+        let admin = caller.admin();
+        let name = name.to_owned();
+        Box::pin(async move {
+            admin.alter_consumer(&name, None, Some(policy)).await?;
+            Ok(())
+        })
+    }
+
     fn put_together(&self, caller: &Caller, keys: [String; 2], value: i64) -> Reply<()> {
         let mut transaction = caller.client().transaction();
         for key in keys {
@@ -73,10 +82,14 @@ impl ConsumerStore for ClusterStore {
         Box::pin(async move { Ok(consumer.fetch(options.wait).await?) })
     }
 
-    fn settle(&self, caller: &Caller, name: &str, token: BatchToken, is_processed: bool) -> Reply<bool> {
+    fn settle(&self, caller: &Caller, name: &str, token: BatchToken, settlement: Settlement) -> Reply<bool> {
         let consumer = caller.client().consumer(name);
         Box::pin(async move {
-            if is_processed { Ok(consumer.ack(&token).await?) } else { Ok(consumer.nack(&token).await?) }
+            Ok(match settlement {
+                Settlement::Ack => consumer.ack(&token).await?,
+                Settlement::Nack => consumer.nack(&token).await?,
+                Settlement::NackFrom(event) => consumer.nack_from(&token, &event).await?,
+            })
         })
     }
 

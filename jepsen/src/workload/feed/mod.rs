@@ -13,7 +13,7 @@ mod watch;
 pub use aggregate::{AGGREGATES, Aggregates, FILTER, GROUP_BY};
 pub use cache::Caches;
 pub use cluster::{AP_FEED, ClusterStore, FEED};
-pub use consumer::{CONSUMED, ConsumerPlan, ConsumerStore, Consumers, Reply, Usage};
+pub use consumer::{CONSUMED, ConsumerPlan, ConsumerStore, Consumers, Reply, Settlement, Usage};
 pub use consumer_cluster::{HOOKED, Webhooks};
 pub use index::{INDEXED, IndexLookups};
 pub use watch::Watches;

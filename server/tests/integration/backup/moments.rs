@@ -82,18 +82,12 @@ async fn restore_that_evicts_rows_fails_unless_that_is_allowed() {
     let place = destination(&cluster);
     kvctl(&cluster, &["keyspace", "create", "pages", "--changes", "new"]).await.ok();
     fill(&client, "pages", 0..40, 50_000).await;
-    let backup = Background::start(&cluster, &["backup", "create", &place, "--continuous", "-k", "pages"], &[]);
-    let listed = finished(&place, 1).await;
-    let at = listed[0]["times"][0]["to"].as_str().unwrap();
+    let first = kvctl_json(&cluster, &["backup", "create", &place, "-k", "pages"]).await;
     kvctl(&cluster, &["keyspace", "alter", "pages", "--max-bytes", "1MiB", "--eviction", "allkeys-lru"]).await.ok();
-    let manifest = Path::new(&place).join(listed[0]["id"].as_str().unwrap()).join("manifest");
-    wait_until("the bound in the backup", || async {
-        String::from_utf8_lossy(&fs::read(&manifest).ok()?).contains("allkeys-lru").then_some(())
-    })
-    .await;
-    assert_eq!(backup.terminate().await, 0);
+    let second = kvctl_json(&cluster, &["backup", "create", &place, "-k", "pages", "--incremental"]).await;
 
-    let restore = ["backup", "restore", &place, "--as", "copy", "--at", at];
+    let at = first["times"][0]["to"].as_str().unwrap();
+    let restore = ["backup", "restore", &place, "--as", "copy", "--backup", second["id"].as_str().unwrap(), "--at", at];
     assert_fails(kvctl(&cluster, &restore).await, 2, &["has evicted", "--allow-partial"]);
     let accepted = kvctl_json(&cluster, &[&restore[..], &["--allow-partial"]].concat()).await;
     assert!(accepted["evicted_rows"].as_u64() > Some(0), "{accepted}");

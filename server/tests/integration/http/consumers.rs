@@ -57,7 +57,8 @@ fn worker_fetches_and_acknowledges(curl: &Curl) {
 }
 
 async fn full_backlogs_are_reported(cluster: &Cluster, curl: &Curl) {
-    curl.json("POST", CONSUMERS, json!({ "name": "ledger", "keyspace": "strict", "on_full": "refuse" })).is(200);
+    curl.json("POST", CONSUMERS, json!({ "name": "ledger", "keyspace": "strict" })).is(200);
+    assert_eq!(call(curl, "mailer/alter", json!({ "on_full": "lose" })).json()["spec"]["on_full"], "lose");
     let value = "v".repeat(8_000);
     let refused = wait_until("a lost consumer and a refused write", || async {
         curl.put(&format!("{KEYS}/large"), &value).is(204);

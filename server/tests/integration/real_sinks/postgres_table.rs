@@ -15,7 +15,6 @@ use kvorum_client::{
     collections::{Element, Part},
 };
 use serde_json::{Value, json};
-use std::fs;
 
 const TRIGGER: &str = "\
     CREATE OR REPLACE FUNCTION validate() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN

@@ -4,10 +4,7 @@ use super::{
     Redis,
     bounded::{connect, described, info, metric, run, set_all, start},
 };
-use crate::{
-    backup::destination,
-    cluster::{Cluster, calls},
-};
+use crate::{backup::destination, cluster::calls};
 use std::fs;
 
 /// Sets a limiter's window only if it has none. Tabs, because a space would end the word.

@@ -329,6 +329,11 @@ async fn stopped_sink_goes_on_with_a_dead_letter_keyspace(shop: &Shop, receiver:
     let file = "keyspaces: {rejected: {}}\nconsumers: {late: {keyspace: orders, sink: hook, dead-letter: rejected}}\n";
     fs::write(&path, file).unwrap();
     let apply = ["apply", "-f", path.to_str().unwrap()];
+    let refused = kvctl(cluster, &apply).await;
+    assert!(refused.code == 5 && refused.err.contains("first run `kvctl consumer replay late`"), "{refused:?}");
+    receiver.behave(Behaviour::AcceptAll);
+    kvctl(cluster, &["consumer", "replay", "late"]).await.ok();
+    receiver.behave(Behaviour::RejectPoison);
     let applied = kvctl(cluster, &apply).await.ok().out;
     assert!(applied.contains("~ alter consumer late: dead-letter rejected"), "{applied}");
     assert_eq!(kvctl(cluster, &apply).await.ok().out, "no changes\n");

@@ -234,7 +234,8 @@ async fn restored_keyspace_keeps_the_placement_that_its_cluster_can_honour() {
     let restore = format!("backup restore {place} -k tenants");
     run(&elsewhere, &restore).await.refused(&["--region eu/=a", "no active node is in zone", "--without-regions"]);
     assert_eq!(client_of(&elsewhere).admin().keyspaces(&[]).await.unwrap().len(), 1);
-    let warned = run(&elsewhere, &format!("{restore} --without-regions")).await.ok();
+    run(&elsewhere, &format!("{restore} --without-regions")).await.refused(&["its --leader-zone", "--allow-partial"]);
+    let warned = run(&elsewhere, &format!("{restore} --without-regions --allow-partial")).await.ok();
     assert!(warned.err.contains("without its --region") && warned.err.contains("its --leader-zone"), "{warned:?}");
     let kept = client_of(&elsewhere).admin().placement("tenants").await.unwrap();
     assert_eq!((kept.split, &kept.keep_together[..], kept.regions.len()), (SplitMode::Auto, &b"/"[..], 0));

@@ -248,7 +248,7 @@ async fn keyspace_grows_by_itself_beside_a_watch_a_near_cache_and_a_bank() {
         opening = opening.put(KEYSPACE, account(number), BALANCE.to_string());
     }
     opening.await.unwrap();
-    let watch = client.keyspace(KEYSPACE).watch_prefix("").await.unwrap();
+    let watch = client.keyspace(KEYSPACE).watch_prefix("").keys_only().await.unwrap();
     let rows = (mib << 20) / ROW_BYTES;
     let stop = AtomicBool::new(false);
     let growth = async {

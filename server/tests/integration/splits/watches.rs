@@ -69,7 +69,7 @@ async fn every_kind_of_watch_shows_every_change_once_across_splits() {
 }
 
 async fn live_watches_cross_splits_under_load(cluster: &Cluster) -> (Cursor, History) {
-    let keyspace = create(cluster, "k", "").await;
+    let keyspace = create(cluster, "k", "--changes new").await;
     let mut unread = keyspace.watch_prefix("").await.unwrap();
     let mut live = keyspace.watch_prefix("").await.unwrap();
     let mut one_key = keyspace.watch("n").await.unwrap();
@@ -278,7 +278,7 @@ async fn near_cache_and_lock_waiter_follow_the_children(cluster: &Cluster) {
 }
 
 async fn relayed_watch_crosses_and_a_moved_parent_reports_its_gap(cluster: &Cluster) {
-    let keyspace = create(cluster, "single", "--replicas 1").await;
+    let keyspace = create(cluster, "single", "--replicas 1 --changes new").await;
     let parent = shards_of(cluster, "single").await.remove(0);
     let holder = parent.replicas[0].node;
     let other = holder % 3 + 1;
