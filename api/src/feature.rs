@@ -43,18 +43,20 @@ macro_rules! features {
 }
 
 features! {
-    BatchedRenewals = 7, "one renewal for all transactions of a coordinator";
     BacklogPolicies = 7, "a change of a consumer's --on-full";
     BacklogSizes = 7, "the size of a consumer's backlog in its status";
+    BatchedRenewals = 7, "one renewal for all transactions of a coordinator";
     ClientLists = 7, "lists of the clients that a converted keyspace's old shards know";
     ContinuousBackups = 7, "keyspaces that remember that their backup is continuous";
     DefaultReplicas = 7, "replica counts that rise with the cluster";
     DepartedReplicas = 7, "replaced AP replicas that hand over their writes";
     Inspections = 7, "reads that do not count as a use of their rows";
+    KeysInProfiles = 7, "the keys of bad values in the errors of queries";
     LockQueues = 7, "locks that keep their queue and their tokens in the lease table";
     LockReleases = 7, "leases that remember the locks which they have released";
     PartialAcks = 7, "the acknowledgement of a part of a batch";
     SafeEviction = 7, "a policy `safe` that evicts no row without a time to live";
+    SchemaWithoutMirror = 7, "a schema of a keyspace that is not columnar";
     SinkTables = 7, "runs that name their PostgreSQL table";
 }
 

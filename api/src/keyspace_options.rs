@@ -117,7 +117,7 @@ macro_rules! keyspace_options {
 keyspace_options! {
     /// Whether each replica keeps a columnar mirror for queries.
     columnar: bool,
-    /// The mirror's columns; empty = inferred.
+    /// The columns that queries see, with their types; empty = inferred.
     schema: String,
     /// How the servers' row cache treats the keyspace.
     row_cache: RowCachePolicy,
@@ -154,8 +154,8 @@ pub const OPTIONS: &[KeyspaceOption] = &[
         value_name: "COLUMNS",
         default: "",
         modes: Modes::All,
-        help: "Declare the mirror's columns (docs/guide/queries.md); an empty text infers them again [default: \
-               inferred]",
+        help: "Declare the columns and types of queries (docs/guide/queries.md); an empty text infers them again \
+               [default: inferred]",
         configuration: None,
     },
     KeyspaceOption {

@@ -84,6 +84,7 @@ class Selection(TypedDict, total=False):
     schema: str
     raw: bool
     nested: bool
+    per_shard: bool
     at: Moment | None
 
 
@@ -561,17 +562,18 @@ class Keyspace(Resource[_native.Keyspace]):
         schema: str = "",
         timeout: Seconds | None = None,
         at: Moment | None = None,
+        per_shard: bool = False,
     ) -> Op[pyarrow.Table]:
         """Computes aggregates such as `count(), avg(dep_delay) as delay` on the nodes."""
         import_pyarrow()
         clauses = [aggregates, where, ", ".join(_listed(group_by)), having, order_by]
-        return self._reader(at).query((clauses, limit), _parameters.encode(parameters), schema, timeout)
+        return self._reader(at).query((clauses, limit), _parameters.encode(parameters), schema, timeout, per_shard)
 
     def _create_index(self, field: str, type: str | None = None, *, wait: bool = True) -> Op[IndexInfo]:
-        """Indexes a JSON field of a CP keyspace for `=` and `IN`, and declares its type for all queries.
+        """Indexes a JSON field of a CP keyspace for `=` and `IN`. An index never changes an answer.
 
-        The type is "text" by default. The index is built online. With `wait` this returns once every replica has it;
-        the build outlasts an interrupted wait.
+        `type` is that of the constants that queries compare the field with, by default "text". The index is built
+        online. With `wait` this returns once every replica has it; the build outlasts an interrupted wait.
         """
         if type is None and ":" in field:
             raise ValueError("the field and its type are two arguments, as in create_index('age', 'i64')")
@@ -595,8 +597,9 @@ class Keyspace(Resource[_native.Keyspace]):
         """Plans a read over Arrow Flight: the JSON fields as typed columns, by default `_key` and all fields.
 
         The nodes apply `where`, and `schema` declares types as in a query. With `raw` the columns are key, value,
-        version and expires, whatever the values hold. In a CP keyspace all shards are read at one snapshot, or `at`.
-        With `nested`, arrays and objects are Arrow lists and structs instead of JSON text.
+        version and expires, whatever the values hold. In a CP keyspace all shards are read at one snapshot, or `at`;
+        with `per_shard`, each at its own moment. With `nested`, arrays and objects are Arrow lists and structs
+        instead of JSON text.
         """
         import_pyarrow()
         from .flight import plan

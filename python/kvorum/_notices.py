@@ -1,9 +1,8 @@
-"""Adds up what the streams of a Flight read report about values that were changed or could not be read."""
+"""Adds up what the streams of a Flight read report about values that a schema has changed or made null."""
 
 from __future__ import annotations
 
 import re
-from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -15,21 +14,15 @@ _COUNTED = re.compile(r"(?P<column>.*?: )\d+ values? (?P<rest>(?P<what>.*?), suc
 def report(notices: Iterable[Mapping[str, Any]]) -> None:
     """Issues one warning for the metadata of any number of shards, if there is anything to say."""
     not_json = 0
-    mismatched = Counter[str]()
     alike: dict[tuple[str, str], list[Mapping[str, Any]]] = {}
     for notice in notices:
         not_json += notice["not_json"]
-        mismatched.update(notice["mismatched"])
         for warning in notice.get("warnings", ()):
             parts = _COUNTED.fullmatch(warning["message"])
             alike.setdefault((warning["column"], parts["what"] if parts else warning["message"]), []).append(warning)
-    lines = []
-    # Programs filter on the wording of these warnings, so it must not change.
-    for column, count in mismatched.items():
-        lines.append(f"{count} values of {column!r} do not have the column's type: they count as null")
+    lines = [_total(warnings) for warnings in alike.values()]
     if not_json:
-        lines.append(f"{not_json} values are not JSON and count as null: scan, or read with raw=True, for their bytes")
-    lines += [_total(warnings) for warnings in alike.values()]
+        lines.append(f"malformed objects, whose fields are null as the query asks: {not_json}")
     if lines:
         warn("\n".join(lines))
 

@@ -302,17 +302,8 @@ class IndexInfo(NamedTuple):
     replicas: int
     replicas_ready: int
     rows_indexed: int
-    rows_left_out: int
-    """Rows whose value of the field does not convert to the type."""
-
-
-def built_index(index: IndexInfo) -> IndexInfo:
-    if index.rows_left_out:
-        warn(
-            f"the index on {index.field!r} leaves out {index.rows_left_out} values that are not {index.type}, and "
-            "queries take them as null: an index of the type text holds every value"
-        )
-    return index
+    rows_other_type: int
+    """Rows whose value of the field has another type. Every lookup reads them too."""
 
 
 def error(kind: str, message: str, reason: str, details: Iterable[tuple[str, object]]) -> errors.KvorumError:
@@ -395,24 +386,21 @@ def import_pyarrow() -> Any:
 def table(
     names: list[str],
     types: list[str],
+    examples: list[str],
     rows: list[list[Any]],
     messages: list[str],
-    estimates: list[str],
     scope: ReadScope,
 ) -> pyarrow.Table:
     """The result of a query."""
     arrow = import_pyarrow()
     from . import _tables
 
-    if estimates:
-        messages.append(f"these are estimates, for lack of memory: {', '.join(estimates)}")
-    if scope.warning:
-        messages.append(scope.warning)
     if messages:
         warn("\n".join(messages))
     columns = []
     for index, name in enumerate(names):
-        columns.append(_tables.column(name, types[index], [row[index] for row in rows]))
+        example = examples[index] if examples else "null"
+        columns.append(_tables.column(name, types[index], [row[index] for row in rows], example))
     result = arrow.table(columns, names=names)
     metadata = {_SCOPE_KEY: json.dumps(scope._asdict(), default=datetime.isoformat)}
     metadata[_WARNINGS_KEY] = json.dumps(messages)

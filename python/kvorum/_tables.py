@@ -34,10 +34,10 @@ _MEMBERS_MAX = 500
 _DEPTH_MAX = 32
 
 
-def column(name: str, word: str, cells: list[Any]) -> pa.Array:
-    """A column of a query's result. `word` is its logical type."""
+def column(name: str, word: str, cells: list[Any], example: str) -> pa.Array:
+    """A column of a query's result. `word` is its logical type, and `example` is as for `documents`."""
     if word == "json":
-        return documents(name, pa.array(cells, pa.string()))
+        return documents(name, pa.array(cells, pa.string()), example)
     if word == "date":
         return pa.array(cells, _TYPES["timestamp"]).cast(pa.date32())
     if word.startswith("decimal("):
@@ -47,7 +47,7 @@ def column(name: str, word: str, cells: list[Any]) -> pa.Array:
     # As in `kvctl --as arrow`, the lists of `top_k` and the like are JSON text, and sums beyond 64 bits are decimals.
     if any(isinstance(cell, int) and not -(2**63) <= cell < 2**63 for cell in cells):
         if word == "interval":
-            warn(f"{name!r} exceeds the range of a duration, so it is given in microseconds")
+            raise OverflowError(f"{name!r} exceeds the range of a duration: sum its epoch(…) instead")
         return pa.array(cells, pa.decimal128(38, 0))
     cells = [json.dumps(cell, default=str) if isinstance(cell, list) else cell for cell in cells]
     return pa.array(cells, _TYPES.get(word))
@@ -57,13 +57,13 @@ class _Irregular(Exception):
     """No Arrow type holds the values of a JSON column. The text says why."""
 
 
-def documents(name: str, texts: pa.Array | pa.ChunkedArray) -> pa.Array | pa.ChunkedArray:
-    """JSON texts as lists and structs; or unchanged, with a warning, if no Arrow type holds them all."""
-    if texts.null_count == len(texts):
+def documents(name: str, texts: pa.Array | pa.ChunkedArray, example: str = "null") -> pa.Array | pa.ChunkedArray:
+    """JSON texts as lists and structs whose type holds `example` too; unchanged, with a warning, if there is none."""
+    if texts.null_count == len(texts) and example == "null":
         return texts
     try:
         values = [None if text is None else _parse(text) for text in texts.to_pylist()]
-        return pa.array(values, _type_of(values, 0))
+        return pa.array(values, _type_of([_parse(example), *values], 0))
     except (_Irregular, ValueError, RecursionError) as cause:
         warn(f"{name!r} stays JSON text, because {cause}: apply json.loads, or declare it as text")
         return texts

@@ -228,13 +228,15 @@ class Keyspace(_calls.Keyspace):
         schema: str = "",
         timeout: Seconds | None = None,
         at: _calls.Moment | None = None,
+        per_shard: bool = False,
     ) -> pyarrow.Table:
         """Runs one `SELECT` on the nodes. Its `FROM` names this keyspace or is left out.
 
-        `parameters` is a list for `?` and `$1`, or a dict for `$name`.
+        `parameters` is a list for `?` and `$1`, or a dict for `$name`. With `per_shard` the query takes no snapshot,
+        and reads each shard at its own moment.
         """
         import_pyarrow()
-        return await run(self._reader(at).query(sql, _parameters.encode(parameters), schema, timeout))
+        return await run(self._reader(at).query(sql, _parameters.encode(parameters), schema, timeout, per_shard))
 
 
 class Client(_calls.Client):

@@ -122,4 +122,4 @@ class Incomplete(OutcomeUnknown):
 
 
 class DataWarning(UserWarning):
-    """Some values were changed or counted as null, or a result is an estimate, partial or not of one moment."""
+    """A schema has made a query change some values, or read them as null."""

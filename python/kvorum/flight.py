@@ -17,7 +17,6 @@ from pyarrow import flight
 
 from . import _notices, _tables, errors
 from ._connection import Connection, on_any
-from ._records import warn
 from ._settings import Seconds, Settings, seconds
 from ._upload import SourceError, Upload
 from ._wait import Scope, poll
@@ -39,11 +38,10 @@ def _descriptor(command: Mapping[str, object]) -> flight.FlightDescriptor:
     return flight.FlightDescriptor.for_command(json.dumps(command, default=list))
 
 
-def _warn_of_scope(metadata: Mapping[str, Any]) -> bool:
-    """Warns if the read has lost the snapshot that it takes by default, and returns whether it has."""
-    if warning := metadata.get("scope", {}).get("warning"):
-        warn(warning)
-    return bool(warning)
+def _check_scope(metadata: Mapping[str, Any]) -> None:
+    """During a rolling upgrade, a node of the last release goes on without the snapshot of a read, and says so."""
+    if problem := metadata.get("scope", {}).get("warning"):
+        raise errors.Unavailable(problem)
 
 
 @dataclass(frozen=True)
@@ -56,8 +54,6 @@ class Shard:
     """Its replicas, then the other known nodes, which fetch the rows from a replica."""
     read_id: str
     """Keeps engines that cache by argument from reusing the rows of an earlier read."""
-    has_warned: bool = False
-    """Whether the plan has already warned that the read has no snapshot."""
 
     def _stream(self, connection: Connection, notices: _Notices) -> Iterator[pa.RecordBatch]:
         """An empty batch with the schema, then the rows. Adds to `notices` once the last has arrived."""
@@ -68,7 +64,6 @@ class Shard:
             return reader, reader.schema
 
         received: _Notices = []
-        has_warned = self.has_warned
         with connection:
             reader, schema = connection.call(request)
             next_chunk = partial(next, iter(reader), None)
@@ -78,7 +73,7 @@ class Shard:
                     if chunk.app_metadata:
                         metadata = json.loads(chunk.app_metadata.to_pybytes())
                         received.append(metadata)
-                        has_warned = has_warned or _warn_of_scope(metadata)
+                        _check_scope(metadata)
                     if chunk.data.num_rows:
                         yield chunk.data
             finally:
@@ -172,7 +167,7 @@ class Dataset:
             ticket = json.loads(shard.ticket) | {"snapshot": snapshot}
             if snapshot is None:
                 del ticket["snapshot"]
-            return dataclasses.replace(shard, ticket=json.dumps(ticket).encode(), has_warned=fresh.has_warned)
+            return dataclasses.replace(shard, ticket=json.dumps(ticket).encode())
 
         return [at_snapshot(shard) for shard in self.shards]
 
@@ -249,12 +244,10 @@ def plan(settings: Settings, command: Mapping[str, object]) -> Dataset:
     def shard(endpoint: flight.FlightEndpoint) -> Shard:
         replicas = [location.uri.decode().partition("://")[2] for location in endpoint.locations]
         addresses = ([] if settings.routing == "endpoints" else replicas) + settings.endpoints
-        return Shard(settings, endpoint.ticket.ticket, list(dict.fromkeys(addresses)), read_id, has_warned)
+        return Shard(settings, endpoint.ticket.ticket, list(dict.fromkeys(addresses)), read_id)
 
     info = on_any(settings, settings.endpoints, request)
     read_id = uuid.uuid4().hex
-    # The oldest supported pyarrow lacks the attribute; the streams then warn.
-    has_warned = _warn_of_scope(json.loads(getattr(info, "app_metadata", None) or "{}"))
     of_values = ("columns", "filter", "parameters", "schema", "nested")
     keys = {name: value for name, value in command.items() if name not in of_values}
     shards = [shard(endpoint) for endpoint in info.endpoints]

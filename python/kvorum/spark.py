@@ -19,7 +19,7 @@ from .flight import Dataset, plan
 
 _CONNECTION = ("routing", "zone", "ca", "certificate", "key", "token", "user", "password")
 _SELECTION = ("prefix", "start", "end", "schema", "level", "at")
-_OTHERS = ("endpoints", "path", "columns", "where", "raw", "nested", "collections", "streams", "timeout")
+_OTHERS = ("endpoints", "path", "columns", "where", "raw", "nested", "collections", "streams", "per_shard", "timeout")
 
 
 class KvorumDataSource(DataSource):  # type: ignore[misc, unused-ignore]
@@ -43,6 +43,8 @@ class KvorumDataSource(DataSource):  # type: ignore[misc, unused-ignore]
         command = {name: options[name] for name in _SELECTION if name in options}
         command.update(keyspace=options["path"], filter=options.get("where", ""), columns=columns, raw=is_raw)
         command["nested"] = str(options.get("nested", "false")).lower() != "false"
+        if str(options.get("per_shard", "false")).lower() != "false":
+            command["per_shard"] = True
         for name in ("collections", "streams"):
             if is_raw and str(options.get(name, "false")).lower() != "false":
                 command[name] = True

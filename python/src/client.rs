@@ -98,9 +98,9 @@ impl Client {
 }
 
 fn index_info(index: IndexInfo) -> Deferred {
-    let IndexInfo { keyspace, field, kind, is_ready, replicas, replicas_ready, rows_indexed, rows_left_out, .. } =
+    let IndexInfo { keyspace, field, kind, is_ready, replicas, replicas_ready, rows_indexed, rows_other_type, .. } =
         index;
-    let fields = (keyspace, field, kind, is_ready, replicas, replicas_ready, rows_indexed, rows_left_out);
+    let fields = (keyspace, field, kind, is_ready, replicas, replicas_ready, rows_indexed, rows_other_type);
     Deferred::record("IndexInfo", fields)
 }
 
@@ -239,7 +239,7 @@ impl Client {
                     Error::new("OutcomeUnknown", "UNKNOWN", message, Vec::new())
                 })?;
             }
-            Ok(Deferred::record("built_index", (index_info(index),)))
+            Ok(index_info(index))
         }))
     }
 

@@ -281,7 +281,14 @@ impl Keyspace {
         Ok(Op::new(async move { Ok(watch::opened(request.await?)) }))
     }
 
-    fn query(&self, query: Query, parameters: Parameters, schema: String, timeout: Option<Seconds>) -> PyResult<Op> {
+    fn query(
+        &self,
+        query: Query,
+        parameters: Parameters,
+        schema: String,
+        timeout: Option<Seconds>,
+        per_shard: bool,
+    ) -> PyResult<Op> {
         let query = match query {
             Query::Statement(text) => self.handle()?.query(text),
             Query::Clauses([aggregates, filter, groups, having, order], limit) => {
@@ -293,7 +300,10 @@ impl Keyspace {
                 }
             }
         };
-        let mut query = query.schema(schema);
+        let mut query = query.schema(schema).document_examples();
+        if per_shard {
+            query = query.per_shard();
+        }
         for (name, json) in parameters {
             let value = Parameter::from_json(json);
             query = if name.is_empty() { query.param(value) } else { query.named_param(name, value) };
@@ -419,7 +429,7 @@ fn table(answer: Aggregated) -> Deferred {
     let rows: Vec<Deferred> = answer.rows.into_iter().map(|row| cell(Value::List(row))).collect();
     let warnings: Vec<String> = answer.warnings.into_iter().map(|warning| warning.message).collect();
     let scope = snapshot::scope(&answer.scope);
-    Deferred::record("table", (answer.columns, answer.column_types, rows, warnings, answer.estimates, scope))
+    Deferred::record("table", (answer.columns, answer.column_types, answer.document_examples, rows, warnings, scope))
 }
 
 fn cell(value: Value) -> Deferred {

@@ -76,10 +76,11 @@ def test_entries_have_their_type_and_a_summary_is_no_value(accepting: Keyspace) 
 
 
 def test_flight_has_fields_as_columns_and_raw_rows_with_their_type(keyspace: Keyspace, accepting: Keyspace) -> None:
-    with pytest.warns(kvorum.DataWarning, match="1 value left out.*collections/wide"):
-        table = keyspace.to_arrow(prefix=PREFIX)
+    with pytest.raises(kvorum.InvalidRequest, match="too large a collection.*collections/wide"):
+        keyspace.to_arrow(prefix=PREFIX)
+    table = keyspace.to_arrow(prefix=PREFIX, where="_key <> 'collections/wide'")
     assert table.column_names == ["_key", "price"]
-    assert table.sort_by("_key")["price"].to_pylist() == [1.5, 10.0, None]
+    assert table.sort_by("_key")["price"].to_pylist() == [1.5, 10.0]
     raw = accepting.to_arrow(prefix=PREFIX, raw=True).sort_by("key")
     assert raw["value"].to_pylist()[1:] == [b'{"price":"10"}', None]
     assert (raw["collection"].to_pylist(), raw["count"].to_pylist()) == (["hash"] * 3, [1, 1, 1_500])

@@ -127,7 +127,7 @@ def test_frames_read_during_transfers_sum_to_the_total(client: Client, create: C
     assert transfers.result() >= 3
 
 
-def test_reads_stay_at_their_moment_and_warn_if_they_lose_it(create: Create, kvctl: Callable[..., bytes]) -> None:
+def test_reads_stay_at_their_moment_and_fail_if_they_lose_it(create: Create, kvctl: Callable[..., bytes]) -> None:
     keyspace = create(shards=2)
     keyspace.put("a", "1")
     snapshot = kvctl("snapshot", "create", "-k", keyspace.name, "-q").decode().split()[0]
@@ -143,8 +143,12 @@ def test_reads_stay_at_their_moment_and_warn_if_they_lose_it(create: Create, kvc
     kvctl("snapshot", "release", snapshot)
     shard = planned.shards[0]
     lost = dataclasses.replace(shard, ticket=json.dumps(json.loads(shard.ticket) | {"snapshot": snapshot}).encode())
-    with pytest.warns(kvorum.DataWarning, match="its own moment"):
+    with pytest.raises(kvorum.KvorumError, match="per_shard"):
         lost.read()
+    weaker = keyspace.dataset(["_value"], per_shard=True).pinned()
+    keyspace.put("a", "3")
+    assert weaker.to_arrow()["_value"].to_pylist() == [3]
+    assert keyspace.query("SELECT _value", per_shard=True).to_pylist() == [{"_value": 3}]
 
 
 def test_one_schema_holds_the_values_of_all_shards(create: Create) -> None:
@@ -153,8 +157,7 @@ def test_one_schema_holds_the_values_of_all_shards(create: Create) -> None:
     keyspace.load({"_key": [f"row{number}" for number in range(2_000)], "n": range(2_000), "x": [1] * 2_000})
     odd = {"n": "many", "x": 0.5, 'a "b", c': True, "user": {"age": 7}, "tags": [1], "": 1}
     keyspace.put_many({"odd": json.dumps(odd), b"\xff": b"\x00"})
-    with pytest.warns(kvorum.DataWarning, match="1 values are not JSON"):
-        table = keyspace.to_arrow()
+    table = keyspace.to_arrow(["_key", *odd])
     rows = {row.pop("_key"): row for row in table.to_pylist()}
     assert rows["odd"] == {**odd, "user": '{"age": 7}', "tags": "[1]"}
     assert (rows["row7"]["n"], rows["row7"]["x"], len(rows)) == ("7", 1.0, 2_002) and "\\xff" in rows
@@ -162,7 +165,7 @@ def test_one_schema_holds_the_values_of_all_shards(create: Create) -> None:
     assert [(row["key"], row["value"], row["expires"]) for row in raw] == [(b"\xff", b"\x00", None)]
     keyspace.delete(b"\xff")
     assert keyspace.to_arrow(["user.age"], where="x < 1").to_pylist() == [{"user.age": 7}]
-    with pytest.warns(kvorum.DataWarning, match="1 values of 'n'"):
+    with pytest.warns(kvorum.DataWarning, match="`n`: 1 value"):
         assert keyspace.to_arrow(["n"], schema="n:i64")["n"].null_count == 1
     planned = keyspace.dataset(["x"])
     keyspace.put("late", '{"x": "text"}')

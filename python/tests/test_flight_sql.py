@@ -131,14 +131,19 @@ def test_tables_are_listed_with_their_columns(client, connection):
     assert connection.adbc_get_info()["vendor_name"] == "Kvorum"
 
 
-def test_headers_choose_the_read_and_the_schema_has_its_warnings(client, connection, create, endpoints):
+def test_headers_choose_the_read_and_only_a_schema_makes_values_null(client, connection, create, endpoints):
     sql = "SELECT sum(size) AS n FROM shoporders"
-    metadata = fetch(connection, sql).schema.metadata
-    assert "`NA`" in json.loads(metadata[b"kvorum.warnings"])[0]
-    assert json.loads(metadata[b"kvorum.scope"])["across_shards"]
+    with pytest.raises(dbapi.Error, match="`NA` in the key"):
+        fetch(connection, sql)
+    count = "SELECT count(*) FROM shoporders"
+    assert json.loads(fetch(connection, count).schema.metadata[b"kvorum.scope"])["across_shards"]
+    with connect(endpoints[0], **{"per-shard": "true"}) as other:
+        assert not json.loads(fetch(other, count).schema.metadata[b"kvorum.scope"])["across_shards"]
     with connect(endpoints[0], level="local", schema="size:f64") as other:
         schema = fetch(other, sql).schema
         assert schema.types == [pa.float64()] and not json.loads(schema.metadata[b"kvorum.scope"])["across_shards"]
+        assert "`NA`" in json.loads(schema.metadata[b"kvorum.warnings"])[0]
+    assert fetch(connection, "SELECT * FROM shoporders WHERE id > 9").schema == fetch(connection, "SELECT * FROM shoporders").schema
     keyspace = create()
     keyspace.put("a", '{"n": 1}')
     with client.snapshot(keyspace) as snapshot, connect(endpoints[0], at=snapshot.id) as past:

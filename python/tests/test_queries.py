@@ -1,4 +1,4 @@
-"""Types, parameters, warnings and indexes, in queries and in data frames."""
+"""Types, parameters, refusals and indexes, in queries and in data frames."""
 
 import asyncio
 import json
@@ -105,41 +105,49 @@ def test_bad_parameters_are_refused(typed: Keyspace) -> None:
             typed.to_arrow(where="_key IN (?)", parameters=parameters)
 
 
-def test_star_and_frames_show_the_selected_rows_own_fields(mixed: Keyspace) -> None:
+def test_star_and_frames_have_the_same_columns_whichever_rows_match(create: Create) -> None:
+    mixed = create(shards=2)
     store_rows(mixed, "order", *[{"total": 1, "tags": ["vip"] * number} for number in range(3)])
     store_rows(mixed, "user", {"name": "Ann", "born": "1990-05-01"})
-    ann = {"name": "Ann", "born": date(1990, 5, 1)}
+    ann = {"total": None, "tags": None, "name": "Ann", "born": date(1990, 5, 1)}
     assert mixed.query("SELECT * WHERE _key = 'user/00'").to_pylist() == [ann]
     assert mixed.to_arrow(where="_key = 'user/00'").to_pylist() == [{"_key": "user/00", **ann}]
-    assert mixed.to_arrow(where="_key = 'nobody'").num_rows == 0
+    for where in "_key = 'nobody'", "total = 2", "total > 1":
+        assert mixed.to_arrow(where=where).schema == mixed.to_arrow().schema
+        assert mixed.to_arrow(where=where, nested=True).schema == mixed.to_arrow(nested=True).schema
+        assert mixed.query(f"SELECT * WHERE {where}").schema == mixed.query("SELECT *").schema
     tagged = mixed.to_arrow(["_key"], prefix="order/", where="list_contains(tags, 'vip') AND len(tags) < 2")
     assert tagged.to_pylist() == [{"_key": "order/01"}]
-    with pytest.warns(kvorum.DataWarning, match="total.*no row"):
-        assert mixed.to_arrow(["total"], where="_key = 'user/00'").to_pylist() == [{"total": None}]
+    assert mixed.to_arrow(["total"], where="_key = 'user/00'").to_pylist() == [{"total": None}]
+    with pytest.raises(kvorum.InvalidRequest, match="did you mean `total`"):
+        mixed.to_arrow(["totl"], where="_key = 'user/00'")
     with mixed.lock("order/lock"):
         orders = mixed.to_arrow(prefix="order/")
     assert (orders.num_rows, orders.column_names) == (3, ["_key", "total", "tags"])
 
 
-def test_frames_give_the_warnings_of_queries(mixed: Keyspace, endpoints: list[str]) -> None:
+def test_frames_refuse_and_warn_as_queries_do(mixed: Keyspace, endpoints: list[str]) -> None:
     rows = [{"at": f"2024-01-31T09:30:00.{number:09}Z", "u": 2**53 + number, "n": number} for number in range(1, 13)]
     store_rows(mixed, "lossy", *rows, {"u": 0.5, "n": "n/a"})
-    for column, condition in (("at", "true"), ("u", "true"), ("_key", "n > 3")):
+    for condition, schema in (('year("at") > 0', "at:timestamp"), ("u > 0", "u:i64"), ("n > 3", "n:i64")):
         where = f"_key LIKE 'lossy/%' AND {condition}"
+        with pytest.raises(kvorum.InvalidRequest, match="in the key `lossy/"):
+            mixed.query(f"SELECT _key WHERE {where}")
+        with pytest.raises(kvorum.InvalidRequest, match="in the key `lossy/"):
+            mixed.to_arrow(["_key"], where=where)
+        with pytest.raises(kvorum.InvalidRequest, match="in the key `lossy/"):
+            list(mixed.scan("lossy/", where=condition))
         with pytest.warns(kvorum.DataWarning) as of_query:
-            answer = mixed.query(f'SELECT "{column}" WHERE {where}')
+            answer = mixed.query(f"SELECT _key WHERE {where}", schema=schema)
         with pytest.warns(kvorum.DataWarning) as of_frame:
-            frame = mixed.to_arrow([column], where=where)
+            frame = mixed.to_arrow(["_key"], where=where, schema=schema)
         assert [str(it.message).splitlines()[-1] for it in of_frame] == [str(it.message) for it in of_query]
         assert kvorum.warnings_of(answer) == [str(of_query[0].message)]
         assert of_frame[0].filename == of_query[0].filename == __file__
-        assert frame.sort_by(column) == answer.sort_by(column)
-    with pytest.warns(kvorum.DataWarning, match="n/a"):
-        assert len(list(mixed.scan("lossy/", where="n > 3"))) == 9
-    exact = mixed.to_arrow(["u", "at"], prefix="lossy/00", schema="u:decimal(38,1), at:text")
-    assert exact.to_pylist() == [{"u": 2**53 + 1, "at": rows[0]["at"]}]
+        assert frame.sort_by("_key") == answer.sort_by("_key")
+    assert mixed.to_arrow(["u", "at"], prefix="lossy/00").to_pylist() == [{"u": 2**53 + 1, "at": rows[0]["at"]}]
 
-    command = {"keyspace": mixed.name, "prefix": "lossy/", "columns": ["at"]}
+    command = {"keyspace": mixed.name, "prefix": "lossy/", "columns": ["at"], "schema": "at:timestamp"}
     with flight.connect(f"grpc://{endpoints[0]}") as node:
         chunks = list(node.do_get(flight.Ticket(json.dumps(command))))
     [warning] = json.loads(chunks[-1].app_metadata.to_pybytes())["warnings"]
@@ -165,9 +173,11 @@ def test_pandas_keeps_large_integers_beside_nulls(mixed: Keyspace) -> None:
 def test_index_is_created_used_listed_and_dropped(create: Create, endpoints: list[str]) -> None:
     users = create(shards=2)
     store_rows(users, "user", *[{"age": number % 10, "name": f"n{number}"} for number in range(50)], {"age": "old"})
-    with pytest.warns(kvorum.DataWarning, match="leaves out 1 values"):
-        index = users.create_index("age", "i64")
+    index = users.create_index("age", "i64")
     assert index == kvorum.IndexInfo(users.name, "age", "i64", True, 6, 6, 50, 1) and users.indexes() == [index]
+    with pytest.raises(kvorum.InvalidRequest, match="`old` in the key `user/50`"):
+        users.to_arrow(where="age = 7")
+    users.delete("user/50")
     sevens = users.dataset(where="age = ?", parameters=[7])
     assert len(sevens.shards) == 1 and sevens.schema.names == ["_key", "age", "name"]
     assert sorted(sevens.to_arrow()["name"].to_pylist()) == ["n17", "n27", "n37", "n47", "n7"]

@@ -7,9 +7,9 @@ use proptest::prelude::*;
 
 fn aggregates() -> Vec<Aggregate> {
     let schema = Schema::parse("n:i64,x:f64,y:f64,t:text").unwrap();
-    let aggregates = "count(n), count(distinct n), sum(n), avg(n), sum(x), avg(x), min(n), max(x), variance(x), \
-                      stddev(x), quantile(x, 0.25), median(n), top_k(n, 3), histogram(x, -10, 10, 4), corr(x, y), \
-                      correlation(x, y, x)";
+    let aggregates = "count(n), approx_count_distinct(n), sum(n), avg(n), sum(x), avg(x), min(n), max(x), \
+                      variance(x), stddev(x), approx_quantile(x, 0.25), approx_median(n), top_k(n, 3), \
+                      histogram(x, -10, 10, 4), corr(x, y), correlation(x, y, x)";
     Query::parse(Text { aggregates, filter: None, groups: None }, &schema, &Limits::default()).unwrap().aggregates
 }
 
@@ -81,7 +81,7 @@ proptest! {
         prop_assert_eq!(answer("sum(n)"), if whole.is_empty() { Value::Missing } else { Value::I64(sum) });
         prop_assert_eq!(answer("min(n)"), whole.iter().min().map_or(Value::Missing, |n| Value::I64(*n)));
         let distinct: std::collections::BTreeSet<i64> = whole.iter().copied().collect();
-        prop_assert_eq!(answer("count(DISTINCT n)"), Value::I64(distinct.len() as i64));
+        prop_assert_eq!(answer("approx_count_distinct(n)"), Value::I64(distinct.len() as i64));
         if floats.len() > 1 {
             let mean = floats.iter().sum::<f64>() / floats.len() as f64;
             let squares: f64 = floats.iter().map(|x| (x - mean) * (x - mean)).sum();

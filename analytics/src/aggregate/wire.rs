@@ -241,8 +241,8 @@ mod tests {
         store::Store,
     };
 
-    const EVERY_STATE: &str = "count(), count(distinct n), sum(n), sum(x), min(t), variance(x), median(n), \
-                               top_k(t, 1), histogram(n, 0, 1, 1), corr(n, x)";
+    const EVERY_STATE: &str = "count(), approx_count_distinct(n), sum(n), sum(x), min(t), variance(x), \
+                               approx_median(n), top_k(t, 1), histogram(n, 0, 1, 1), corr(n, x)";
 
     fn partial(rows: u64) -> (Query, Partial) {
         let mut store = Store::new(Schema::parse("n:i64,x:f64,t:text,g:bool").unwrap());

@@ -49,6 +49,9 @@ pub enum QueryError {
         /// The position of the expression.
         place: SourceLocation,
     },
+    /// The query would change or drop stored values. The text names one, and how to ask for that.
+    #[error("{0}")]
+    Values(String),
     /// A result does not fit into 64 bits.
     #[error("{place}: a result exceeds 64 bits; cast an operand to double if an approximate result will do")]
     Overflow {

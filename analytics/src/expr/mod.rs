@@ -229,6 +229,12 @@ impl Expr {
         }
     }
 
+    /// Whether it overflows for some values.
+    pub(crate) fn can_fail(&self) -> bool {
+        matches!(self, Expr::Arithmetic { .. } | Expr::Absolute(..) | Expr::ToWhole(..))
+            || self.operands().into_iter().any(Expr::can_fail)
+    }
+
     /// Appends the columns that the expression reads to `columns`.
     pub fn collect_columns(&self, columns: &mut Vec<usize>) {
         match self {

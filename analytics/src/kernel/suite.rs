@@ -21,7 +21,8 @@ use std::{ops::Range, sync::Arc};
 const AGGREGATES: [&str; 4] = [
     "count(), count(byte), sum(byte), sum(wide), min(wide), max(half), avg(byte), avg(x), sum(x), min(x), max(x)",
     "sum(byte + half), min(abs(byte)), max(x * 2 + y), sum(few), count(name), min(at), max(at), min(flag), avg(sorted)",
-    "count(distinct half), count(distinct name), quantile(x, 0.9), median(byte), variance(y), stddev(half), min(name)",
+    "approx_count_distinct(half), approx_count_distinct(name), approx_quantile(x, 0.9), approx_median(byte), \
+     variance(y), stddev(half), min(name)",
     "top_k(place, 3), top_k(few, 2), histogram(x, -10, 10, 5), corr(x, y), correlation(x, y, few), sum(far), max(far)",
 ];
 

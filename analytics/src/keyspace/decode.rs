@@ -3,6 +3,9 @@
 //! The parser only locates values; they are converted from their text afterwards. So whether a value is valid JSON
 //! does not depend on which fields are wanted.
 //!
+//! A value that is not JSON has no fields. If it begins like an object, it is *malformed*, and its fields are unknown.
+//! But `NaN` and `Infinity`, which Python writes, spoil only their own field.
+//!
 //! **Invariant.** No key or value makes it panic. Of a field that occurs twice, the last occurrence counts.
 
 use super::{KEY_COLUMN, STAR_COLUMN, VALUE_COLUMN, byte_range, flat, shapes::has_nanoseconds, table::COLUMNS_MAX};
@@ -10,8 +13,7 @@ use crate::{
     cell,
     chunk::Cell,
     intern::{TextInterner, Texts},
-    logical::{FLOAT_DIGITS, LogicalType, compact, parse_decimal, significant_digits},
-    number::Number,
+    logical::{FLOAT_DIGITS, LogicalType, compact, letters, parse_decimal, significant_digits},
     schema::{ColumnSource, Field},
     value::{Value, ValueType},
 };
@@ -26,6 +28,9 @@ pub const DEPTH_MAX: usize = 16;
 
 /// The longest array or object whose text a mirror keeps. Its fields are columns too, so it is a second copy.
 const MIRRORED_DOCUMENT_BYTES_MAX: usize = 1_024;
+
+/// A value that is not JSON is kept as text up to this length even where documents are not: it may be a number.
+const PLAIN_TEXT_BYTES_MIN: usize = 64;
 
 /// Distinct field names that are remembered besides the wanted ones.
 const NAMES_MAX: usize = 1_024;
@@ -48,12 +53,6 @@ pub enum ColumnSpec {
 }
 
 impl ColumnSpec {
-    /// A JSON field of a declared type.
-    pub fn declared(name: &str, logical: LogicalType) -> ColumnSpec {
-        let field = Field { name: name.to_owned(), kind: logical.physical(), origin: ColumnSource::Field };
-        ColumnSpec::Declared(field, logical)
-    }
-
     /// The type, unless the values decide it.
     pub fn fixed_type(&self) -> Option<LogicalType> {
         match self {
@@ -75,6 +74,11 @@ impl ColumnSpec {
         self.name() == KEY_COLUMN
     }
 
+    /// Whether it is a part of a JSON object.
+    pub fn is_field(&self) -> bool {
+        self.reads_json() && self.name() != VALUE_COLUMN
+    }
+
     pub fn reads_json(&self) -> bool {
         !self.is_key() && !matches!(self, ColumnSpec::Declared(field, _) if field.origin != ColumnSource::Field)
     }
@@ -91,12 +95,22 @@ pub enum Datum<'a> {
     Whole(i64),
     /// An array or an object: its compact text, or only its first character.
     Document(&'a str),
-    /// A value that does not convert to the declared type.
+    /// A value that does not convert to the declared type, or to any.
     Misfit(&'a str),
     /// Besides the value: the row has its dotted name twice, as in `{"a.b":1,"a":{"b":2}}`.
     Ambiguous,
-    /// Besides the value: its declared type gives it another meaning.
-    Retyped,
+}
+
+/// A value in which a [`Decoder`] has found its columns.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Located<'v> {
+    /// `None` for a row that has only a key.
+    value: Option<&'v [u8]>,
+    /// The text that the spans of the columns lie in.
+    text: &'v str,
+    is_json: bool,
+    /// Whether it begins like an object, and no field of it can be read.
+    pub is_malformed: bool,
 }
 
 /// What to do with a field name.
@@ -136,6 +150,8 @@ pub struct Decoder {
     found: Vec<usize>,
     /// The columns with a dotted name that the current row has twice.
     ambiguous: Vec<usize>,
+    /// The current row with numbers in place of `NaN` and `Infinity`; empty if it has none.
+    patched: String,
 }
 
 impl Decoder {
@@ -149,15 +165,10 @@ impl Decoder {
         decoder
     }
 
-    /// Decodes these declared columns and every other field, up to [`COLUMNS_MAX`] columns.
-    pub fn discovering(mut declared: Vec<ColumnSpec>) -> Decoder {
-        if declared.iter().all(|column| column.name() != VALUE_COLUMN) {
-            declared.insert(0, ColumnSpec::Inferred(VALUE_COLUMN.to_owned()));
-        }
+    /// Decodes every field, up to [`COLUMNS_MAX`] columns.
+    pub fn discovering() -> Decoder {
         let mut decoder = Decoder { discovers: true, ..Decoder::default() };
-        for column in declared {
-            decoder.add_column(column, 0);
-        }
+        decoder.add_column(ColumnSpec::Inferred(VALUE_COLUMN.to_owned()), 0);
         decoder
     }
 
@@ -200,53 +211,71 @@ impl Decoder {
         self.names.texts()
     }
 
-    /// Calls `emit` for each column that the row has. Returns false if JSON was expected and the value is not JSON.
-    pub fn decode(&mut self, key: &[u8], value: &[u8], mut emit: impl FnMut(usize, Datum<'_>)) -> bool {
-        let text = self.locate(value);
-        for &column in &self.found {
-            let raw = &text.unwrap_or_default()[self.spans[column].clone()];
-            match &self.columns[column] {
-                ColumnSpec::Inferred(_) => infer(raw, self.document_bytes_max[column], |datum| emit(column, datum)),
-                ColumnSpec::Declared(_, logical) => convert(raw, *logical, |datum| {
-                    if !matches!(datum, Datum::Misfit(_)) && is_retyped(raw, *logical) {
-                        emit(column, Datum::Retyped);
-                    }
-                    emit(column, datum);
-                }),
-                ColumnSpec::Row => convert(raw, LogicalType::Json, |datum| emit(column, datum)),
+    /// Finds the columns in a value. `None` stands for a row that has only a key.
+    pub fn locate<'v>(&mut self, value: Option<&'v [u8]>) -> Located<'v> {
+        self.clear();
+        let Some(bytes) = value.filter(|_| self.reads_json) else { return Located { value, ..Located::default() } };
+        self.rows += 1;
+        let text = json_text(bytes).unwrap_or_default();
+        let is_json =
+            if text.starts_with('{') { self.walk_row(text) } else { serde_json::from_str::<IgnoredAny>(text).is_ok() };
+        let is_malformed = !is_json && looks_like_object(bytes) && !self.walk_patched(text);
+        Located { value, text, is_json, is_malformed }
+    }
+
+    /// Returns whether the object is JSON.
+    fn walk_row(&mut self, object: &str) -> bool {
+        self.path.clear();
+        let is_json = self.walk(object, object, 0).is_ok();
+        if !is_json {
+            self.clear();
+        }
+        is_json
+    }
+
+    /// Returns whether the object is JSON but for `NaN` and `Infinity`.
+    #[cold]
+    fn walk_patched(&mut self, object: &str) -> bool {
+        let Some(patched) = with_finite_numbers(object).filter(|patched| self.walk_row(patched)) else { return false };
+        self.patched = patched;
+        true
+    }
+
+    /// Calls `emit` with the value of a JSON column, if the last row that was located has one.
+    #[inline]
+    pub fn read(&self, row: &Located<'_>, column: usize, emit: impl FnOnce(Datum<'_>)) {
+        let spec = &self.columns[column];
+        let span = self.spans[column].clone();
+        let bytes_max = self.document_bytes_max[column];
+        if span.is_empty() {
+            if self.value_columns.contains(&column) {
+                read_whole(spec, row, bytes_max, emit);
             }
+        } else if self.is_patched(row, column) {
+            emit(Datum::Misfit(&row.text[span]));
+        } else {
+            read_column(spec, &row.text[span], bytes_max, emit);
+        }
+    }
+
+    /// Whether the column has `NaN` or `Infinity` in the last row that was located.
+    #[inline]
+    fn is_patched(&self, row: &Located<'_>, column: usize) -> bool {
+        let span = &self.spans[column];
+        !self.patched.is_empty() && self.patched[span.clone()] != row.text[span.clone()]
+    }
+
+    /// Calls `emit` for each column that the last row that was located has.
+    pub fn read_all(&self, key: &[u8], row: &Located<'_>, mut emit: impl FnMut(usize, Datum<'_>)) {
+        for &column in self.found.iter().chain(&self.value_columns) {
+            self.read(row, column, |datum| emit(column, datum));
         }
         for &column in &self.ambiguous {
             emit(column, Datum::Ambiguous);
         }
         for &column in &self.positional {
-            positional(&self.columns[column], key, value, |datum| emit(column, datum));
+            positional(&self.columns[column], key, row.value.unwrap_or_default(), |datum| emit(column, datum));
         }
-        text.is_some() || !self.reads_json
-    }
-
-    /// Fills `spans` and `found`. Returns the value as text if it was parsed and is JSON.
-    fn locate<'v>(&mut self, value: &'v [u8]) -> Option<&'v str> {
-        self.clear();
-        if !self.reads_json {
-            return None;
-        }
-        self.rows += 1;
-        self.path.clear();
-        let text = json_text(value)?;
-        let parsed = if text.starts_with('{') {
-            self.walk(text, text, 0)
-        } else {
-            serde_json::from_str(text).map(|IgnoredAny| ())
-        };
-        if parsed.is_err() {
-            self.clear();
-            return None;
-        }
-        for index in 0..self.value_columns.len() {
-            self.set(self.value_columns[index], 0..text.len());
-        }
-        Some(text)
     }
 
     /// Looks for the columns in one object of `row`. `self.path` holds the object's name and a dot.
@@ -279,6 +308,7 @@ impl Decoder {
 
     fn clear(&mut self) {
         self.ambiguous.clear();
+        self.patched.clear();
         for column in self.found.drain(..) {
             self.spans[column] = 0..0;
         }
@@ -334,6 +364,62 @@ pub fn json_text(value: &[u8]) -> Option<&str> {
     match value {
         [b'{', .., b'}'] => Some(text),
         _ => Some(text.trim_matches([' ', '\t', '\n', '\r'])),
+    }
+}
+
+/// Whether a value is meant as a JSON object, also behind a byte order mark.
+#[inline]
+pub fn looks_like_object(value: &[u8]) -> bool {
+    value.strip_prefix("\u{feff}".as_bytes()).unwrap_or(value).trim_ascii_start().starts_with(b"{")
+}
+
+/// The text with a number of the same length in place of each `NaN` and `Infinity`; `None` if it has neither.
+pub fn with_finite_numbers(text: &str) -> Option<String> {
+    let mut patched: Option<String> = None;
+    for ((at, _), (_, is_in_string)) in text.char_indices().zip(letters(text)) {
+        for (word, number) in [("NaN", "0e0"), ("Infinity", "0e000000")] {
+            if !is_in_string && text[at..].starts_with(word) {
+                patched.get_or_insert_with(|| text.to_owned()).replace_range(at..at + word.len(), number);
+            }
+        }
+    }
+    patched
+}
+
+/// Reads valid JSON as a column has it.
+#[inline]
+pub fn read_column(spec: &ColumnSpec, raw: &str, document_bytes_max: usize, emit: impl FnOnce(Datum<'_>)) {
+    match spec {
+        ColumnSpec::Inferred(_) => infer(raw, document_bytes_max, emit),
+        ColumnSpec::Declared(_, logical) => convert(raw, *logical, emit),
+        ColumnSpec::Row => convert(raw, LogicalType::Json, emit),
+    }
+}
+
+/// Reads a column that holds the whole value.
+fn read_whole(spec: &ColumnSpec, row: &Located<'_>, document_bytes_max: usize, emit: impl FnOnce(Datum<'_>)) {
+    let Some(value) = row.value else { return };
+    if row.is_json {
+        return read_column(spec, row.text, document_bytes_max, emit);
+    }
+    let mut scratch = String::new();
+    let text = key_text(value, &mut scratch);
+    match spec {
+        ColumnSpec::Inferred(_) if text.len() > document_bytes_max.max(PLAIN_TEXT_BYTES_MIN) => {
+            emit(Datum::Misfit(text))
+        }
+        ColumnSpec::Inferred(_) => emit(Datum::Value(ValueType::Text, Cell::Text(text))),
+        ColumnSpec::Declared(_, logical) => read(text, *logical, emit),
+        ColumnSpec::Row => emit(Datum::Value(ValueType::Text, Cell::Text(&row_text(value)))),
+    }
+}
+
+/// A value as [`ColumnSpec::Row`] holds it: JSON and whatever begins like an object stay, and the rest is a string.
+pub fn row_text(value: &[u8]) -> String {
+    let is_kept = |text: &&str| text.starts_with('{') || serde_json::from_str::<IgnoredAny>(text).is_ok();
+    match json_text(value).filter(is_kept) {
+        Some(text) => text.to_owned(),
+        None => serde_json::Value::from(key_text(value, &mut String::new())).to_string(),
     }
 }
 
@@ -395,23 +481,6 @@ pub fn convert(raw: &str, logical: LogicalType, emit: impl FnOnce(Datum<'_>)) {
     }
 }
 
-/// Whether a valid JSON value compares differently as `logical`: a number or a boolean as text, a code like `"007"` as
-/// a number, or a long integer as f64.
-#[inline]
-fn is_retyped(raw: &str, logical: LogicalType) -> bool {
-    let number = || Number::parse(raw.trim_matches('"'));
-    match logical {
-        LogicalType::Text => !raw.starts_with(['"', 'n', '[', '{']),
-        LogicalType::F64 if raw.len() > FLOAT_DIGITS && !raw.contains(['.', 'e', 'E']) => {
-            number().is_some_and(|number| number.is_code || number.is_large())
-        }
-        LogicalType::I64 | LogicalType::F64 | LogicalType::Decimal { .. } => {
-            raw.starts_with("\"0") && number().is_some_and(|number| number.is_code)
-        }
-        _ => false,
-    }
-}
-
 #[inline]
 fn read(text: &str, logical: LogicalType, emit: impl FnOnce(Datum<'_>)) {
     let has_clock = matches!(logical, LogicalType::Timestamp | LogicalType::Time | LogicalType::Interval);
@@ -467,9 +536,10 @@ pub fn key_text<'a>(key: &'a [u8], scratch: &'a mut String) -> &'a str {
 pub struct Projection(pub(super) Decoder);
 
 impl Projection {
-    /// The object. Fields are copied as they are stored; absent ones are `null`.
-    pub fn apply(&mut self, key: &[u8], value: &[u8]) -> String {
-        let text = self.0.locate(value).unwrap_or_default();
+    /// The object. Fields are copied as they are stored; absent ones are `null`. `value` is `None` for a
+    /// large collection.
+    pub fn apply(&mut self, key: &[u8], value: Option<&[u8]>) -> String {
+        let row = self.0.locate(value);
         let mut object = String::from("{");
         for (index, column) in self.0.columns.iter().enumerate() {
             if index > 0 {
@@ -477,13 +547,19 @@ impl Projection {
             }
             object.push_str(&serde_json::Value::from(column.name()).to_string());
             object.push(':');
-            let raw = &text[self.0.spans[index].clone()];
+            if let (Some(value), true) = (value, self.0.value_columns.contains(&index)) {
+                let quoted = || serde_json::Value::from(key_text(value, &mut String::new())).to_string();
+                object.push_str(&if row.is_json { row.text.to_owned() } else { quoted() });
+                continue;
+            }
+            let raw = &row.text[self.0.spans[index].clone()];
             if !raw.is_empty() {
-                object.push_str(raw);
+                let is_null = column.fixed_type().is_some() && self.0.is_patched(&row, index);
+                object.push_str(if is_null { "null" } else { raw });
                 continue;
             }
             let mut stored = Value::Missing;
-            positional(column, key, value, |datum| {
+            positional(column, key, value.unwrap_or_default(), |datum| {
                 stored = match datum {
                     _ if column.is_key() => Value::Text(key_text(key, &mut String::new()).into()),
                     Datum::Value(_, Cell::Text(text)) => Value::Text(text.into()),

@@ -1,12 +1,14 @@
 //! Extractor: the index term of one field of a value.
 //!
-//! **Invariant.** The term is what the decoder gives a column of the same name and declared type.
+//! **Invariant.** A value has the [`Term`] of what the decoder gives a column of the same name, or counts as one of
+//! another type, which every lookup finds.
 
 use super::{
     KEY_COLUMN, VALUE_COLUMN,
-    decode::{DEPTH_MAX, Datum, NAME_BYTES_MAX, convert, json_text},
+    decode::{DEPTH_MAX, Datum, NAME_BYTES_MAX, infer, json_text, looks_like_object},
     flat,
     plan::limit,
+    term::{Family, Term},
 };
 use crate::{
     chunk::Cell,
@@ -18,15 +20,15 @@ use serde::de::IgnoredAny;
 /// What a value holds for an index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Extracted {
-    /// The value is not JSON, lacks the field, or has null there.
+    /// The value lacks the field, or has null there.
     Absent,
-    /// The field does not convert to the type.
-    LeftOut,
+    /// The field is no scalar of the index's type, or cannot be read.
+    OtherType,
     /// The term was written.
     Term,
 }
 
-/// Finds one field in JSON values. It allocates only for escapes, indented JSON and decimals of more than 18 digits.
+/// Finds one field in JSON values. It allocates only for escapes and indented JSON.
 ///
 /// ```
 /// use kvorum_analytics::{LogicalType, keyspace::{Extracted, Extractor}};
@@ -34,17 +36,17 @@ pub enum Extracted {
 /// let city = Extractor::new("address.city", LogicalType::Text)?;
 /// let mut term = Vec::new();
 /// assert_eq!(city.extract(br#"{"address":{"city":"Oslo"}}"#, &mut term), Extracted::Term);
-/// assert_eq!(term, b"Oslo");
+/// assert!(term.ends_with(b"Oslo"));
 /// # Ok::<(), kvorum_analytics::query::QueryError>(())
 /// ```
 #[derive(Clone, Debug)]
 pub struct Extractor {
     field: String,
-    logical: LogicalType,
+    family: Family,
 }
 
 impl Extractor {
-    /// An extractor of the column `field`.
+    /// An extractor of the column `field`, for an index of the type `logical`. One of text has a term for every scalar.
     ///
     /// # Errors
     /// The name is empty, too long or `_key`, or the type is `json`.
@@ -58,40 +60,48 @@ impl Extractor {
             _ if logical == LogicalType::Json => {
                 "arrays and objects cannot be indexed: name a field within, like `a.b`"
             }
-            _ => return Ok(Extractor { field: field.to_owned(), logical }),
+            _ => return Ok(Extractor { field: field.to_owned(), family: Family::of(logical) }),
         };
         let place = SourceLocation { part: "index", line: 1, column: 1 };
         Err(QueryError::Mismatch { message: message.to_owned(), place })
     }
 
-    /// Replaces `term` by the field of `value`: the UTF-8 of a text, else 8 big-endian bytes.
+    /// Replaces `term` by that of the field of `value`.
     pub fn extract(&self, value: &[u8], term: &mut Vec<u8>) -> Extracted {
         term.clear();
-        let Some(raw) = self.locate(value) else { return Extracted::Absent };
-        let mut outcome = Extracted::Term;
-        convert(raw, self.logical, |datum| match datum {
-            Datum::Value(_, Cell::Text(text)) => term.extend_from_slice(text.as_bytes()),
-            Datum::Value(_, Cell::Pattern(pattern)) | Datum::Rounded(_, pattern, _) => {
-                term.extend_from_slice(&pattern.to_be_bytes());
+        let raw = match locate(value, &self.field) {
+            Ok(Some(raw)) => raw,
+            Ok(None) => return Extracted::Absent,
+            Err(NotJson) => return Extracted::OtherType,
+        };
+        let mut outcome = Extracted::OtherType;
+        infer(raw, 0, |datum| match Term::of(datum) {
+            Some(found) if self.family == Family::Text || self.family == found.family() => {
+                found.write(if let Datum::Value(_, Cell::Text(text)) = datum { text } else { "" }, term);
+                outcome = Extracted::Term;
             }
-            Datum::Whole(number) => term.extend_from_slice(&number.to_be_bytes()),
-            Datum::Null | Datum::Value(_, Cell::Missing) => outcome = Extracted::Absent,
-            Datum::Misfit(_) | Datum::Document(_) => outcome = Extracted::LeftOut,
-            Datum::Ambiguous | Datum::Retyped => {}
+            None if datum == Datum::Null => outcome = Extracted::Absent,
+            _ => {}
         });
         outcome
     }
+}
 
-    fn locate<'a>(&self, value: &'a [u8]) -> Option<&'a str> {
-        let text = json_text(value)?;
-        let mut found = None;
-        if text.starts_with('{') {
-            find(text, &self.field, 0, &mut found).ok()?;
-        } else {
-            serde_json::from_str::<IgnoredAny>(text).ok()?;
-        }
-        if self.field == VALUE_COLUMN { Some(text) } else { found }
+/// The value may have the column, but is not JSON.
+pub struct NotJson;
+
+/// The JSON text of one column of a value; `None` if it has none.
+pub fn locate<'a>(value: &'a [u8], column: &str) -> Result<Option<&'a str>, NotJson> {
+    if column == VALUE_COLUMN {
+        let text = json_text(value).filter(|text| serde_json::from_str::<IgnoredAny>(text).is_ok());
+        return text.map(Some).ok_or(NotJson);
     }
+    if !looks_like_object(value) {
+        return Ok(None);
+    }
+    let mut found = None;
+    find(json_text(value).ok_or(NotJson)?, column, 0, &mut found).map_err(|_| NotJson)?;
+    Ok(found)
 }
 
 /// Sets `found` to the last occurrence of `path`, whose dots may lead into objects or be part of a name.

@@ -4,7 +4,7 @@
 
 use super::{
     decode::Datum,
-    shapes::{Class, Shape, Shapes, beginning, classify},
+    shapes::{Class, PlaceOf, Shape, Shapes, beginning, classify},
 };
 use crate::{
     chunk::{Cell, Column, Selection},
@@ -18,9 +18,6 @@ use std::sync::OnceLock;
 
 /// What stands for an array or an object whose text is not kept. Neither is valid JSON.
 const PLACEHOLDERS: [&str; 2] = ["[", "{"];
-
-/// The shapes that a field keeps only a bitmap of rows for.
-const MARKS: [Shape; 3] = [Shape::Null, Shape::Ambiguous, Shape::Retyped];
 
 /// A growable bitmap.
 #[derive(Debug, Default)]
@@ -145,7 +142,7 @@ pub fn is_present(column: &Column, row: usize) -> bool {
 enum Aside {
     /// Arrays and objects, or one of [`PLACEHOLDERS`].
     Documents,
-    /// Examples of values that count as null.
+    /// Examples of values that do not convert.
     Misfits,
     /// Examples of values that lost digits.
     Rounded,
@@ -158,8 +155,8 @@ pub struct FieldBuilder {
     columns: Vec<ColumnBuilder>,
     /// Indexed by [`Aside`].
     asides: [Option<Box<ColumnBuilder>>; 4],
-    /// In the order of [`MARKS`].
-    marks: [Bitmap; 3],
+    /// The rows with a null, and those with an ambiguous value.
+    marks: [Bitmap; 2],
 }
 
 impl FieldBuilder {
@@ -170,7 +167,6 @@ impl FieldBuilder {
             Datum::Value(kind, cell) => self.column(kind).set(row, cell),
             Datum::Null => self.marks[0].insert(row),
             Datum::Ambiguous => self.marks[1].insert(row),
-            Datum::Retyped => self.marks[2].insert(row),
             Datum::Document(text) => self.aside(Aside::Documents as usize).set(row, Cell::Text(text)),
             Datum::Misfit(text) => self.aside(Aside::Misfits as usize).set(row, Cell::Text(beginning(text))),
             Datum::Whole(number) => self.aside(Aside::Wholes as usize).set(row, Cell::Text(&number.to_string())),
@@ -233,8 +229,8 @@ pub struct StoredField {
     columns: Vec<Column>,
     /// Indexed by [`Aside`].
     asides: [Option<Box<Column>>; 4],
-    /// In the order of [`MARKS`].
-    marks: [Option<Selection>; 3],
+    /// The rows with a null, and those with an ambiguous value.
+    marks: [Option<Selection>; 2],
     /// Computed on first use.
     classes: OnceLock<Vec<Class>>,
     lacks_documents: bool,
@@ -252,12 +248,27 @@ impl StoredField {
     }
 
     /// Adds the rows that are not deleted to `shapes`.
-    pub fn tally(&self, deleted: Option<&Selection>, shapes: &mut Shapes) {
+    pub fn tally(&self, deleted: Option<&Selection>, place_of: PlaceOf<'_>, shapes: &mut Shapes) {
         for class in self.classes.get_or_init(|| self.classify()) {
-            class.tally(deleted, shapes);
+            class.tally(deleted, place_of, shapes);
         }
-        for (shape, marked) in MARKS.into_iter().zip(&self.marks) {
-            shapes.add_count(shape, marked.as_ref().map_or(0, |rows| count_live(rows, deleted)));
+        let [nulls, ambiguous] = &self.marks;
+        shapes.add_count(Shape::Null, nulls.as_ref().map_or(0, |rows| count_live(rows, deleted)));
+        shapes.add_rows(Shape::Ambiguous, ambiguous.as_ref(), deleted, place_of);
+    }
+
+    /// Sets the entry of each row that has a value to what `map` makes of that value.
+    pub fn map_values<T: Copy>(&self, out: &mut [T], map: impl Fn(Datum<'_>) -> T) {
+        for column in &self.columns {
+            map_column(column, out, |cell| map(Datum::Value(column.kind(), cell)));
+        }
+        for aside in [Aside::Documents, Aside::Misfits, Aside::Wholes] {
+            let Some(column) = self.aside(aside) else { continue };
+            map_column(column, out, |cell| match (aside, cell) {
+                (Aside::Documents, Cell::Text(text)) => map(Datum::Document(text)),
+                (Aside::Wholes, Cell::Text(digits)) => map(digits.parse().map_or(Datum::Null, Datum::Whole)),
+                _ => map(Datum::Misfit("")),
+            });
         }
     }
 
@@ -289,6 +300,11 @@ impl StoredField {
         classes
     }
 
+    /// Whether only the beginning of some value was kept.
+    pub fn has_misfits(&self) -> bool {
+        self.aside(Aside::Misfits).is_some()
+    }
+
     /// Whether the text of some array or object was not kept.
     pub fn lacks_documents(&self) -> bool {
         self.lacks_documents
@@ -318,6 +334,18 @@ impl StoredField {
         let columns: usize = columns.map(|column| column.bytes() + size_of::<Column>()).sum();
         let marks: usize = self.marks.iter().map(|marked| bitmap_bytes(marked.as_ref())).sum();
         size_of::<StoredField>() + columns + marks
+    }
+}
+
+/// Maps each entry of a dictionary once.
+fn map_column<T: Copy>(column: &Column, out: &mut [T], map: impl Fn(Cell<'_>) -> T) {
+    let entries: Option<Vec<T>> =
+        column.dictionary().map(|(texts, _)| texts.iter().map(|text| map(Cell::Text(text))).collect());
+    for (row, pattern) in column.present_patterns() {
+        out[row] = match &entries {
+            Some(entries) => entries[pattern as usize],
+            None => map(Cell::Pattern(pattern)),
+        };
     }
 }
 

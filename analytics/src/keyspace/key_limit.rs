@@ -13,6 +13,7 @@
 
 use super::{
     RowKind,
+    condition::Verdict,
     selection::{LIMITED_ROWS_MIN, Selector},
 };
 use crate::query::{KeyRange, Statement, key_ranges};
@@ -27,8 +28,6 @@ pub struct KeyLimit {
     pub(super) remaining: u64,
     /// No key with a higher text is needed.
     text_max: Option<String>,
-    /// Scratch space of the selector.
-    term: Vec<u8>,
 }
 
 impl KeyLimit {
@@ -47,7 +46,6 @@ impl KeyLimit {
             is_descending: order.is_descending,
             remaining: wanted.max(LIMITED_ROWS_MIN),
             text_max: key_ranges::upper_bound(statement),
-            term: Vec::new(),
         })
     }
 
@@ -81,8 +79,8 @@ impl KeyLimit {
     pub fn count(&mut self, key: &[u8], value: &[u8], kind: RowKind) {
         let Ok(text) = std::str::from_utf8(key) else { return };
         // The filter's own bound may be exclusive.
-        let may_fail = self.text_max.as_deref() == Some(text) || self.selector.only_warns_of(kind);
-        if self.remaining == 0 || may_fail || !self.selector.selects_as(key, value, kind, &mut self.term) {
+        let may_fail = self.text_max.as_deref() == Some(text);
+        if self.remaining == 0 || may_fail || self.selector.judge(key, value, kind) != Verdict::Accepted {
             return;
         }
         self.remaining -= 1;
@@ -96,15 +94,14 @@ impl KeyLimit {
 mod tests {
     use super::*;
     use crate::{
-        LogicalType,
-        keyspace::{Plan, decode::key_text},
+        keyspace::{Plan, decode::key_text, parse_schema},
         query::Bindings,
     };
     use proptest::prelude::*;
 
     fn limit_of(sql: &str) -> Option<KeyLimit> {
         let statement = Statement::parse(sql, &[], &Bindings::default()).unwrap();
-        let plan = Plan::with_indexes(statement, &[], None, &[("x".to_owned(), LogicalType::I64)]).unwrap();
+        let plan = Plan::new(statement, &[], parse_schema("x:i64").unwrap().as_ref()).unwrap();
         plan.with_ordered_keys().key_limit().cloned()
     }
 
@@ -119,7 +116,8 @@ mod tests {
             ("SELECT y ORDER BY _key", None),
             ("SELECT x ORDER BY x, _key LIMIT 5", None),
             ("SELECT y AS _key ORDER BY _key LIMIT 5", None),
-            ("SELECT y WHERE y = 1 ORDER BY _key LIMIT 5", None),
+            ("SELECT y WHERE y = 1 ORDER BY _key LIMIT 5", Some(1_000)),
+            ("SELECT y WHERE y > 1 ORDER BY _key LIMIT 5", None),
             ("SELECT y WHERE _key LIKE 'a%b' ORDER BY _key LIMIT 5", None),
             (r"SELECT y WHERE _key LIKE 'a\%' ORDER BY _key LIMIT 5", None),
             ("SELECT _key GROUP BY 1 HAVING sum(y) > 0 ORDER BY 1 LIMIT 5", None),

@@ -3,9 +3,9 @@
 //! **Invariant.** A segment is immutable.
 
 use super::{
-    decode::{ColumnSpec, Datum, Decoder, key_text},
-    field::{Bitmap, ColumnBuilder, FieldBuilder, StoredField, bitmap_bytes, count_live, is_present},
-    shapes::{Shape, Shapes, beginning, classify},
+    decode::{ColumnSpec, Datum, Decoder, Located, key_text},
+    field::{Bitmap, ColumnBuilder, FieldBuilder, StoredField, bitmap_bytes, is_present},
+    shapes::{Shape, Shapes},
     star::HASH_MARK,
 };
 use crate::{
@@ -37,7 +37,16 @@ impl RowKind {
     pub fn is_summary(self) -> bool {
         matches!(self, RowKind::LargeHash | RowKind::LargeArray)
     }
+
+    /// The value of a row of this kind, unless it is only a summary.
+    #[must_use]
+    pub fn readable(self, value: &[u8]) -> Option<&[u8]> {
+        if self.is_summary() { None } else { Some(value) }
+    }
 }
+
+/// The kinds of rows whose value cannot be read. A plain one is a malformed object.
+const UNREAD_KINDS: [RowKind; 3] = [RowKind::Plain, RowKind::LargeHash, RowKind::LargeArray];
 
 /// Where a column of a query comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,75 +85,44 @@ pub struct SegmentBuilder {
     pub rows: usize,
     pub keys: Keys,
     fields: Vec<FieldBuilder>,
-    not_json: Bitmap,
-    /// Small and large ones.
     hashes: Bitmap,
-    /// The beginning of the key of each row whose value is a summary.
-    summaries: Option<ColumnBuilder>,
+    /// In the order of [`UNREAD_KINDS`].
+    unread: [Bitmap; 3],
     expiry: Option<ColumnBuilder>,
 }
 
 impl SegmentBuilder {
-    /// Appends a row. Either all rows of a segment keep their key or none does.
-    pub fn push(&mut self, decoder: &mut Decoder, key: &[u8], value: &[u8], keeps_key: bool) {
-        let row = self.rows;
-        let is_valid = decoder.decode(key, value, |column, datum| self.field(column).set(row, datum));
-        if !is_valid {
-            self.not_json.insert(row);
-        }
-        if keeps_key {
-            self.keys.push(key);
-        }
-        self.rows += 1;
+    /// Appends a row.
+    pub fn push(&mut self, decoder: &mut Decoder, key: &[u8], value: &[u8], kind: RowKind) {
+        let located = decoder.locate(kind.readable(value));
+        self.push_located(decoder, key, &located, kind);
     }
 
-    /// As [`SegmentBuilder::push`], for a row of any kind.
+    /// Appends the row that `decoder` has just located.
     #[inline]
-    pub fn push_as(&mut self, decoder: &mut Decoder, key: &[u8], value: &[u8], kind: RowKind, keeps_key: bool) {
-        if kind == RowKind::Plain {
-            return self.push(decoder, key, value, keeps_key);
-        }
-        if kind.is_summary() {
-            self.decode_summary(decoder, key);
-        } else {
-            self.decode_hash(decoder, key, value);
-        }
-        if kind != RowKind::LargeArray {
-            self.hashes.insert(self.rows);
-        }
-        if keeps_key {
-            self.keys.push(key);
-        }
-        self.rows += 1;
-    }
-
-    fn decode_hash(&mut self, decoder: &mut Decoder, key: &[u8], value: &[u8]) {
+    pub fn push_located(&mut self, decoder: &Decoder, key: &[u8], located: &Located<'_>, kind: RowKind) {
         let row = self.rows;
-        let star = decoder.columns().iter().position(|column| matches!(column, ColumnSpec::Row));
-        decoder.decode(key, value, |column, datum| match datum {
-            Datum::Value(kind, Cell::Text(text)) if star == Some(column) => {
+        let is_marked = |column: usize| kind == RowKind::Hash && matches!(decoder.columns()[column], ColumnSpec::Row);
+        decoder.read_all(key, located, |column, datum| match datum {
+            Datum::Value(kind, Cell::Text(text)) if is_marked(column) => {
                 self.field(column).set(row, Datum::Value(kind, Cell::Text(&format!("{text}{HASH_MARK}"))));
             }
             _ => self.field(column).set(row, datum),
         });
-    }
-
-    /// Only the columns that come from the key get a value.
-    fn decode_summary(&mut self, decoder: &mut Decoder, key: &[u8]) {
-        let row = self.rows;
-        decoder.decode(key, &[], |column, datum| self.field(column).set(row, datum));
-        self.summaries().set(row, Cell::Text(beginning(key_text(key, &mut String::new()))));
-    }
-
-    fn summaries(&mut self) -> &mut ColumnBuilder {
-        self.summaries.get_or_insert_with(|| ColumnBuilder::new(ValueType::Text))
+        match kind {
+            RowKind::Plain if located.is_malformed => self.unread[0].insert(row),
+            RowKind::Plain => {}
+            RowKind::Hash => self.hashes.insert(row),
+            RowKind::LargeHash => self.unread[1].insert(row),
+            RowKind::LargeArray => self.unread[2].insert(row),
+        }
+        self.keys.push(key);
+        self.rows += 1;
     }
 
     /// Appends a row that has no key and no field.
-    pub fn push_blank(&mut self, keeps_key: bool) {
-        if keeps_key {
-            self.keys.push(&[]);
-        }
+    pub fn push_blank(&mut self) {
+        self.keys.push(&[]);
         self.rows += 1;
     }
 
@@ -172,12 +150,11 @@ impl SegmentBuilder {
         for (index, from) in segment.fields.iter().enumerate() {
             self.field(index).extend(first, from, rows);
         }
-        self.not_json.extend(first, segment.not_json.as_ref(), rows);
+        for (unread, from) in self.unread.iter_mut().zip(&segment.unread) {
+            unread.extend(first, from.as_ref(), rows);
+        }
         self.hashes.extend(first, segment.hashes.as_ref(), rows);
         let is_used = |column: &&Column| rows.iter().any(|row| is_present(column, *row));
-        if let Some(summaries) = segment.summaries.as_ref().filter(is_used) {
-            self.summaries().extend(first, summaries, rows);
-        }
         if let Some(expiry) = segment.expiry.as_ref().filter(is_used) {
             self.expiry().extend(first, expiry, rows);
         }
@@ -187,26 +164,23 @@ impl SegmentBuilder {
 
     pub fn memory(&self) -> usize {
         let fields: usize = self.fields.iter().map(FieldBuilder::memory).sum();
-        let others: usize = self.expiry.iter().chain(&self.summaries).map(ColumnBuilder::memory).sum();
-        fields + others + self.keys.memory()
+        fields + self.expiry.as_ref().map_or(0, ColumnBuilder::memory) + self.keys.memory()
     }
 
     pub fn finish(self) -> Segment {
-        let SegmentBuilder { rows, mut keys, fields, not_json, hashes, summaries, expiry } = self;
+        let SegmentBuilder { rows, mut keys, fields, hashes, unread, expiry } = self;
         keys.bytes.shrink_to_fit();
         keys.ends.shrink_to_fit();
         let fields: Vec<StoredField> = fields.into_iter().map(|field| field.finish(rows)).collect();
-        let not_json = not_json.finish(rows);
         let hashes = hashes.finish(rows);
-        let summaries = summaries.map(|column| column.finish(rows));
+        let unread = unread.map(|rows_of_kind| rows_of_kind.finish(rows));
         let expiry = expiry.map(|column| column.finish(rows));
         let memory = fields.iter().map(StoredField::memory).sum::<usize>()
             + expiry.as_ref().map_or(0, Column::bytes)
-            + summaries.as_ref().map_or(0, Column::bytes)
-            + bitmap_bytes(not_json.as_ref())
+            + unread.iter().map(|rows| bitmap_bytes(rows.as_ref())).sum::<usize>()
             + bitmap_bytes(hashes.as_ref())
             + keys.memory();
-        Segment { rows, keys, fields, not_json, hashes, summaries, expiry, memory, typed: Mutex::default() }
+        Segment { rows, keys, fields, hashes, unread, expiry, memory, typed: Mutex::default() }
     }
 }
 
@@ -225,9 +199,9 @@ pub struct Segment {
     pub rows: usize,
     pub keys: Keys,
     fields: Vec<StoredField>,
-    not_json: Option<Selection>,
     hashes: Option<Selection>,
-    summaries: Option<Column>,
+    /// In the order of [`UNREAD_KINDS`].
+    unread: [Option<Selection>; 3],
     expiry: Option<Column>,
     memory: usize,
     /// Most recently used last. A converted column stays resident on a GPU only while it is here.
@@ -239,8 +213,8 @@ impl Segment {
         self.rows as u64 - deleted.map_or(0, Selection::count)
     }
 
-    pub fn not_json(&self, deleted: Option<&Selection>) -> u64 {
-        self.not_json.as_ref().map_or(0, |rows| count_live(rows, deleted))
+    fn key_of(&self, row: usize) -> String {
+        key_text(self.keys.get(row), &mut String::new()).to_owned()
     }
 
     /// `None` for the key, and for a field that no row has.
@@ -256,24 +230,23 @@ impl Segment {
         if source == Source::Key {
             shapes.add_count(Shape::Text, self.live_rows(deleted));
         } else if let Some(field) = self.field(source) {
-            field.tally(deleted, shapes);
+            field.tally(deleted, &|row| self.key_of(row), shapes);
             if let Some(hashes) = &self.hashes {
                 shapes.add_count(Shape::Cell, field.count_texts(hashes, deleted));
             }
         }
     }
 
-    /// Adds the keys of the summaries that are not deleted to `shapes`, as texts.
-    pub fn tally_summaries(&self, deleted: Option<&Selection>, shapes: &mut Shapes) {
-        let Some(summaries) = &self.summaries else { return };
-        for class in classify(summaries, |_| Shape::Text) {
-            class.tally(deleted, shapes);
-        }
+    /// Adds the rows of this kind whose value cannot be read, and that are not deleted, to `shapes`.
+    pub fn tally_unread(&self, kind: RowKind, deleted: Option<&Selection>, shape: Shape, shapes: &mut Shapes) {
+        let rows = UNREAD_KINDS.iter().position(|other| *other == kind).and_then(|index| self.unread[index].as_ref());
+        shapes.add_rows(shape, rows, deleted, &|row| self.key_of(row));
     }
 
-    pub fn is_large_hash(&self, row: usize) -> bool {
-        let is_summary = self.summaries.as_ref().is_some_and(|summaries| is_present(summaries, row));
-        is_summary && self.hashes.as_ref().is_some_and(|hashes| hashes.contains(row))
+    /// The rows whose value cannot be read, each with its kind.
+    pub fn unread_rows(&self) -> impl Iterator<Item = (usize, RowKind)> {
+        let of_kinds = self.unread.iter().zip(UNREAD_KINDS);
+        of_kinds.flat_map(|(rows, kind)| rows.iter().flat_map(Selection::iter).map(move |row| (row, kind)))
     }
 
     /// These columns with these types. Values that do not convert are missing, and so are the keys of `deleted`.

@@ -1,4 +1,4 @@
-//! Shapes: what the values of a column look like, as counts with one example each.
+//! Shapes: what the values of a column look like, as counts with one example each, and where that is.
 //!
 //! **Invariant.** Counts add up and the example is the smallest, so neither depends on how rows are split.
 
@@ -47,7 +47,7 @@ pub enum Shape {
     Object,
     /// A whole number like `7.0` in a declared i64 column.
     Whole,
-    /// A value that does not convert to the declared type, or a string that is not Unicode.
+    /// A value that does not convert to the declared type, or to any: `NaN`, or a string that is not Unicode.
     Misfit,
     Null,
     /// A value that lost digits when it was stored. It has one of the other shapes too.
@@ -56,8 +56,6 @@ pub enum Shape {
     Cell,
     /// A value that hides another of the same dotted name. It has one of the other shapes too.
     Ambiguous,
-    /// A value that its declared type gives another meaning. It has one of the other shapes too.
-    Retyped,
 }
 
 impl Shape {
@@ -121,6 +119,9 @@ pub fn has_nanoseconds(text: &str) -> bool {
     fraction.bytes().take_while(u8::is_ascii_digit).skip(6).any(|digit| digit != b'0')
 }
 
+/// The key or the line of a row of a chunk.
+pub type PlaceOf<'a> = &'a dyn Fn(usize) -> String;
+
 /// The values of one shape.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Tally {
@@ -128,6 +129,9 @@ struct Tally {
     /// Orders numbers; 0 for text.
     rank: i64,
     example: String,
+    /// The key or the line of the example; empty if that is not known.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    place: String,
 }
 
 /// The values of one column, by shape.
@@ -140,7 +144,29 @@ impl Shapes {
     /// Adds values without an example.
     pub fn add_count(&mut self, shape: Shape, count: u64) {
         if count > 0 {
-            self.add_tally(shape, Tally { count, rank: 0, example: String::new() });
+            self.add_tally(shape, Tally { count, rank: 0, example: String::new(), place: String::new() });
+        }
+    }
+
+    /// Adds those of `rows` that are not deleted, with the place of the first.
+    pub fn add_rows(
+        &mut self,
+        shape: Shape,
+        rows: Option<&Selection>,
+        deleted: Option<&Selection>,
+        place_of: PlaceOf<'_>,
+    ) {
+        let is_live = |row: &usize| deleted.is_none_or(|deleted| !deleted.contains(*row));
+        let mut live = rows.into_iter().flat_map(Selection::iter).filter(is_live);
+        if let Some(first) = live.next() {
+            let count = 1 + live.count() as u64;
+            self.add_tally(shape, Tally { count, rank: 0, example: String::new(), place: place_of(first) });
+        }
+    }
+
+    pub fn forget_places(&mut self) {
+        for tally in self.0.values_mut() {
+            tally.place.clear();
         }
     }
 
@@ -175,9 +201,21 @@ impl Shapes {
         self.0.iter().find(|(shape, _)| test(**shape)).map(|(_, tally)| tally.example.as_str())
     }
 
+    /// Where that [example](Shapes::example) is.
+    pub fn place(&self, test: impl Fn(Shape) -> bool) -> Option<&str> {
+        let (_, tally) = self.0.iter().find(|(shape, _)| test(**shape))?;
+        Some(tally.place.as_str()).filter(|place| !place.is_empty())
+    }
+
     /// Whether no row has the column.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// Whether there are strings, and each is a field of a hash.
+    pub fn has_only_cells(&self) -> bool {
+        let cells = self.count(&[Shape::Cell]);
+        cells > 0 && cells == self.count_if(|shape| shape < Shape::Integer)
     }
 
     /// The type that holds the numbers among the values, including those in quotes.
@@ -239,13 +277,14 @@ pub fn classify(column: &Column, shape_of_text: impl Fn(&str) -> Shape) -> Vec<C
 
 impl Class {
     /// Adds the rows that are not deleted to `shapes`.
-    pub fn tally(&self, deleted: Option<&Selection>, shapes: &mut Shapes) {
+    pub fn tally(&self, deleted: Option<&Selection>, place_of: PlaceOf<'_>, shapes: &mut Shapes) {
         let count = self.live_words(deleted).map(|word| u64::from(word.count_ones())).sum();
         if count == 0 {
             return;
         }
         let kind = self.column.kind();
-        let pattern = self.column.pattern(self.smallest_live(deleted));
+        let row = self.smallest_live(deleted);
+        let pattern = self.column.pattern(row);
         let (rank, example) = match self.column.dictionary() {
             // A mirror does not keep every document, so none is quoted.
             Some(_) if self.shape == Shape::Array => (0, "[…]".to_owned()),
@@ -253,7 +292,7 @@ impl Class {
             Some((texts, _)) => (0, beginning(texts.get(pattern as usize)).to_owned()),
             None => (rank(kind, pattern), text_of(&Value::of_pattern(kind, pattern))),
         };
-        shapes.add_tally(self.shape, Tally { count, rank, example });
+        shapes.add_tally(self.shape, Tally { count, rank, example, place: place_of(row) });
     }
 
     fn live_words<'a>(&'a self, deleted: Option<&'a Selection>) -> impl Iterator<Item = u64> + 'a {

@@ -15,7 +15,7 @@ use super::{
     field::{Bitmap, StoredField, bitmap_bytes},
     segment::{RowKind, Segment, SegmentBuilder, Source},
 };
-use crate::{chunk::Selection, intern::Texts, limits::CHUNK_ROWS, logical::LogicalType, schema::Schema};
+use crate::{chunk::Selection, intern::Texts, limits::CHUNK_ROWS, schema::Schema};
 use hashbrown::HashTable;
 use std::{cmp::Reverse, sync::Arc};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -127,16 +127,9 @@ impl Table {
     /// An empty table of the declared columns, or of every field. `seed` seeds the hash of keys.
     #[must_use]
     pub fn new(schema: Option<&Schema>, seed: u64) -> Table {
-        Table::with_indexes(schema, &[], seed)
-    }
-
-    /// As [`Table::new`], for a keyspace whose indexes declare the types of these fields.
-    #[must_use]
-    pub fn with_indexes(schema: Option<&Schema>, indexes: &[(String, LogicalType)], seed: u64) -> Table {
-        let declared = super::plan::declarations(schema, indexes);
         let decoder = match schema {
-            Some(_) => Decoder::new(declared.into_iter().map(|column| (column, false))),
-            None => Decoder::discovering(declared),
+            Some(_) => Decoder::new(super::plan::declarations(schema).into_iter().map(|column| (column, false))),
+            None => Decoder::discovering(),
         };
         let (open, open_deleted) = Default::default();
         let segments = Segments { slots: vec![None], open, open_slot: 0, open_deleted, open_bytes: 0 };
@@ -152,7 +145,7 @@ impl Table {
     pub fn put_as(&mut self, key: &[u8], value: &[u8], kind: RowKind, expires_ms: Option<u64>) {
         let Table { decoder, segments, index, seed, .. } = self;
         let id = RowId::new(segments.open_slot, segments.open.rows);
-        segments.open.push_as(decoder, key, value, kind, true);
+        segments.open.push(decoder, key, value, kind);
         segments.open_bytes += key.len() + value.len();
         if let Some(expires_ms) = expires_ms {
             segments.open.set_expiry(expires_ms);
@@ -245,7 +238,9 @@ impl Table {
         for (wanted, needs_documents) in plan.specs().zip(plan.needs_documents()) {
             let source = self.source(wanted).ok_or(wanted.name())?;
             let mut fields = parts.iter().filter_map(|(segment, _)| segment.field(source));
-            if needs_documents && fields.any(StoredField::lacks_documents) {
+            let is_whole_value = matches!(wanted, ColumnSpec::Inferred(_)) && !wanted.is_field();
+            let lacks_text = |field: &StoredField| field.lacks_documents() || (is_whole_value && field.has_misfits());
+            if needs_documents && fields.any(lacks_text) {
                 return Err(wanted.name());
             }
             sources.push(source);
@@ -354,11 +349,6 @@ impl Table {
     #[must_use]
     pub fn rows(&self) -> u64 {
         self.index.len() as u64
-    }
-
-    /// The names of the stored columns, in the order of their first occurrence.
-    pub fn column_names(&self) -> impl Iterator<Item = &str> {
-        self.decoder.columns().iter().map(ColumnSpec::name)
     }
 
     /// Bytes of memory: columns, keys, index and delete bitmaps.

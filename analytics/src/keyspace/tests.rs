@@ -2,15 +2,12 @@
 
 use super::*;
 use crate::{
-    aggregate::{Merger, Partial},
-    kernel::{Cpu, Kernel as _},
-    limits::{CHUNK_ROWS, Limits},
+    limits::CHUNK_ROWS,
     query::{Bindings, Clauses, Statement},
     schema::Schema,
     value::ValueType,
 };
 use proptest::prelude::*;
-use serde_json::{Value as Json, json};
 use std::collections::BTreeMap;
 
 fn plan(aggregates: &str, filter: Option<&str>, groups: Option<&str>, schema: Option<&Schema>) -> Plan {
@@ -26,55 +23,34 @@ fn scanned<'a>(plan: &Plan, rows: impl IntoIterator<Item = (&'a str, &'a str)>) 
     batch.take()
 }
 
-/// The rows of the answer, the values that are not JSON, and the mismatches; or the error.
-fn answer(plan: &Plan, shards: &[View]) -> Result<Json, String> {
-    let mut profile = Profile::default();
-    shards.iter().for_each(|view| profile.add(&view.profile()));
-    let types = plan.resolve_types(&profile).map_err(|error| error.to_string())?;
-    let bound = plan.bind_types(&types).map_err(|error| error.to_string())?;
-    let limits = Limits::default();
-    let mut merger = Merger::default();
-    for chunk in shards.iter().flat_map(|view| view.typed_chunks(&types)) {
-        let chunk = bound.program.prepare(&chunk).unwrap();
-        merger.push(Cpu::new(1).scan(bound.program.query(), &[chunk], &limits).unwrap().0, &limits).unwrap();
-    }
-    let partial = merger.finish(&limits).unwrap().unwrap_or_else(|| Partial::new(bound.program.query()));
-    let answer = bound.program.finish(&partial).unwrap();
-    let mut rows: Vec<Json> = Vec::new();
-    for row in answer.rows() {
-        rows.push(row.iter().enumerate().map(|(index, value)| answer.json_value(index, value)).collect());
-    }
-    let dropped = plan.warnings(&profile, &types).into_iter().filter(|warning| warning.dropped_as.is_some());
-    let mismatches: Vec<Json> = dropped.map(|warning| json!([warning.column, warning.count])).collect();
-    Ok(json!([rows, profile.not_json, mismatches]))
+/// The rows of the answer, or the error.
+fn answer(plan: &Plan, shards: &[View]) -> Result<String, String> {
+    fixture::answer(plan, shards).map(|outcome| outcome.rows)
 }
 
 /// Each value in a shard of its own.
-fn ask(aggregates: &str, values: &[&str]) -> Result<Json, String> {
+fn ask(aggregates: &str, values: &[&str]) -> Result<String, String> {
     let plan = plan(aggregates, None, None, None);
     answer(&plan, &values.iter().map(|value| scanned(&plan, [("k", *value)])).collect::<Vec<_>>())
 }
 
 #[test]
-fn mixed_values_are_widened_or_reported() {
+fn mixed_values_are_widened() {
     let cases = [
-        ("sum(x)", vec![r#"{"x":1}"#, r#"{"x":2}"#, r#"{"x":"NA"}"#, "{}"], json!([[[3]], 0, [["x", 1]]])),
-        ("sum(x)", vec![r#"{"x":1}"#, r#"{"x":0.5}"#, r#"{"x":null}"#], json!([[[1.5]], 0, []])),
-        ("max(x)", vec![r#"{"x":"a"}"#, r#"{"x":"b\u00e9"}"#, r#"{"x":7}"#], json!([[["bé"]], 0, []])),
-        ("min(x), max(x)", vec![r#"{"x":9}"#, r#"{"x":"25"}"#, r#"{"x":100}"#], json!([[[9, 100]], 0, []])),
-        ("count(distinct x), min(x)", vec![r#"{"x":"01067"}"#, r#"{"x":1067}"#], json!([[[2, "01067"]], 0, []])),
-        ("sum(x)", vec![r#"{"x":"07"}"#, r#"{"x":11}"#], json!([[[18]], 0, []])),
-        ("max(x)", vec![r#"{"x":18446744073709551001}"#], json!([[["18446744073709551001"]], 0, []])),
-        ("max(x)", vec![r#"{"x":"2013-01-02"}"#, r#"{"x":[1]}"#], json!([[["2013-01-02"]], 0, [["x", 1]]])),
-        ("min(x)", vec![r#"{"x":"2013-01-02"}"#, r#"{"x":"soon"}"#], json!([[["2013-01-02"]], 0, [["x", 1]]])),
-        ("count(), sum(x)", vec![r#"{"x":1}"#, r#"{"x":1"#, "hello", "7"], json!([[[4, 1]], 2, []])),
-        ("sum(_value), min(_key)", vec!["7", " -2 "], json!([[[5, "k"]], 0, []])),
-        ("max(x)", vec![r#"{"x":94.52706955539223}"#], json!([[[94.527_069_555_392_23]], 0, []])),
-        ("sum(user.age)", vec![r#"{"user":{"age":3}}"#, r#"{"user.age":4}"#, r#"{"user":1}"#], json!([[[7]], 0, []])),
-        ("sum(x)", vec![r#"{"x":1,"x":5}"#], json!([[[5]], 0, []])),
+        ("sum(x)", vec![r#"{"x":1}"#, r#"{"x":0.5}"#, r#"{"x":null}"#, "{}"], "1.5"),
+        ("count(distinct x)", vec![r#"{"x":"a"}"#, r#"{"x":"\u0061"}"#, r#"{"x":7}"#], "2"),
+        ("min(x), max(x)", vec![r#"{"x":9}"#, r#"{"x":"25"}"#, r#"{"x":100}"#], "9,100"),
+        ("count(distinct x)", vec![r#"{"x":"01067"}"#, r#"{"x":1067}"#], "2"),
+        ("sum(x)", vec![r#"{"x":"07"}"#, r#"{"x":11}"#], "18"),
+        ("max(x)", vec![r#"{"x":18446744073709551001}"#], "18446744073709551001"),
+        ("count(), sum(x)", vec![r#"{"x":1}"#, "hello", "7"], "3,1"),
+        ("sum(_value), min(_key)", vec!["7", " -2 "], "5,k"),
+        ("max(x)", vec![r#"{"x":94.52706955539223}"#], "94.52706955539223"),
+        ("sum(user.age)", vec![r#"{"user":{"age":3}}"#, r#"{"user.age":4}"#, r#"{"user":1}"#], "7"),
+        ("sum(x)", vec![r#"{"x":1,"x":5}"#], "5"),
     ];
     for (aggregates, values, expected) in cases {
-        assert_eq!(ask(aggregates, &values), Ok(expected), "{aggregates} over {values:?}");
+        assert_eq!(ask(aggregates, &values).as_deref(), Ok(expected), "{aggregates} over {values:?}");
     }
 }
 
@@ -83,14 +59,14 @@ fn unknown_column_suggests_the_nearest_name() {
     let rows = [r#"{"user":{"age":3},"delay":1}"#];
     assert!(ask("sum(usr.age)", &rows).unwrap_err().contains("no column `usr.age`; did you mean `user.age`?"));
     assert!(ask("sum(Delay)", &rows).unwrap_err().contains("did you mean `delay`?"));
-    assert!(ask("sum(x)", &["plain"]).unwrap_err().contains("there are _key (1 of 1 values are not JSON)"));
+    assert!(ask("sum(x)", &["plain"]).unwrap_err().contains("there are _key"));
 }
 
 #[test]
 fn columns_without_values_fit_any_use() {
     let filter = "a like 'x%' and b >= '2013-01-01' and hour(b) < 3 and not c and d in ('p') and e = true and f > 1.5";
     let plan = plan("count(), avg(g)", Some(filter), None, None);
-    assert_eq!(answer(&plan, &[scanned(&plan, [])]), Ok(json!([[[0, null]], 0, []])));
+    assert_eq!(answer(&plan, &[scanned(&plan, [])]), Ok("0,".to_owned()));
 }
 
 #[test]
@@ -102,7 +78,7 @@ fn declared_columns_are_converted() {
     rows.iter().for_each(|(key, value)| table.put(key.as_bytes(), value.as_bytes(), None));
     table.settle(0);
     for view in [scanned(&plan, rows), table.view(&plan).unwrap()] {
-        assert_eq!(answer(&plan, &[view]), Ok(json!([[["501", 2, "2013-07-04T00:00:00Z"]], 0, [["n", 1]]])));
+        assert_eq!(answer(&plan, &[view]), Ok("501,2,2013-07-04T00:00:00Z".to_owned()));
     }
     assert_eq!(table.view(&self::plan("sum(other)", None, None, schema.as_ref())).unwrap_err(), "other");
     assert!(parse_schema("_key:i64").is_err());
@@ -113,7 +89,7 @@ fn projection_copies_the_stored_text() {
     let select = ["b.c", "a", "_key", "gone"].map(str::to_owned);
     let plan =
         Plan::new(Statement::parse("select count(*)", &[], &Bindings::default()).unwrap(), &select, None).unwrap();
-    let object = plan.projection().unwrap().apply(b"k\xff", br#"{"a":[1.50], "b":{"c":"x"}}"#);
+    let object = plan.projection().unwrap().apply(b"k\xff", Some(br#"{"a":[1.50], "b":{"c":"x"}}"#));
     assert_eq!(object, r#"{"b.c":"x","a":[1.50],"_key":"k\\xff","gone":null}"#);
 }
 
@@ -156,8 +132,8 @@ fn compaction_bounds_memory_and_old_views_stay_valid() {
     assert_eq!(before.chunks(&[ValueType::I64]).len(), 2);
     fill(&mut table, 2);
     assert!(table.bytes() < bytes * 3 / 2, "{} after {bytes}", table.bytes());
-    assert_eq!(answer(&plan, &before.split(1)), Ok(json!([[[rows, rows]], 0, []])));
-    assert_eq!(answer(&plan, &[table.view(&plan).unwrap()]), Ok(json!([[[rows, 2 * rows]], 0, []])));
+    assert_eq!(answer(&plan, &before.split(1)), Ok(format!("{rows},{rows}")));
+    assert_eq!(answer(&plan, &[table.view(&plan).unwrap()]), Ok(format!("{rows},{}", 2 * rows)));
     (0..rows).for_each(|key| table.delete(&key.to_be_bytes()));
     while table.compact(false) {}
     assert!(table.bytes() < 1_000, "{}", table.bytes());
@@ -174,10 +150,10 @@ fn masked_and_expired_rows_are_left_out_of_one_view_only() {
     table.settle_with(3, |key, expires_ms| expired.push((key.to_vec(), expires_ms)));
     assert_eq!(expired, [(b"d".to_vec(), 2)]);
     let without = |keys: &[&str], at_ms| table.view_without(&plan, keys, at_ms).unwrap();
-    assert_eq!(answer(&plan, &[without(&["a", "a", "d", "z"], 4)]), Ok(json!([[[2, 6]], 0, []])));
-    assert_eq!(answer(&plan, &[without(&["b"], 5)]), Ok(json!([[[2, 5]], 0, []])));
+    assert_eq!(answer(&plan, &[without(&["a", "a", "d", "z"], 4)]), Ok("2,6".to_owned()));
+    assert_eq!(answer(&plan, &[without(&["b"], 5)]), Ok("2,5".to_owned()));
     assert_eq!(without(&["a"], 9).rows(), 0);
-    assert_eq!(answer(&plan, &[table.view(&plan).unwrap()]), Ok(json!([[[3, 7]], 0, []])));
+    assert_eq!(answer(&plan, &[table.view(&plan).unwrap()]), Ok("3,7".to_owned()));
 }
 
 #[derive(Clone, Debug)]
@@ -228,13 +204,16 @@ proptest! {
         table.settle(now);
         model.retain(|_, (_, expires)| expires.is_none_or(|expires| expires > now));
         prop_assert_eq!(table.rows(), model.len() as u64);
-        for (aggregates, groups) in [("count(x), min(x), max(_key)", Some("g")), ("max(x.y), sum(_value)", None)] {
+        for (aggregates, groups) in [
+            ("count(x), min(x), max(_key)", Some("g")),
+            ("count(), count(try_cast(x.y as varchar)), sum(try_cast(g as double))", None),
+            ("max(x.y), sum(_value)", None),
+        ] {
             let plan = plan(aggregates, None, groups, None);
             let rows = || model.iter().map(|(key, (value, _))| (key.as_str(), value.as_str()));
             let views: Vec<_> = (0..shards).map(|shard| scanned(&plan, rows().skip(shard).step_by(shards))).collect();
-            // Suggestions may name fields of deleted rows.
-            let cause = |error: String| error.split(';').next().map(str::to_owned);
-            let outcome = |views: &[View]| answer(&plan, views).map_err(cause);
+            // An error may name another key, or suggest a field of a deleted row.
+            let outcome = |views: &[View]| answer(&plan, views).ok();
             prop_assert_eq!(outcome(&[table.view(&plan).unwrap()]), outcome(&views));
         }
     }

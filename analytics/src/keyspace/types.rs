@@ -6,6 +6,11 @@ use super::shapes::{Shape, Shapes};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
+/// The shapes under which a profile counts the rows whose value cannot be read.
+pub(super) const LARGE_HASH: Shape = Shape::Text;
+pub(super) const LARGE_ARRAY: Shape = Shape::ArrayText;
+pub(super) const MALFORMED: Shape = Shape::Misfit;
+
 /// How many rows hold each class of value in one column. Rows without the field are not counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -27,7 +32,7 @@ impl TypeCounts {
         }
     }
 
-    fn add(&mut self, other: TypeCounts) {
+    pub(super) fn add(&mut self, other: TypeCounts) {
         self.scalars += other.scalars;
         self.others += other.others;
         self.nulls += other.nulls;
@@ -46,7 +51,7 @@ impl TypeCounts {
 pub struct Profile {
     /// Live rows.
     pub rows: u64,
-    /// Rows whose value is not JSON.
+    /// Rows whose value begins like a JSON object, and is none.
     pub not_json: u64,
     /// One entry for each column of the plan; may be empty if there are no rows.
     pub columns: Vec<TypeCounts>,
@@ -54,8 +59,10 @@ pub struct Profile {
     pub names: BTreeSet<String>,
     /// What `columns` sums up.
     pub(super) shapes: Vec<Shapes>,
-    /// The keys of the rows whose value is the summary of a large collection.
+    /// The rows whose value is the summary of a large collection, as [`LARGE_HASH`] and [`LARGE_ARRAY`].
     pub(super) summaries: Shapes,
+    /// Those of `not_json`, as [`MALFORMED`], for the key of one.
+    pub(super) malformed: Shapes,
 }
 
 /// The wire format of a [`Profile`].
@@ -67,6 +74,8 @@ struct EncodedProfile {
     shapes: Vec<Shapes>,
     #[serde(default, skip_serializing_if = "Shapes::is_empty")]
     summaries: Shapes,
+    #[serde(default, skip_serializing_if = "Shapes::is_empty")]
+    malformed: Shapes,
 }
 
 impl Profile {
@@ -77,6 +86,7 @@ impl Profile {
         self.rows += other.rows;
         self.not_json += other.not_json;
         self.summaries.add(&other.summaries);
+        self.malformed.add(&other.malformed);
         self.columns.resize(self.columns.len().max(other.columns.len()), TypeCounts::default());
         self.columns.iter_mut().zip(&other.columns).for_each(|(mine, theirs)| mine.add(*theirs));
         self.shapes.resize(self.shapes.len().max(other.shapes.len()), Shapes::default());
@@ -86,23 +96,33 @@ impl Profile {
         self.names.extend(new);
     }
 
+    /// Drops the keys of its examples.
+    pub fn forget_keys(&mut self) {
+        self.malformed = Shapes::default();
+        for shapes in self.shapes.iter_mut().chain([&mut self.summaries]) {
+            shapes.forget_places();
+        }
+    }
+
     /// The wire form, as JSON.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let Profile { rows, not_json, names, shapes, summaries, .. } = self.clone();
-        serde_json::to_vec(&EncodedProfile { rows, not_json, names, shapes, summaries }).expect("all keys are strings")
+        let Profile { rows, not_json, names, shapes, summaries, malformed, .. } = self.clone();
+        serde_json::to_vec(&EncodedProfile { rows, not_json, names, shapes, summaries, malformed })
+            .expect("all keys are strings")
     }
 
     /// The inverse of [`Profile::encode`]; `None` if the bytes are no profile.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Profile> {
-        let EncodedProfile { rows, not_json, names, shapes, summaries } = serde_json::from_slice(bytes).ok()?;
+        let EncodedProfile { rows, not_json, names, shapes, summaries, malformed } =
+            serde_json::from_slice(bytes).ok()?;
         let columns = shapes.iter().map(TypeCounts::of).collect();
-        Some(Profile { rows, not_json, columns, names, shapes, summaries })
+        Some(Profile { rows, not_json, columns, names, shapes, summaries, malformed })
     }
 
     pub(super) fn summary_rows(&self) -> u64 {
-        self.summaries.count(&[Shape::Text])
+        self.summaries.count(&[LARGE_HASH, LARGE_ARRAY])
     }
 
     pub(super) fn shapes(&self, index: usize) -> &Shapes {

@@ -2,11 +2,13 @@
 
 use super::{
     ColumnType, Plan, Profile, TypeCounts,
+    condition::Verdict,
     decode::{ColumnSpec, Decoder, key_text},
     field::Bitmap,
     segment::{RowKind, Segment, SegmentBuilder, Source},
     selection::Selector,
     shapes::Shapes,
+    types::{LARGE_ARRAY, LARGE_HASH, MALFORMED},
 };
 use crate::{
     chunk::{Chunk, Selection},
@@ -14,7 +16,7 @@ use crate::{
     limits::CHUNK_ROWS,
     value::ValueType,
 };
-use std::sync::Arc;
+use std::{collections::BinaryHeap, sync::Arc};
 
 /// Rows that never change. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -34,12 +36,14 @@ impl View {
         for (segment, deleted) in &self.parts {
             let deleted = deleted.as_deref();
             profile.rows += segment.live_rows(deleted);
-            profile.not_json += segment.not_json(deleted);
-            segment.tally_summaries(deleted, &mut profile.summaries);
+            segment.tally_unread(RowKind::Plain, deleted, MALFORMED, &mut profile.malformed);
+            segment.tally_unread(RowKind::LargeHash, deleted, LARGE_HASH, &mut profile.summaries);
+            segment.tally_unread(RowKind::LargeArray, deleted, LARGE_ARRAY, &mut profile.summaries);
             for (shapes, source) in profile.shapes.iter_mut().zip(&self.sources) {
                 segment.tally(*source, deleted, shapes);
             }
         }
+        profile.not_json = profile.malformed.count(&[MALFORMED]);
         profile.columns = profile.shapes.iter().map(TypeCounts::of).collect();
         if profile.rows > 0 && profile.columns.iter().any(|counts| counts.total() == 0) {
             profile.names = self.names.iter().map(str::to_owned).collect();
@@ -63,16 +67,56 @@ impl View {
         self.chunks(&types.iter().map(|column| column.physical()).collect::<Vec<_>>())
     }
 
-    /// The rows of a mirror's view that `plan`, for which the view was made, [selects](Plan::selects).
+    /// The rows of a mirror's view that `plan`, for which the view was made, selects.
     #[must_use]
-    pub fn select(mut self, plan: &Plan) -> View {
-        let selector = plan.selector();
-        if selector.has_conditions() {
-            for (segment, deleted) in &mut self.parts {
-                *deleted = Some(Arc::new(selector.mask(segment, &self.sources, deleted.as_deref())));
-            }
-            self.parts.retain(|(segment, deleted)| segment.live_rows(deleted.as_deref()) > 0);
+    pub fn select(self, plan: &Plan) -> View {
+        if !plan.selector().has_conditions() {
+            return self;
         }
+        let verdicts = self.verdicts(plan);
+        self.retain(&verdicts, |_| true)
+    }
+
+    /// As [`View::select`], with only the rows that a scan reads up to the plan's [row limit](Plan::row_limit).
+    /// `scan_order` gives the place of a key in that scan.
+    #[must_use]
+    pub fn select_first<K: Ord>(self, plan: &Plan, scan_order: impl Fn(&[u8]) -> K) -> View {
+        let Some(limit) = plan.row_limit() else { return self.select(plan) };
+        let verdicts = self.verdicts(plan);
+        let mut first = BinaryHeap::new();
+        for ((segment, _), verdicts) in self.parts.iter().zip(&verdicts) {
+            for row in (0..segment.rows).filter(|row| verdicts[*row] == Verdict::Accepted) {
+                let place = scan_order(segment.keys.get(row));
+                if (first.len() as u64) < limit {
+                    first.push(place);
+                } else if let Some(mut last) = first.peek_mut().filter(|last| place < **last) {
+                    *last = place;
+                }
+            }
+        }
+        let is_cut = first.len() as u64 == limit;
+        self.retain(&verdicts, |key| !is_cut || first.peek().is_some_and(|last| scan_order(key) <= *last))
+    }
+
+    fn verdicts(&self, plan: &Plan) -> Vec<Vec<Verdict>> {
+        let judge = |(segment, deleted): &(Arc<Segment>, Option<Arc<Selection>>)| {
+            plan.selector().judge_segment(segment, &self.sources, deleted.as_deref())
+        };
+        self.parts.iter().map(judge).collect()
+    }
+
+    /// The rows that are not rejected and whose key `is_kept`.
+    fn retain(mut self, verdicts: &[Vec<Verdict>], is_kept: impl Fn(&[u8]) -> bool) -> View {
+        for ((segment, deleted), verdicts) in self.parts.iter_mut().zip(verdicts) {
+            let mut mask = Selection::all(segment.rows);
+            for (row, verdict) in verdicts.iter().enumerate() {
+                if *verdict != Verdict::Rejected && is_kept(segment.keys.get(row)) {
+                    mask.remove(row);
+                }
+            }
+            *deleted = Some(Arc::new(mask));
+        }
+        self.parts.retain(|(segment, deleted)| segment.live_rows(deleted.as_deref()) > 0);
         self
     }
 
@@ -138,13 +182,11 @@ impl View {
 pub struct Batch {
     decoder: Decoder,
     builder: SegmentBuilder,
-    keeps_keys: bool,
     selector: Arc<Selector>,
     /// The rows of `builder` that the plan does not select.
     deselected: Bitmap,
-    selected_rows: u64,
-    /// Scratch space of the selector.
-    term: Vec<u8>,
+    /// Rows since the batch was made that certainly pass the selection.
+    accepted_rows: u64,
 }
 
 impl Batch {
@@ -154,15 +196,13 @@ impl Batch {
         Batch {
             decoder: Decoder::new(plan.specs().cloned().zip(plan.needs_documents())),
             builder: SegmentBuilder::default(),
-            keeps_keys: plan.specs().any(ColumnSpec::is_key),
             selector: plan.selector().clone(),
             deselected: Bitmap::default(),
-            selected_rows: 0,
-            term: Vec::new(),
+            accepted_rows: 0,
         }
     }
 
-    /// Appends a row. One that the plan does not [select](Plan::selects), or that comes after its
+    /// Appends a row. One that the plan does not select, or that comes after its
     /// [row limit](Plan::row_limit), keeps its position and is marked deleted.
     ///
     /// # Panics
@@ -177,27 +217,22 @@ impl Batch {
     /// If the batch already has [`CHUNK_ROWS`] rows.
     pub fn push_as(&mut self, key: &[u8], value: &[u8], kind: RowKind) {
         assert!(self.builder.rows < CHUNK_ROWS, "a full batch takes no more rows");
-        if self.is_at_limit() || !self.selector.selects_as(key, value, kind, &mut self.term) {
-            self.deselected.insert(self.builder.rows);
-            self.builder.push_blank(self.keeps_keys);
-            return;
+        if !self.is_at_limit() && self.selector.selects_key(key) {
+            let located = self.decoder.locate(kind.readable(value));
+            let verdict = self.selector.judge_located(&self.decoder, &located, kind);
+            self.accepted_rows += u64::from(verdict == Verdict::Accepted);
+            if verdict != Verdict::Rejected {
+                return self.builder.push_located(&self.decoder, key, &located, kind);
+            }
         }
-        if !self.selector.only_warns_of(kind) {
-            self.selected_rows += 1;
-        }
-        self.builder.push_as(&mut self.decoder, key, value, kind, self.keeps_keys);
-    }
-
-    /// Rows that were selected since the batch was made.
-    #[must_use]
-    pub fn selected_rows(&self) -> u64 {
-        self.selected_rows
+        self.deselected.insert(self.builder.rows);
+        self.builder.push_blank();
     }
 
     /// Whether it has selected as many rows as [`Plan::row_limit`] allows.
     #[must_use]
     pub fn is_at_limit(&self) -> bool {
-        self.selector.row_limit.is_some_and(|limit| self.selected_rows >= limit)
+        self.selector.row_limit.is_some_and(|limit| self.accepted_rows >= limit)
     }
 
     /// Rows in the batch.

@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** No spelling is lost before the last row is read, so any column can still become text.
 
-use super::{dataset::FileColumn, report::ColumnReport};
+use super::{dataset::FileColumn, lines::Lines, report::ColumnReport};
 use crate::{
     chunk::{Cell, Column, Packed, Selection, packed::width_for},
     intern::{TextInterner, Texts},
@@ -160,6 +160,7 @@ pub struct Collection {
     pub columns: Vec<FileColumn>,
     /// The size of each chunk.
     pub chunks: Vec<usize>,
+    pub lines: Lines,
     pub warnings: Vec<Warning>,
 }
 
@@ -174,6 +175,7 @@ pub fn collect(reader: &mut Reader, is_wanted: &impl Fn(&str) -> bool) -> Result
         return Err(LoadError::from(SchemaError::TooMany(columns.len())).into());
     }
     let mut chunks = Vec::new();
+    let mut lines = Lines::default();
     let mut row = 0;
     while let Some((line, record)) = reader.next_record()? {
         match record {
@@ -189,6 +191,7 @@ pub fn collect(reader: &mut Reader, is_wanted: &impl Fn(&str) -> bool) -> Result
             Record::Bad { problem, .. } => return Err(ReadError::row(line, problem)),
             Record::Object(_) => unreachable!("delimited text has no objects"),
         }
+        lines.push(line, reader);
         row += 1;
         if row == CHUNK_ROWS {
             columns.iter_mut().for_each(|column| column.seal(row));
@@ -199,10 +202,10 @@ pub fn collect(reader: &mut Reader, is_wanted: &impl Fn(&str) -> bool) -> Result
         columns.iter_mut().for_each(|column| column.seal(row));
         chunks.push(row);
     }
-    finish(columns, chunks)
+    finish(columns, chunks, lines)
 }
 
-fn finish(collected: Vec<Collected>, chunks: Vec<usize>) -> Result<Collection, ReadError> {
+fn finish(collected: Vec<Collected>, chunks: Vec<usize>, lines: Lines) -> Result<Collection, ReadError> {
     let profiles: Vec<Profile> = collected.iter().map(|column| column.profile.clone()).collect();
     let mut warnings = Vec::new();
     let mut columns = Vec::new();
@@ -216,7 +219,7 @@ fn finish(collected: Vec<Collected>, chunks: Vec<usize>) -> Result<Collection, R
         if let Some((line, text)) = &column.report.first_malformed {
             let count = column.report.malformed;
             let message = format!(
-                "{}: {count} {} read as null instead of {}, such as {} in line {line}; correct the data, or declare text",
+                "{}: {count} {} read as null instead of {}, such as {} in line {line}, as the schema asks",
                 quoted(&column.name),
                 if count == 1 { "value" } else { "values" },
                 column_type.kind,
@@ -226,5 +229,5 @@ fn finish(collected: Vec<Collected>, chunks: Vec<usize>) -> Result<Collection, R
         }
         columns.push(column);
     }
-    Ok(Collection { columns, chunks, warnings })
+    Ok(Collection { columns, chunks, lines, warnings })
 }

@@ -2,6 +2,7 @@
 
 use super::{
     columns::{self, Collection},
+    lines::Lines,
     objects,
     report::ColumnReport,
     text_order,
@@ -11,11 +12,13 @@ use crate::{
     keyspace::{
         ColumnType,
         field::{ColumnBuilder, StoredField},
+        losses::{ColumnUse, LossKind, Places},
         shapes::Shapes,
         typing::{Declaration, Evidence},
     },
     logical::{LogicalType, NARROW_PRECISION_MAX, unscaled},
     number::without_separators,
+    query::QueryError,
     reader::{Format, LoadError, ReadError, ReadOptions, Reader, Warning, profile::Profile},
     schema::Schema,
     store::Store,
@@ -32,6 +35,8 @@ use std::{
 pub(super) struct FileColumn {
     pub name: String,
     pub declaration: Declaration,
+    /// Whether the user's schema declares it, rather than the file.
+    pub is_in_schema: bool,
     /// One for each chunk.
     pub fields: Vec<StoredField>,
     pub report: ColumnReport,
@@ -47,14 +52,32 @@ impl FileColumn {
     pub fn new(name: &str, declaration: Declaration, fields: Vec<StoredField>) -> FileColumn {
         let name = name.to_owned();
         let report = ColumnReport::default();
-        FileColumn { name, declaration, fields, report, profile: None, has_fields: false, has_values: false }
+        FileColumn {
+            name,
+            declaration,
+            is_in_schema: false,
+            fields,
+            report,
+            profile: None,
+            has_fields: false,
+            has_values: false,
+        }
     }
 
     /// `deleted` has an entry for each chunk, or none at all.
     pub fn shapes(&self, deleted: &[Option<Arc<Selection>>]) -> Shapes {
+        self.shapes_with_places(deleted, |_, _| String::new())
+    }
+
+    /// `place_of` is given a chunk and one of its rows.
+    fn shapes_with_places(
+        &self,
+        deleted: &[Option<Arc<Selection>>],
+        place_of: impl Fn(usize, usize) -> String,
+    ) -> Shapes {
         let mut shapes = Shapes::default();
         for (index, field) in self.fields.iter().enumerate() {
-            field.tally(deleted.get(index).and_then(Option::as_deref), &mut shapes);
+            field.tally(deleted.get(index).and_then(Option::as_deref), &|row| place_of(index, row), &mut shapes);
         }
         shapes
     }
@@ -106,6 +129,7 @@ pub struct Dataset {
     columns: Vec<FileColumn>,
     /// The size of each chunk.
     chunks: Vec<usize>,
+    lines: Lines,
     /// The deleted rows of each chunk of a chunk file.
     deleted: Vec<Option<Arc<Selection>>>,
     /// Finds columns by name; its types mean nothing.
@@ -154,26 +178,27 @@ impl Dataset {
         collection.warnings.splice(0..0, reader.warning());
         let mut dataset = Dataset::of(collection, reader.format() == Format::Json)?;
         let rows = dataset.chunks.iter().sum::<usize>() as u64;
-        for index in 0..dataset.columns.len() {
-            let Declaration::Fixed(logical) = dataset.columns[index].declaration else { continue };
-            if options.schema.as_ref().is_some_and(|schema| schema.find(&dataset.columns[index].name).is_some()) {
-                dataset.columns[index].report.check(&dataset.columns[index].name, logical, rows)?;
-            }
-            if reader.format() != Format::Delimited {
-                dataset.warn_of_uses(index, logical.into(), &[]);
+        for column in &mut dataset.columns {
+            let Declaration::Fixed(logical) = column.declaration else { continue };
+            column.is_in_schema = options.schema.as_ref().is_some_and(|schema| schema.find(&column.name).is_some());
+            if column.is_in_schema {
+                column.report.check(&column.name, logical, rows)?;
             }
         }
         Ok(dataset)
     }
 
-    fn of(Collection { mut columns, chunks, warnings }: Collection, is_sorted: bool) -> Result<Dataset, LoadError> {
+    fn of(
+        Collection { mut columns, chunks, lines, warnings }: Collection,
+        is_sorted: bool,
+    ) -> Result<Dataset, LoadError> {
         let shown = columns.iter().filter(|column| column.has_values || !column.has_fields);
         let names = shown.map(|column| column.name.clone()).collect();
         if is_sorted {
             columns.sort_by(|one, other| one.name.cmp(&other.name));
         }
         let schema = Schema::of(columns.iter().map(|column| (column.name.as_str(), ValueType::Text)))?;
-        Ok(Dataset { columns, chunks, deleted: Vec::new(), schema, store: OnceLock::new(), names, warnings })
+        Ok(Dataset { columns, chunks, lines, deleted: Vec::new(), schema, store: OnceLock::new(), names, warnings })
     }
 
     fn of_chunks(schema: Schema, chunks: Vec<Arc<Chunk>>) -> Dataset {
@@ -188,6 +213,7 @@ impl Dataset {
             names: columns.iter().map(|column| column.name.clone()).collect(),
             columns,
             chunks: chunks.iter().map(|chunk| chunk.rows()).collect(),
+            lines: Lines::default(),
             deleted: chunks.iter().map(|chunk| chunk.deleted().cloned().map(Arc::new)).collect(),
             schema: schema.clone(),
             store: OnceLock::new(),
@@ -252,8 +278,7 @@ impl Dataset {
             return logical.into();
         }
         let shapes = column.shapes(&self.deleted);
-        let evidence = Evidence { name: &column.name, declaration: column.declaration, shapes: &shapes };
-        let mut column_type = evidence.column_type(is_only_computed);
+        let mut column_type = Evidence::new(column.declaration, &shapes).column_type(is_only_computed);
         column_type.readings.is_absent = false;
         column_type
     }
@@ -294,60 +319,63 @@ impl Dataset {
         self.warnings.iter().filter(concerns).map(|warning| warning.message.clone()).collect()
     }
 
-    pub(super) fn warn(&mut self, column: Option<String>, message: String) {
-        let warning = Warning { column, message };
-        if !self.warnings.contains(&warning) {
-            self.warnings.push(warning);
-        }
-    }
-
-    /// Warns of what a query changes or drops in a column. For delimited text, the line of a cell and a flag follow.
-    pub(super) fn warn_of_uses(&mut self, index: usize, column_type: ColumnType, conversions: &[LogicalType]) {
+    /// Checks that these uses change or drop no value of a column, and warns of what the schema has asked for.
+    pub(super) fn check_uses(
+        &mut self,
+        index: usize,
+        column_type: ColumnType,
+        conversions: &[LogicalType],
+        is_only_tried: bool,
+    ) -> Result<(), QueryError> {
         let column = &self.columns[index];
         if column.profile.is_some() && column.declaration != Declaration::Cells && conversions.is_empty() {
-            return;
+            return Ok(());
         }
-        let shapes = column.shapes(&self.deleted);
-        let evidence = Evidence { name: &column.name, declaration: column.declaration, shapes: &shapes };
-        let profile = column.profile.as_ref();
-        let mut messages = Vec::new();
-        let mut warnings = evidence.warnings(column_type, conversions);
-        // Cells like `01` to `12` that are only computed with lose nothing: no two of them are the same number.
-        if column.declaration == Declaration::Cells
-            && column_type.logical == LogicalType::I64
-            && self.has_one_width(index)
-        {
-            warnings.retain(|warning| warning.dropped_as.is_some());
+        let shapes = column.shapes_with_places(&self.deleted, |chunk, row| self.lines.place(chunk, row));
+        let uses =
+            ColumnUse { name: &column.name, declaration: column.declaration, column_type, conversions, is_only_tried };
+        for loss in uses.losses(&shapes) {
+            if !loss.is_asked_for(column.is_in_schema) {
+                let mut message = loss.refusal(Places::Lines);
+                if column.profile.is_some() && matches!(loss.kind, LossKind::Dropped(_)) {
+                    message = format!("{message}; {}", remedy(&loss.example));
+                }
+                return Err(QueryError::Values(message));
+            }
+            let warning = Warning { column: Some(column.name.clone()), message: loss.warning().message };
+            if !self.warnings.contains(&warning) {
+                self.warnings.push(warning);
+            }
         }
-        for warning in warnings {
-            let cell = match warning.dropped_as {
-                Some(LogicalType::I64 | LogicalType::F64) => profile.and_then(|profile| profile.first_text.as_ref()),
-                Some(_) => profile.and_then(|profile| profile.misfit.as_ref()),
-                None => None,
-            };
-            messages.push(match cell {
-                Some(cell) => format!("{warning}; for {cell}, {}", remedy(&cell.text)),
-                None => warning.message,
-            });
-        }
-        let name = column.name.clone();
-        for message in messages {
-            self.warn(Some(name.clone()), message);
-        }
+        Ok(())
+    }
+
+    /// Checks that [`Dataset::typed_store`] holds every value, and adds to the [warnings](Dataset::warnings).
+    ///
+    /// # Errors
+    /// A value would be changed or dropped, and the schema does not ask for that.
+    pub fn check_columns(&mut self) -> Result<(), QueryError> {
+        (0..self.columns.len()).try_for_each(|index| self.check_uses(index, self.column_type(index, false), &[], false))
     }
 
     /// Gives a text column of [`Dataset::store`] numbers, if at least half of its cells are.
-    pub fn read_as_numbers(&mut self, column: usize) {
-        let is_fixed = matches!(self.columns[column].declaration, Declaration::Fixed(_));
-        if is_fixed || self.store().schema().fields()[column].kind != ValueType::Text {
-            return;
+    ///
+    /// # Errors
+    /// The column has numbers, and a value that would be changed or dropped.
+    pub fn read_as_numbers(&mut self, column: usize) -> Result<(), QueryError> {
+        match (self.store().schema().fields()[column].kind, self.columns[column].declaration) {
+            (ValueType::I64 | ValueType::F64, _) => {
+                return self.check_uses(column, self.column_type(column, false), &[], false);
+            }
+            (ValueType::Bool | ValueType::Timestamp, _) | (_, Declaration::Fixed(_)) => return Ok(()),
+            (ValueType::Text, _) => {}
         }
         let shapes = self.columns[column].shapes(&self.deleted);
         if !shapes.is_mostly_numeric() {
-            return;
+            return Ok(());
         }
         let kind = shapes.number_type();
-        self.warn_of_uses(column, kind.into(), &[]);
+        self.check_uses(column, kind.into(), &[], false)?;
         let mut fields = self.store().schema().fields().to_vec();
         fields[column].kind = kind;
         let retyped = |(chunk, typed): (&Arc<Chunk>, Column)| {
@@ -358,6 +386,7 @@ impl Dataset {
         let typed = self.columns[column].typed(kind, &self.chunks);
         let chunks = self.store().chunks().iter().zip(typed).map(retyped).collect();
         self.store = Store::of_chunks(Schema::new(fields).expect("the names are those of a schema"), chunks).into();
+        Ok(())
     }
 
     /// Why the order of text is probably not the one that is meant for a column, and the flags that settle that.

@@ -10,6 +10,7 @@
 
 mod columns;
 mod dataset;
+mod lines;
 mod objects;
 mod report;
 mod run;

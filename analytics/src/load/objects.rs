@@ -1,6 +1,6 @@
 //! Collects the columns of JSON and Parquet files. Their values are stored and typed as those of a keyspace are.
 
-use super::{columns::Collection, dataset::FileColumn};
+use super::{columns::Collection, dataset::FileColumn, lines::Lines};
 use crate::{
     intern::TextInterner,
     keyspace::{
@@ -64,6 +64,7 @@ pub fn collect(reader: &mut Reader, is_wanted: &impl Fn(&str) -> bool) -> Result
     for name in reader.columns() {
         collector.index_of(name);
     }
+    let mut lines = Lines::default();
     while !collector.is_over_limit
         && let Some((line, record)) = reader.next_record()?
     {
@@ -72,6 +73,7 @@ pub fn collect(reader: &mut Reader, is_wanted: &impl Fn(&str) -> bool) -> Result
             Record::Bad { problem, .. } => return Err(ReadError::row(line, problem)),
             Record::Cells(_) | Record::Ragged { .. } => unreachable!("only delimited text has cells"),
         }
+        lines.push(line, reader);
     }
     if collector.is_over_limit {
         if collector.columns.len() < COLUMNS_MAX {
@@ -86,7 +88,7 @@ pub fn collect(reader: &mut Reader, is_wanted: &impl Fn(&str) -> bool) -> Result
         let problem = format!("--date-format {} fits no column: correct it, or leave it out", quoted(format));
         return Err(ReadError::Option(problem));
     }
-    Ok(collector.finish())
+    Ok(collector.finish(lines))
 }
 
 impl<W: Fn(&str) -> bool> Collector<'_, W> {
@@ -176,7 +178,7 @@ impl<W: Fn(&str) -> bool> Collector<'_, W> {
         self.chunks.push(std::mem::take(&mut self.rows));
     }
 
-    fn finish(mut self) -> Collection {
+    fn finish(mut self, lines: Lines) -> Collection {
         if self.rows > 0 {
             self.seal();
         }
@@ -198,7 +200,7 @@ impl<W: Fn(&str) -> bool> Collector<'_, W> {
             let values = column.shapes(&[]).count_if(|shape| shape <= Shape::Misfit);
             column.report.missing = rows as u64 - values;
         }
-        Collection { columns, chunks: self.chunks, warnings }
+        Collection { columns, chunks: self.chunks, lines, warnings }
     }
 }
 

@@ -71,19 +71,18 @@ pub struct Outcome {
     pub answer: ResultSet,
     /// How it was computed.
     pub explain: Explain,
-    /// The aggregates that come from sketches because their exact values did not fit into memory.
-    pub estimates: Vec<String>,
 }
 
 impl Dataset {
-    /// Type-checks `statement`, and adds what it changes or drops to the [warnings](Dataset::warnings).
+    /// Type-checks `statement`, and adds what the schema makes it change or drop to the [warnings](Dataset::warnings).
     ///
     /// # Errors
-    /// It does not fit the columns; if one of them is text because of some cell, the message names that.
+    /// It does not fit the columns; if one of them is text because of some cell, the message names that. Or it would
+    /// change or drop a value.
     pub fn check(&mut self, statement: &Statement) -> Result<(), QueryError> {
         let references = self.references(statement)?;
         let types = self.types(statement)?;
-        let program = self.compile(statement, &types, CompileOptions::default());
+        let program = self.compile(statement, &types);
         let mut causes = Vec::new();
         for (column, reference) in &references {
             let conversions = program.iter().flat_map(Program::conversions).filter(|it| it.0 == *column);
@@ -93,14 +92,13 @@ impl Dataset {
             {
                 return Err(QueryError::Mismatch { message, place: reference.place.clone() });
             }
-            self.warn_of_uses(*column, types[*column], &conversions);
+            if program.as_ref().is_ok_and(|program| program.rows_wanted() > 0) {
+                self.check_uses(*column, types[*column], &conversions, reference.is_only_tried)?;
+            }
             let is_typed = reference.usage >= Usage::Condition || reference.expected == Some(ValueType::Timestamp);
             if program.is_err() && is_typed && types[*column].logical == LogicalType::Text {
                 causes.extend(self.cause_of_text(&self.schema.fields()[*column].name));
             }
-        }
-        for warning in program.iter().flat_map(Program::warnings) {
-            self.warn(None, warning.clone());
         }
         match program {
             Err(QueryError::Mismatch { message, place }) if message.contains("text") && !causes.is_empty() => {
@@ -131,21 +129,20 @@ impl Dataset {
         Ok(is_only_computed.into_iter().enumerate().map(column_type).collect())
     }
 
-    fn compile(
-        &self,
-        statement: &Statement,
-        types: &[ColumnType],
-        options: CompileOptions,
-    ) -> Result<Program, QueryError> {
+    fn compile(&self, statement: &Statement, types: &[ColumnType]) -> Result<Program, QueryError> {
         let readings: Vec<_> = types.iter().map(|column| column.readings).collect();
-        statement.compile_with(&self.typed_schema(types.iter().map(|column| column.logical)), &readings, options)
+        statement.compile_with(
+            &self.typed_schema(types.iter().map(|column| column.logical)),
+            &readings,
+            CompileOptions::default(),
+        )
     }
 
-    /// Answers a statement that [`Dataset::check`] accepted. If its exact aggregates need more than `memory_max` bytes,
-    /// sketches answer. More than 1,048,576 groups or rows must fit into these bytes too.
+    /// Answers a statement that [`Dataset::check`] accepted. Its exact distinct counts and quantiles must fit into
+    /// `memory_max` bytes, and so must more than 1,048,576 groups or rows.
     ///
     /// # Errors
-    /// An expression fails in some row, or the query exceeds a limit even with sketches.
+    /// An expression fails in some row, or the query exceeds a limit.
     pub fn run(
         &self,
         statement: &Statement,
@@ -155,26 +152,17 @@ impl Dataset {
     ) -> Result<Outcome, ExecuteError> {
         let types = self.types(statement)?;
         let rows = self.typed_chunks(&types);
-        let attempt = |is_approximate: bool| {
-            let options = CompileOptions { is_approximate, ..CompileOptions::default() };
-            let program = self.compile(statement, &types, options)?;
-            let keeps_values = (!is_approximate && statement.is_approximable()) || statement.joins_values();
-            let memory = Memory { bytes_max: memory_max, keeps_values };
-            let fetches_few = program.selects_rows() && program.rows_wanted() <= CHUNK_ROWS;
-            let chunks = if statement.grows_with_rows() && !fetches_few { CHUNKS_PER_CALL } else { usize::MAX };
-            let (partial, mut explain) = Dataset::scan(rows.chunks(chunks), &program, executor, choice, memory, clock)
-                .map_err(|error| memory.explain(error))?;
-            let started = clock();
-            let answer = program.finish_within(&partial, |bytes| memory.check_result(partial.len(), bytes))?;
-            explain.stages.push(("finish", clock().saturating_sub(started)));
-            Ok(Outcome { answer, explain, estimates: if is_approximate { program.approximable() } else { Vec::new() } })
-        };
-        match attempt(false) {
-            Err(ExecuteError::Query(QueryError::Limit { limit: "memory_max", .. })) if statement.is_approximable() => {
-                attempt(true)
-            }
-            outcome => outcome,
-        }
+        let program = self.compile(statement, &types)?;
+        let keeps_values = statement.is_approximable() || statement.joins_values();
+        let memory = Memory { bytes_max: memory_max, keeps_values };
+        let fetches_few = program.selects_rows() && program.rows_wanted() <= CHUNK_ROWS;
+        let chunks = if statement.grows_with_rows() && !fetches_few { CHUNKS_PER_CALL } else { usize::MAX };
+        let (partial, mut explain) = Dataset::scan(rows.chunks(chunks), &program, executor, choice, memory, clock)
+            .map_err(|error| memory.explain(error))?;
+        let started = clock();
+        let answer = program.finish_within(&partial, |bytes| memory.check_result(partial.len(), bytes))?;
+        explain.stages.push(("finish", clock().saturating_sub(started)));
+        Ok(Outcome { answer, explain })
     }
 
     fn scan(

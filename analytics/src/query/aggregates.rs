@@ -48,7 +48,7 @@ pub fn is_distinct(call: &ast::Function) -> bool {
     list.duplicate_treatment == Some(DuplicateTreatment::Distinct)
 }
 
-/// Whether the call may be one with [`Call::has_sketch`], before its types are known.
+/// Whether the call keeps every distinct value, and has an `approx_` version that does not.
 pub fn has_sketch(syntax: &Syntax) -> bool {
     let Syntax::Function(call) = syntax else { return false };
     let name = call.name.to_string().to_lowercase();
@@ -97,12 +97,10 @@ pub struct Call {
     pub finish: Finish,
     /// An expression that has the type of its value. Lists have none and count as text.
     pub result: Typed,
-    /// Whether it is exact only if memory allows, and comes from a sketch otherwise.
-    pub has_sketch: bool,
 }
 
-/// Translates a call of an aggregate. Without `is_exact`, sketches stand in for value counts where they can.
-pub fn translate(it: &Translator<'_>, syntax: &Syntax, limits: &Limits, is_exact: bool) -> Result<Call, QueryError> {
+/// Translates a call of an aggregate.
+pub fn translate(it: &Translator<'_>, syntax: &Syntax, limits: &Limits) -> Result<Call, QueryError> {
     let (Syntax::Function(call), Some((name, mut arguments))) = (syntax, call_of(syntax)) else {
         let message = format!("`{syntax}` is no aggregate: count(), sum(x), avg(x), quantile(x, 0.9), …");
         return Err(it.mismatch(message, syntax));
@@ -122,7 +120,7 @@ pub fn translate(it: &Translator<'_>, syntax: &Syntax, limits: &Limits, is_exact
         [order] if takes_order && order.options.sort != Some(OrderBySort::Desc) => arguments.insert(0, &order.expr),
         _ => return Err(it.mismatch(format!("`{name}` takes no window or order of this form"), syntax)),
     }
-    let reader = Reader { it, limits, syntax, name: &name, arguments: &arguments, is_exact };
+    let reader = Reader { it, limits, syntax, name: &name, arguments: &arguments };
     let mut translated = if is_ordered {
         ordered::translate(it, call, &name, &arguments, syntax)?
     } else if is_distinct {
@@ -154,7 +152,6 @@ struct Reader<'a> {
     syntax: &'a Syntax,
     name: &'a str,
     arguments: &'a [&'a Syntax],
-    is_exact: bool,
 }
 
 /// A call whose value has the type `logical`.
@@ -226,14 +223,10 @@ impl Reader<'_> {
 
     fn distinct(&self) -> Result<Call, QueryError> {
         Ok(match self.name {
-            "count" | "count_distinct" => {
-                let (function, finish) = if self.is_exact {
-                    (VALUE_COUNTS, Finish::DistinctCount)
-                } else {
-                    (Function::CountDistinct, Finish::Plain)
-                };
-                Call { finish, has_sketch: true, ..plain(function, vec![self.any(0, 1)?.expr], LogicalType::I64) }
-            }
+            "count" | "count_distinct" => Call {
+                finish: Finish::DistinctCount,
+                ..plain(VALUE_COUNTS, vec![self.any(0, 1)?.expr], LogicalType::I64)
+            },
             "sum" | "avg" | "mean" => {
                 let is_average = self.name != "sum";
                 let summand = self.summand()?;
@@ -294,24 +287,18 @@ impl Reader<'_> {
         let rank = if wanted == 1 { 0.5 } else { self.rank()? };
         let mut argument = self.it.as_quantity(self.any(0, wanted)?, self.syntax)?;
         let is_discrete = matches!(finish(rank), Finish::Discrete(_));
-        let is_exact_decimal = argument.is_decimal() && is_discrete && self.is_exact;
+        let is_exact_decimal = argument.is_decimal() && is_discrete;
         if argument.is_instant() || is_exact_decimal || argument.is_null() {
             if argument.is_instant() && !is_discrete {
                 argument.logical = LogicalType::Timestamp;
             }
-            return Ok(Call {
-                finish: finish(rank),
-                has_sketch: is_exact_decimal,
-                ..same_type(VALUE_COUNTS, argument)
-            });
+            return Ok(Call { finish: finish(rank), ..same_type(VALUE_COUNTS, argument) });
         }
-        decimal::warn_of_inexact(self.it, &argument, &format!("`{}`", self.name));
+        let argument = decimal::checked_float(self.it, argument, self.syntax)?;
         let Typed { expr, logical, .. } = if argument.is_temporal() { argument } else { self.number(argument, 0)? };
-        let keeps_type = !logical.is_physical() || (self.is_exact && self.name.ends_with("_disc"));
-        let (function, finish) =
-            if self.is_exact { (VALUE_COUNTS, finish(rank)) } else { (Function::Quantile(rank), Finish::Plain) };
-        let call = plain(function, vec![expr], if keeps_type { logical } else { LogicalType::F64 });
-        Ok(Call { finish, has_sketch: true, ..call })
+        let keeps_type = !logical.is_physical() || self.name.ends_with("_disc");
+        let call = plain(VALUE_COUNTS, vec![expr], if keeps_type { logical } else { LogicalType::F64 });
+        Ok(Call { finish: finish(rank), ..call })
     }
 
     fn rank(&self) -> Result<f64, QueryError> {
@@ -422,7 +409,7 @@ fn float_of(value: &Value) -> Option<f64> {
 
 impl Call {
     pub fn new(function: Function, arguments: Vec<Expr>, result: Typed) -> Call {
-        Call { function, arguments, finish: Finish::Plain, result, has_sketch: false }
+        Call { function, arguments, finish: Finish::Plain, result }
     }
 
     /// Whether each of its arguments has a kernel aggregate of its own.

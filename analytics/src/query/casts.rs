@@ -9,7 +9,10 @@ use super::{
     typed::{Translated, Typed, integer_in},
 };
 use crate::{
-    logical::LogicalType::{self, Bool, Date, Decimal, F64, I64, Interval, Json, Text, Time, Timestamp},
+    logical::{
+        LogicalType::{self, Bool, Date, Decimal, F64, I64, Interval, Json, Text, Time, Timestamp},
+        PRECISION_MAX,
+    },
     text::quoted,
     timestamp::{self, DAY_MICROS},
     value::{Value, text_in},
@@ -56,14 +59,14 @@ pub fn cast(it: &Translator<'_>, expr: &Syntax, data_type: &DataType, kind: &Cas
     let exact = u8::try_from(precision).ok().zip(u8::try_from(scale).ok());
     let exact = exact.and_then(|(precision, scale)| LogicalType::decimal(precision, scale));
     it.context.has_decimal_type.set(true);
-    match exact {
-        Some(exact) => cast.convert(operand, exact)?.ok_or_else(refuse),
-        None => {
-            decimal::warn_of_doubles(it);
-            let float = cast.convert(operand, F64)?.ok_or_else(refuse)?;
-            builtin(it, "round", vec![float, Value::I64(scale).into()], syntax)
-        }
-    }
+    let Some(exact) = exact else {
+        let message = format!(
+            "there is no type {data_type}: a decimal has 1 to {PRECISION_MAX} digits, with those after the point; cast \
+             to double for a wider range"
+        );
+        return Err(it.mismatch(message, syntax));
+    };
+    cast.convert(operand, exact)?.ok_or_else(refuse)
 }
 
 struct Cast<'a> {
@@ -97,7 +100,6 @@ impl Cast<'_> {
                 None => return Ok(None),
             },
             (from, Text) if !from.is_physical() => it.written(operand, syntax)?,
-            // An explicit cast needs no warning.
             (I64 | Decimal { .. }, F64) => it.float(Typed { source: None, ..operand }.loose(true), syntax)?.into(),
             (Decimal { .. }, Bool) => return through(it.float(operand, syntax).map(Typed::from)),
             (F64, I64) if !is_try => Expr::ToWhole(Box::new(operand.expr), it.place(syntax.span().start)).into(),

@@ -13,6 +13,7 @@ use super::{
 use crate::{
     limits::Limits,
     logical::LogicalType::{self, Bool, Json, Text},
+    number::Number,
     value::{Value, ValueType, text_in},
 };
 use sqlparser::ast::Expr as Syntax;
@@ -109,6 +110,7 @@ fn aligned(
     left: &Syntax,
     right: &Syntax,
 ) -> Result<[Typed; 2], QueryError> {
+    let is_order = !matches!(operator, Comparison::Equal | Comparison::NotEqual);
     if let Some(text) = other.constant_text() {
         let time = it.readings(&one).time.filter(|_| it.readings(&one).sorts_as_time);
         let time = time.map(|time| if time == LogicalType::Date { LogicalType::Timestamp } else { time });
@@ -119,10 +121,10 @@ fn aligned(
             other = flag.or_else(|| parse(text, Bool)).map_or(other, Typed::from);
         } else if one.is_number() {
             other = it.number(text.trim()).unwrap_or(other);
+        } else if one.logical == Text && is_order && Number::parse(text).is_some() {
+            it.record(&one, Text);
         }
-    } else if (one.logical, other.logical) == (Text, Text)
-        && !matches!(operator, Comparison::Equal | Comparison::NotEqual)
-    {
+    } else if (one.logical, other.logical) == (Text, Text) && is_order {
         let [first, second] = [&one, &other].map(|side| it.readings(side));
         if (first.sorts_as_number && second.sorts_as_number) || (first.sorts_as_time && second.sorts_as_time) {
             return Ok([it.as_ordered(one, false, left)?, it.as_ordered(other, false, right)?]);
@@ -135,7 +137,10 @@ fn aligned(
     {
         one = it.read_dynamic(one, other.logical, left)?;
     }
-    if other.is_number() {
+    // Zero is the same in every unit.
+    if one.logical == LogicalType::Interval && matches!(other.expr.constant(), Some(Value::I64(0))) {
+        other = Typed::new(other.expr, LogicalType::Interval);
+    } else if other.is_number() {
         one = it.as_number(one, left)?;
     } else if one.is_number() {
         other = it.as_number(other, right)?;

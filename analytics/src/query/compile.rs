@@ -32,8 +32,6 @@ const OUTPUT_COMPUTED_FIRST: usize = 1 << 30;
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct CompileOptions {
-    /// Answer `median`, `quantile` and `count(distinct)` from sketches of bounded size.
-    pub is_approximate: bool,
     /// The column that identifies and orders the rows of a query without aggregates; `None` = their position.
     pub key_column: Option<usize>,
 }
@@ -98,7 +96,7 @@ impl Statement {
         let chunk = program.prepare(&Arc::new(row.seal(0)))?;
         let scanned = Scalar.scan(program.query(), &[chunk], &Limits::default());
         match scanned {
-            Ok((partial, _)) => Ok(program.finish(&partial)?.with_warnings(program.warnings)),
+            Ok((partial, _)) => program.finish(&partial),
             Err(ScanError::Query(error)) => Err(error),
             Err(ScanError::Unable(_)) => unreachable!("the scalar kernel supports every query"),
         }
@@ -113,7 +111,7 @@ impl<'a> Compiler<'a> {
     fn compile(mut self) -> Result<Program, QueryError> {
         let statement = self.statement;
         let names = Resolver { statement, exists: |name: &str| self.over_rows("").existing(name).is_some() };
-        self.context.warnings.borrow_mut().extend(names.warnings());
+        names.check_qualified()?;
         let groups = names.groups();
         let filter =
             statement.filter.as_ref().map(|term| self.over_rows(term.part).filter(&term.syntax)).transpose()?;
@@ -131,7 +129,8 @@ impl<'a> Compiler<'a> {
             let output = self.output(&item.term, true, |it, syntax| it.expr(syntax))?;
             let logical = if output.is_null() { None } else { Some(output.logical) };
             let is_element = output.logical == LogicalType::Json && output.is_loose;
-            outputs.push(Output { expr: output.expr, logical, is_element, is_loose: output.is_loose });
+            let Typed { expr, is_loose, source, .. } = output;
+            outputs.push(Output { expr, logical, is_element, is_loose, source });
         }
         let having = statement
             .having
@@ -160,7 +159,6 @@ impl<'a> Compiler<'a> {
             selects_rows: statement.selects_rows,
             has_decimal_type: self.context.has_decimal_type.get(),
             conversions: self.context.conversions.take().into_iter().collect(),
-            warnings: self.context.warnings.take().into_iter().collect(),
         })
     }
 
@@ -249,7 +247,7 @@ impl<'a> Compiler<'a> {
         if let Some(item) = if sees_aliases { item } else { item.and(self.statement.earlier_item(it.part, &name)) } {
             // With `DISTINCT`, DuckDB sorts by the column of an arbitrary row.
             if self.statement.is_distinct && !item.has_aggregate() && it.existing(&name.value).is_some() {
-                it.warn(&format!("{}: this is the alias, not the column; rename the alias", quoted(&name.value)));
+                return Err(ambiguity(it, &name.value, syntax));
             }
             return self.output(item, false, |it, syntax| it.expr(syntax)).map(Some);
         }
@@ -276,7 +274,7 @@ impl<'a> Compiler<'a> {
             matches!(self.group_of(it, node), Ok(None)).then_some(name.value)
         };
         if let Some(name) = find(syntax, &ambiguous) {
-            it.warn(&format!("{}: HAVING reads the column here, not the alias; rename the alias", quoted(&name)));
+            return Err(ambiguity(it, &name, syntax));
         }
         Ok(Some(key))
     }
@@ -306,7 +304,7 @@ impl<'a> Compiler<'a> {
             Some(index) => index,
             None => {
                 let rows = self.over_rows(it.part);
-                let mut call = aggregates::translate(&rows, syntax, &Limits::default(), !self.options.is_approximate)?;
+                let mut call = aggregates::translate(&rows, syntax, &Limits::default())?;
                 // The kernels read text and null only from columns.
                 let is_constant =
                     |argument: &&mut Expr| matches!(argument.constant(), Some(Value::Missing | Value::Text(_)));
@@ -321,6 +319,10 @@ impl<'a> Compiler<'a> {
         };
         Ok(group_input(&self.calls.borrow()[index].1.result, self.keys.borrow().len() + index))
     }
+}
+
+fn ambiguity(it: &Translator<'_>, name: &str, syntax: &Syntax) -> QueryError {
+    it.mismatch(format!("{} can be the column or the alias here: rename the alias", quoted(name)), syntax)
 }
 
 /// An input of the expressions over groups. A null stays a constant, so that it still fits any type.

@@ -4,10 +4,10 @@
 //!
 //! Wide decimals are computed row by row, in 128 bits.
 //!
-//! **Invariant.** A result is exact, fails with an overflow, or is a double with a warning.
+//! **Invariant.** A result is exact, or fails, unless its operation gives a double for integers too, as `/` does.
 //!
-//! Constants and casts are *loose*: they are computed exactly, and become doubles only in the result, so that
-//! `n * 0.5` is a number for a caller that uses no decimals.
+//! Constants and casts are *loose*: they are computed exactly, and become doubles only in the result of a
+//! statement without decimal types, so that `n * 0.5` is a number for a caller that uses no decimals.
 
 use super::{
     Arithmetic, Comparison, Expr, QueryError,
@@ -27,7 +27,7 @@ use std::cmp::Ordering;
 
 /// With at most this many digits after the point, an i64 holds 92 billion: enough to compute exactly even where the
 /// precision does not rule out an overflow.
-const ROOMY_SCALE_MAX: u8 = 8;
+pub const ROOMY_SCALE_MAX: u8 = 8;
 
 /// The digits of an i64.
 const INTEGER_DIGITS: u8 = 19;
@@ -148,15 +148,42 @@ pub fn to_float(it: &Translator<'_>, number: Typed, syntax: &Syntax) -> Result<E
     it.apply(vec![number], ValueType::F64, syntax, move |values| Ok(nearest_float(&values[0], scale)))
 }
 
-pub fn warn_of_doubles(it: &Translator<'_>) {
-    it.warn("decimals that do not fit 38 digits are computed as doubles, which keep 15: use fewer digits");
+/// The double that is written with the digits of a decimal; `None` if there is none.
+pub fn exact_float(value: &Value, scale: u8) -> Option<Value> {
+    let float = nearest_float(value, scale);
+    let Value::F64(number) = float else { return Some(float) };
+    (parse_decimal(&number.to_string(), scale) == unscaled(value)).then_some(float)
 }
 
-/// Warns that `operation`, which has no exact form, makes a double of a decimal.
-pub fn warn_of_inexact(it: &Translator<'_>, operand: &Typed, operation: &str) {
-    if operand.is_decimal() {
-        it.warn(&format!("{operation} reads a decimal as a double, which keeps 15 digits: cast it to double"));
+/// A decimal as a double, for an operation that has no exact form. One that would lose digits fails the query. A
+/// constant with many digits after the point stands for a double anyway, and any other operand stays as it is.
+pub fn checked_float(it: &Translator<'_>, operand: Typed, syntax: &Syntax) -> Translated {
+    let logical @ LogicalType::Decimal { precision, scale } = operand.logical else { return Ok(operand) };
+    if usize::from(precision) <= FLOAT_DIGITS || (operand.is_loose && scale > ROOMY_SCALE_MAX) {
+        return it.float(operand, syntax).map(Typed::from);
     }
+    it.map(vec![operand], LogicalType::F64, syntax, move |values| {
+        exact_float(&values[0], scale).ok_or_else(|| {
+            format!(
+                "{} would lose digits as a double: cast it to double to allow that",
+                quoted(&logical.text(&values[0]))
+            )
+        })
+    })
+}
+
+/// `left // right` as a double. It is computed on integers, because `0.3 // 0.1` would be 2 on doubles.
+fn whole_quotient(it: &Translator<'_>, left: &Typed, right: &Typed, syntax: &Syntax) -> Translated {
+    let scales = [left, right].map(scale_of);
+    let scale = scales[0].max(scales[1]);
+    it.map(vec![left.clone(), right.clone()], LogicalType::F64, syntax, move |values| {
+        let side = |side: usize| rescaled(unscaled(&values[side])?, scales[side], scale, Rounding::HalfAway);
+        let (dividend, divisor) = side(0).zip(side(1)).ok_or_else(|| OVERFLOW.to_owned())?;
+        match dividend.checked_div(divisor) {
+            Some(quotient) => exact_float(&Value::Wide(quotient), 0).ok_or_else(|| OVERFLOW.to_owned()),
+            None => Ok(Value::F64(Value::canonical(dividend as f64 / 0.0))),
+        }
+    })
 }
 
 /// A narrow number with more digits after the point.
@@ -255,7 +282,8 @@ pub fn arithmetic(
             Digits { whole: one.whole.max(other.whole) + 1, ..one.covering(other) }
         }
         Arithmetic::Remainder => one.covering(other),
-        Arithmetic::Divide | Arithmetic::DivideWhole => return Ok(None),
+        Arithmetic::Divide => return Ok(None),
+        Arithmetic::DivideWhole => return whole_quotient(it, left, right, syntax).map(Some),
     };
     let scales = if operator == Arithmetic::Multiply { [one.scale, other.scale] } else { [digits.scale; 2] };
     let is_strict = are_strict([left, right]);
@@ -299,8 +327,7 @@ pub fn arithmetic(
         }
         return Ok(Some(Typed::new(wide, digits.logical()).loose(!is_strict)));
     }
-    warn_of_doubles(it);
-    Ok(None)
+    Err(it.mismatch(OVERFLOW.to_owned(), syntax))
 }
 
 /// Alternatives as one decimal type; `None` if they are doubles.

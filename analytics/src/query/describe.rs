@@ -7,8 +7,8 @@ use sqlparser::{
     tokenizer::{Token, Tokenizer},
 };
 
-/// A keyspace has no schema, so its columns are those of its first rows.
-const SAMPLE_ROWS: usize = 1_000;
+/// Has the columns of a table, and no row.
+pub const DESCRIBED_SELECT: &str = "SELECT * LIMIT 0";
 
 /// The `SELECT` to run for `DESCRIBE`, `DESCRIBE table` or `DESCRIBE SELECT …`; `None` for other text.
 /// [`crate::result::ResultSet::description`] turns its result into the answer.
@@ -25,9 +25,9 @@ pub fn described_select(text: &str) -> Option<String> {
     let rest = trimmed(rest);
     let subject: String = rest.iter().map(Token::to_string).collect();
     Some(match rest {
-        [] => format!("SELECT * LIMIT {SAMPLE_ROWS}"),
+        [] => DESCRIBED_SELECT.to_owned(),
         [Token::Word(word), ..] if word.keyword == Keyword::SELECT => subject,
-        _ => format!("SELECT * FROM {subject} LIMIT {SAMPLE_ROWS}"),
+        _ => format!("SELECT * FROM {subject} LIMIT 0"),
     })
 }
 
@@ -45,9 +45,9 @@ mod tests {
     #[test]
     fn only_describe_is_rewritten() {
         for (text, select) in [
-            ("describe;", Some("SELECT * LIMIT 1000")),
-            ("-- a\nDESCRIBE \"a-b\"; -- b", Some("SELECT * FROM \"a-b\" LIMIT 1000")),
-            ("DESCRIBE 'it''s.csv'", Some("SELECT * FROM 'it''s.csv' LIMIT 1000")),
+            ("describe;", Some("SELECT * LIMIT 0")),
+            ("-- a\nDESCRIBE \"a-b\"; -- b", Some("SELECT * FROM \"a-b\" LIMIT 0")),
+            ("DESCRIBE 'it''s.csv'", Some("SELECT * FROM 'it''s.csv' LIMIT 0")),
             ("DESCRIBE SELECT a -- b\n+ 1.50", Some("SELECT a -- b\n\n+ 1.50")),
             ("SELECT 'describe'", None),
             ("described", None),

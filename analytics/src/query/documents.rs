@@ -56,7 +56,7 @@ fn document(it: &Translator<'_>, operand: Typed, syntax: &Syntax) -> Translated 
 /// Reads the values of an operand as arrays.
 #[derive(Clone, Copy)]
 struct Arrays {
-    /// Whether the operand is a column, of whose other values the caller warns.
+    /// Whether the operand is a column, whose other values the caller checks.
     is_column: bool,
 }
 
@@ -163,10 +163,7 @@ pub fn beside(document: &Typed, other: Typed) -> Typed {
 
 /// A value to compare elements with.
 fn comparand(it: &Translator<'_>, value: Typed, syntax: &Syntax) -> Translated {
-    if super::decimal::is_wide(&value) {
-        super::decimal::warn_of_inexact(it, &value, "a comparison with an element of a document");
-    }
-    if value.is_decimal() { it.float(value, syntax).map(Typed::from) } else { Ok(value) }
+    super::decimal::checked_float(it, value, syntax)
 }
 
 /// `None` if the JSON is null. Values of different types are unequal, and have no order.
@@ -194,7 +191,9 @@ pub fn compare(
         && logical != LogicalType::Json
     {
         let fix = "use list_contains(…), a subscript or `->>`";
-        it.warn(&format!("an array or object of `{column}` equals no single value: {fix}"));
+        return Err(
+            it.mismatch(format!("an array or object of {} equals no single value: {fix}", quoted(column)), syntax)
+        );
     }
     it.apply(vec![document, other], ValueType::Bool, syntax, move |values| {
         let other = Comparand::new(&values[1], logical);

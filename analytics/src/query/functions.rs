@@ -197,9 +197,9 @@ fn rounded(it: &Translator<'_>, name: &str, operands: &[Typed], syntax: &Syntax)
             }
             (u8::try_from(*scale).unwrap_or(u8::MAX), rounding)
         }
-        ("round", [_]) => {
-            decimal::warn_of_inexact(it, number, "`round` to a varying number of digits");
-            return None;
+        ("round", [digits]) => {
+            let float = decimal::checked_float(it, number.clone(), syntax);
+            return Some(float.and_then(|float| builtin(it, name, vec![float, digits.clone()], syntax)));
         }
         ("floor", []) => (0, Rounding::Down),
         ("ceil" | "ceiling", []) => (0, Rounding::Up),

@@ -48,7 +48,7 @@ pub use crate::expr::{
     Aggregate, Arithmetic, Comparison, DatePart, Expr, Function, Query, QueryError, SourceLocation, StringPredicate,
 };
 pub use compile::CompileOptions;
-pub use describe::described_select;
+pub use describe::{DESCRIBED_SELECT, described_select};
 pub use key_ranges::KeyRange;
 pub use parameters::{Bindings, Parameter};
 pub use parse::Text;

@@ -1,12 +1,12 @@
-//! Name resolution: settles the groups of a statement, and warns of ambiguous names, once the columns are known.
+//! Name resolution: settles the groups of a statement, and refuses ambiguous names, once the columns are known.
 //!
 //! A column goes before an alias, but only the rows tell which columns a keyspace has. So a name that could be either
 //! is read as an optional column, and is resolved when the shards have agreed on which columns exist.
 
 use super::{
-    Statement,
+    QueryError, Statement,
     statement::Term,
-    syntax::{bare, column_name, find, operands},
+    syntax::{bare, column_name, find},
 };
 use crate::text::quoted;
 use sqlparser::ast::Ident;
@@ -47,21 +47,17 @@ impl<'a, F: Fn(&str) -> bool> Resolver<'a, F> {
         term.has_aggregate() || find(&term.syntax, &aggregated).is_some()
     }
 
-    /// A warning for each name that DuckDB may read differently.
-    pub fn warnings(&self) -> Vec<String> {
-        let statement = self.statement;
-        let mut warnings = Vec::new();
-        for term in statement.terms() {
-            let mut pending = vec![&term.syntax];
-            while let Some(syntax) = pending.pop() {
-                pending.extend(operands(syntax));
-                warnings.extend(column_name(syntax).and_then(|name| self.warning(&name)));
+    /// Refuses `table.name` if it is both a column of the table and a field within a column called `table`.
+    pub fn check_qualified(&self) -> Result<(), QueryError> {
+        for term in self.statement.terms() {
+            if let Some(message) = find(&term.syntax, &|syntax| self.ambiguity(&column_name(syntax)?)) {
+                return Err(term.refuse(&message));
             }
         }
-        warnings
+        Ok(())
     }
 
-    fn warning(&self, name: &Ident) -> Option<String> {
+    fn ambiguity(&self, name: &Ident) -> Option<String> {
         let statement = self.statement;
         let (table, column) = name.value.split_once('.')?;
         let is_of_table = statement.is_qualified(name) && statement.table_name()?.eq_ignore_ascii_case(table);
@@ -69,7 +65,8 @@ impl<'a, F: Fn(&str) -> bool> Resolver<'a, F> {
             return None;
         }
         Some(format!(
-            "{}: this is the nested field, not the column {}; put the whole name in double quotes to confirm that",
+            "{} can be a nested field or the column {}: put the whole name in double quotes for the field, or leave \
+             out the table",
             quoted(&name.value),
             quoted(column)
         ))

@@ -31,8 +31,8 @@ pub struct Text<'a> {
 }
 
 impl Query {
-    /// Parses and type-checks a query that the kernels can compute alone; quantiles and distinct counts come from
-    /// sketches. [`super::Statement`] supports the rest of SQL.
+    /// Parses and type-checks a query that the kernels can compute alone. [`super::Statement`] supports the rest of
+    /// SQL, such as exact quantiles and distinct counts.
     ///
     /// # Errors
     /// If the query is invalid. The error names the clause, line and column.
@@ -161,7 +161,7 @@ fn aggregate(item: &SelectItem, translator: &Translator<'_>, limits: &Limits) ->
             return Err(QueryError::Syntax { message: format!("`{other}` is not an aggregate"), place });
         }
     };
-    let call = aggregates::translate(translator, syntax, limits, false)?;
+    let call = aggregates::translate(translator, syntax, limits)?;
     if call.finish != Finish::Plain || translator.scope.has_columns() {
         return Err(translator.mismatch(format!("`{syntax}` {NEEDS_STATEMENT}"), syntax));
     }
@@ -251,9 +251,10 @@ mod tests {
 
     #[test]
     fn aggregates_are_named_and_typed() {
-        let text = "count(), count(*), count(distinct dest) as places, sum(delay), avg(speed), quantile(delay, 0.9), \
-                median(speed), top_k(dest, 3), histogram(delay, 0, 100, 10), corr(delay, speed), stddev(delay), \
-                correlation(delay, speed, month), min(at), max(origin), variance(speed)";
+        let text = "count(), count(*), approx_count_distinct(dest) as places, sum(delay), avg(speed), \
+                approx_quantile(delay, 0.9), approx_median(speed), top_k(dest, 3), histogram(delay, 0, 100, 10), \
+                corr(delay, speed), stddev(delay), correlation(delay, speed, month), \
+                min(at), max(origin), variance(speed)";
         let query = parse(text, None, Some("origin, month")).unwrap();
         assert_eq!(query.groups, [0, 2]);
         assert_eq!(query.aggregates.len(), 15);
@@ -277,7 +278,7 @@ mod tests {
             ("frobnicate(delay)", None, None, "aggregates, line 1, column 1: there is no aggregate `frobnicate`"),
             ("sum(origin)", None, None, "aggregates, line 1, column 5: `sum` takes numbers, `origin` is text"),
             ("sum(delay, month)", None, None, "aggregates, line 1, column 1: `sum` takes 1 argument, not 2"),
-            ("quantile(delay, 2)", None, None, "a quantile is a number from 0 to 1"),
+            ("approx_quantile(delay, 2)", None, None, "a quantile is a number from 0 to 1"),
             ("histogram(delay, 5, 5, 2)", None, None, "a histogram reaches from a number up to a larger one"),
             ("histogram(delay, 0, 5, 9999999)", None, None, "exceed the limit bins_max (4096)"),
             ("delay", None, None, "`delay` is no aggregate"),

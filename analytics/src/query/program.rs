@@ -42,8 +42,10 @@ pub(super) struct Output {
     pub logical: Option<LogicalType>,
     /// Whether it holds elements of documents, which are shown as the type that they have in common.
     pub is_element: bool,
-    /// Whether decimals are shown as doubles.
+    /// Whether decimals are shown as doubles, unless the statement has a decimal type.
     pub is_loose: bool,
+    /// The column of the schema whose values it has.
+    pub source: Option<usize>,
 }
 
 #[derive(Debug)]
@@ -72,7 +74,6 @@ pub struct Program {
     /// Whether the statement has a decimal column or a cast to decimal.
     pub(super) has_decimal_type: bool,
     pub(super) conversions: Vec<(usize, LogicalType)>,
-    pub(super) warnings: Vec<String>,
 }
 
 impl Program {
@@ -88,16 +89,15 @@ impl Program {
         &self.conversions
     }
 
-    /// What the statement does that its author may not expect, whatever the rows.
-    #[must_use]
-    pub fn warnings(&self) -> &[String] {
-        &self.warnings
+    /// For each column of the result, the column of the schema whose values it has.
+    pub(crate) fn sources(&self) -> impl Iterator<Item = Option<usize>> {
+        self.outputs.iter().map(|output| output.source)
     }
 
-    /// The aggregates that are estimates if the statement is compiled as approximate, and exact otherwise.
-    #[must_use]
-    pub fn approximable(&self) -> Vec<String> {
-        self.calls.iter().filter(|(_, call, _)| call.has_sketch).map(|(name, ..)| name.clone()).collect()
+    /// Whether the filter fails for some values.
+    pub(crate) fn filter_can_fail(&self) -> bool {
+        let is_computed = self.filter_columns().iter().any(|column| *column >= self.row_columns.first);
+        is_computed || self.query.filter.as_ref().is_some_and(Expr::can_fail)
     }
 
     /// The rows of `chunk` that are not deleted and pass the filter, ascending.
@@ -213,17 +213,19 @@ impl Program {
     ) -> Result<ResultSet, E> {
         let mut rows = self.result_rows(partial, reserve)?;
         let mut types = Vec::new();
-        let mut warnings = Vec::new();
         for (column, output) in self.outputs.iter().enumerate() {
             let is_untyped = |row: &Vec<Value>| matches!(row[column], Value::List(_) | Value::Wide(_));
             types.push(match output.logical {
                 _ if output.is_element => json::narrow(&mut rows, column),
                 Some(logical) if logical.is_physical() && rows.iter().any(is_untyped) => None,
-                Some(logical) if output.is_loose => Some(self.settle(&mut rows, column, logical, &mut warnings)),
+                Some(LogicalType::Decimal { scale, .. }) if output.is_loose && !self.has_decimal_type => {
+                    self.make_doubles(&mut rows, column, scale)?;
+                    Some(LogicalType::F64)
+                }
                 logical => logical,
             });
         }
-        Ok(ResultSet::of_rows(self.names.clone(), rows).with_types(types).with_warnings(warnings))
+        Ok(ResultSet::of_rows(self.names.clone(), rows).with_types(types))
     }
 
     fn result_rows<E: From<QueryError>>(
@@ -284,27 +286,22 @@ impl Program {
         Ok(first.finish().skip(self.offset).collect())
     }
 
-    /// Turns a column of loose decimals into doubles, and returns its type. If that drops digits, a statement with
-    /// decimal types keeps the decimals, and any other warns: `n * 0.3333333333333333` must stay a number in JSON.
-    fn settle(
-        &self,
-        rows: &mut [Vec<Value>],
-        column: usize,
-        logical: LogicalType,
-        warnings: &mut Vec<String>,
-    ) -> LogicalType {
-        let LogicalType::Decimal { scale, .. } = logical else { return logical };
-        if rows.iter().any(|row| logical.json(&row[column]).is_string()) {
-            if self.has_decimal_type {
-                return logical;
-            }
-            let name = quoted(&self.names[column]);
-            warnings.push(format!("{name} is rounded to a double: cast it to decimal(38, {scale}) or to double"));
-        }
+    /// Turns a column of loose decimals into doubles. It fails if that drops a digit, unless the scale shows that a
+    /// constant stood for a double, as in `n * 0.3333333333333333`.
+    fn make_doubles(&self, rows: &mut [Vec<Value>], column: usize, scale: u8) -> Result<(), QueryError> {
         for row in rows {
-            row[column] = decimal::nearest_float(&row[column], scale);
+            let float = match scale {
+                ..=decimal::ROOMY_SCALE_MAX => decimal::exact_float(&row[column], scale),
+                _ => Some(decimal::nearest_float(&row[column], scale)),
+            };
+            row[column] = float.ok_or_else(|| {
+                let name = quoted(&self.names[column]);
+                QueryError::Values(format!(
+                    "{name} would lose digits as a double: cast it to decimal(38, {scale}) to keep them, or to double"
+                ))
+            })?;
         }
-        LogicalType::F64
+        Ok(())
     }
 
     /// Lists and integer sums beyond 64 bits can be shown and sorted, but not computed with.

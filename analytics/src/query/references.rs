@@ -6,11 +6,11 @@ use super::{
     builtins,
     parse::source_location,
     statement::Term,
-    syntax::{bare, call_of, column_name, digits_of, operands, string_of},
+    syntax::{call_of, column_name, digits_of, operands, string_of},
     translate::nearest,
 };
 use crate::{text::escaped, value::ValueType};
-use sqlparser::ast::{BinaryOperator, Expr as Syntax, InTarget, UnaryOperator, Value as Literal};
+use sqlparser::ast::{BinaryOperator, CastKind, Expr as Syntax, InTarget, UnaryOperator, Value as Literal};
 
 /// What a query does with a column, from the least to the most demanding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,8 +40,8 @@ pub struct Reference {
     pub is_sort_key: bool,
     /// Whether the name has another meaning if no row has the column: an alias, or `table.column`.
     pub is_optional: bool,
-    /// Whether some use provides for null, so that the query makes sense if no row has the column.
-    pub expects_null: bool,
+    /// Whether every use is a `try_cast`, which asks for null in place of what cannot be read.
+    pub is_only_tried: bool,
     /// Whether every use plainly needs a number.
     pub is_only_computed: bool,
     /// `table.name`, if the query reads the column only in place of that.
@@ -58,7 +58,7 @@ impl Reference {
             usage: Usage::Label,
             is_sort_key: false,
             is_optional: false,
-            expects_null: false,
+            is_only_tried: false,
             is_only_computed: false,
             in_place_of: None,
         }
@@ -82,7 +82,8 @@ const TIME: Context = (Some(ValueType::Timestamp), Usage::Label);
 
 /// The distinct columns of a statement, in the order of their first occurrence.
 pub fn collect(statement: &Statement, columns_max: usize) -> Result<Vec<Reference>, QueryError> {
-    let mut collector = Collector { statement, part: "", references: Vec::new(), columns_max, reads_aliases: false };
+    let mut collector =
+        Collector { statement, part: "", references: Vec::new(), columns_max, reads_aliases: false, is_tried: false };
     let mut walk = |term: &Term, context, sees_aliases| {
         collector.part = term.part;
         collector.walk(&term.syntax, context, false, sees_aliases)
@@ -122,6 +123,8 @@ struct Collector<'a> {
     columns_max: usize,
     /// Whether the name of a visible alias is collected too, as an optional column.
     reads_aliases: bool,
+    /// Whether the node that is walked is the operand of a `try_cast`.
+    is_tried: bool,
 }
 
 impl Collector<'_> {
@@ -137,12 +140,15 @@ impl Collector<'_> {
             let sees_aliases = sees_aliases && !is_aggregate(syntax);
             let mut contexts = contexts(syntax, &operands, context).into_iter();
             let computed = computed_operands(syntax, &operands, is_computed);
+            let is_tried = match syntax {
+                Syntax::Nested(_) => self.is_tried,
+                _ => matches!(syntax, Syntax::Cast { kind: CastKind::TryCast | CastKind::SafeCast, .. }),
+            };
             for (index, operand) in operands.iter().enumerate() {
+                self.is_tried = is_tried;
                 self.walk(operand, contexts.next().unwrap_or(ANY), index < computed, sees_aliases)?;
             }
-            if provides_for_null(syntax) {
-                self.expect_nulls(&operands);
-            }
+            self.is_tried = false;
             return Ok(());
         };
         let has_alias = sees_aliases && self.statement.aliased(syntax).is_some();
@@ -153,23 +159,14 @@ impl Collector<'_> {
         let fallback = self.statement.fallback(self.part, &name);
         let place = source_location(self.part, name.span.start);
         let label = Reference::label(&name.value, place);
-        let reference = Reference { expected, usage, is_only_computed: is_computed, ..label };
+        let reference =
+            Reference { expected, usage, is_only_computed: is_computed, is_only_tried: self.is_tried, ..label };
         self.add(Reference { is_optional: has_alias || fallback.is_some(), ..reference.clone() })?;
         // The columns of an alias are those of its item, which are collected there.
         let is_alias = self.statement.earlier_item(self.part, &name).is_some();
         match fallback.filter(|_| !is_alias).and_then(|term| column_name(&term.syntax)) {
             Some(column) => self.add(Reference { name: column.value, in_place_of: Some(name.value), ..reference }),
             None => Ok(()),
-        }
-    }
-
-    fn expect_nulls(&mut self, operands: &[&Syntax]) {
-        for name in operands.iter().filter_map(|operand| column_name(bare(operand))) {
-            let other = self.statement.fallback(self.part, &name).and_then(|term| column_name(&term.syntax));
-            for known in &mut self.references {
-                known.expects_null |=
-                    known.name == name.value || other.as_ref().is_some_and(|it| it.value == known.name);
-            }
         }
     }
 
@@ -180,6 +177,7 @@ impl Collector<'_> {
                 known.expected = reference.expected;
             }
             known.usage = known.usage.max(reference.usage);
+            known.is_only_tried &= reference.is_only_tried;
             known.is_optional &= reference.is_optional;
             known.is_only_computed &= reference.is_only_computed;
             if known.in_place_of != reference.in_place_of {
@@ -193,15 +191,6 @@ impl Collector<'_> {
             return Err(QueryError::Limit { what: "the columns of a query", limit, limit_value });
         }
         Ok(())
-    }
-}
-
-/// Whether the purpose of `syntax` is to tell null from other values of its operands.
-fn provides_for_null(syntax: &Syntax) -> bool {
-    match syntax {
-        Syntax::IsNull(_) | Syntax::IsNotNull(_) | Syntax::IsDistinctFrom(..) | Syntax::IsNotDistinctFrom(..) => true,
-        Syntax::IsTrue(_) | Syntax::IsNotTrue(_) | Syntax::IsFalse(_) | Syntax::IsNotFalse(_) => true,
-        _ => call_of(syntax).is_some_and(|(name, _)| matches!(name.as_str(), "coalesce" | "ifnull" | "count")),
     }
 }
 

@@ -412,6 +412,11 @@ impl Statement {
         self.order.len() <= 1 && self.items.iter().all(|item| column_name(&item.term.syntax).is_some())
     }
 
+    /// Whether an item is just this column.
+    pub(crate) fn lists(&self, column: &str) -> bool {
+        self.items.iter().any(|item| column_name(&item.term.syntax).is_some_and(|name| name.value == column))
+    }
+
     /// What `FROM` names.
     #[must_use]
     pub fn table(&self) -> Option<&Table> {
@@ -430,9 +435,20 @@ impl Statement {
         self.terms().any(|term| find(&term.syntax, &|node| test(node).then_some(())).is_some())
     }
 
-    /// Whether it has an aggregate that a sketch can stand in for.
+    /// Whether it has an exact quantile or distinct count, which keeps every distinct value.
     pub(crate) fn is_approximable(&self) -> bool {
         self.has_node(aggregates::has_sketch)
+    }
+
+    /// What makes it need less memory.
+    #[must_use]
+    pub fn memory_advice(&self) -> &'static str {
+        if self.is_approximable() {
+            "an exact distinct count, median or quantile keeps every value, so ask for an estimate with \
+             approx_count_distinct, approx_median or approx_quantile"
+        } else {
+            "filter, or use fewer groups or aggregates or a smaller LIMIT"
+        }
     }
 
     /// Whether it has an aggregate that keeps every value and has no sketch.

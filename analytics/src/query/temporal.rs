@@ -4,7 +4,7 @@
 
 use super::{
     Arithmetic, Expr, QueryError, functions,
-    syntax::{bare, digits_of, string_of},
+    syntax::{bare, string_of},
     translate::Translator,
     typed::{Translated, Typed, integer_in},
 };
@@ -118,10 +118,7 @@ pub fn arithmetic(
         })
     };
     Ok(Some(match (left.logical, operator, right.logical) {
-        (Date, Subtract, Date) => {
-            it.context.date_differences.set(it.context.date_differences.get() + 1);
-            it.operate(DivideWhole, of_micros(Subtract), integer(DAY_MICROS), syntax).into()
-        }
+        (Date, Subtract, Date) => it.operate(DivideWhole, of_micros(Subtract), integer(DAY_MICROS), syntax).into(),
         (Date | Timestamp, Subtract, Date | Timestamp)
         | (Time, Subtract, Time)
         | (Interval, Add | Subtract, Interval) => Typed::new(of_micros(operator), Interval),
@@ -155,19 +152,6 @@ pub fn arithmetic(
         }
         _ => return Ok(None),
     }))
-}
-
-/// Warns of `(b - a) / 86400e6` and `b - a > 86400e6` on dates, which take their difference for microseconds.
-/// `earlier_differences` is the count of differences of dates before the operands were translated.
-#[inline(never)]
-pub fn warn_of_days(it: &Translator<'_>, earlier_differences: usize, right: &Syntax) {
-    if it.context.date_differences.get() == earlier_differences {
-        return;
-    }
-    let number = digits_of(bare(right)).and_then(|digits| digits.parse::<f64>().ok());
-    if number.is_some_and(|number| number != 0.0 && number % 1e6 == 0.0) {
-        it.warn("the difference of two dates counts days, not microseconds: use it without a factor, or use date_diff");
-    }
 }
 
 /// A part of a time of day or of an interval, in which 24 hours are a day.

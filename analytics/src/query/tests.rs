@@ -32,9 +32,7 @@ const SCHEMA: &str = "price:decimal(15,2), discount:decimal(15,2), wide:decimal(
 /// Runs a statement with each row in a shard of its own, and returns the result and the warnings.
 fn run(statement: Statement, rows: &[&str]) -> Result<(ResultSet, Vec<String>), QueryError> {
     if statement.reads_no_table() {
-        let result = statement.evaluate()?;
-        let warnings = result.warnings().iter().map(ToString::to_string).collect();
-        return Ok((result, warnings));
+        return Ok((statement.evaluate()?, Vec::new()));
     }
     let schema = Schema::parse(SCHEMA).expect("the schema is valid");
     let plan = Plan::new(statement, &[], Some(&schema))?;
@@ -63,7 +61,7 @@ fn run(statement: Statement, rows: &[&str]) -> Result<(ResultSet, Vec<String>), 
         merger.push(Partial::decode(&partial.encode(), program.query()).expect("it was just encoded"), &limits)?;
     }
     let result = program.finish(&merger.finish(&limits)?.expect("a partial was pushed"))?;
-    let warnings = plan.warnings(&profile, &types).iter().chain(result.warnings()).map(ToString::to_string).collect();
+    let warnings = plan.check(&profile, &types)?.iter().map(ToString::to_string).collect();
     Ok((result, warnings))
 }
 
@@ -124,17 +122,6 @@ fn dates_differ_in_days_and_are_written_as_dates() {
 }
 
 #[test]
-fn days_that_are_taken_for_microseconds_give_a_warning() {
-    let warning = "! the difference of two dates counts days";
-    check_contains(&[
-        ("(shipped - ordered) / 86400000000", warning),
-        ("avg(shipped - ordered) / 1e6 / 86400", warning),
-        ("count_if(shipped - ordered > 86400e6)", warning),
-    ]);
-    check(&[("max(shipped - ordered) / 2, sum(id) / 1e6 > 0", "5.0|true")]);
-}
-
-#[test]
 fn timestamps_differ_by_intervals() {
     check(&[
         ("done - at, epoch(done - at), hour(done - at)", "1 day 02:30:00|95400.0|2; 00:00:02|2.0|0; null|null|null"),
@@ -147,8 +134,8 @@ fn timestamps_differ_by_intervals() {
     ]);
     // Unlike in DuckDB: a program that counted microseconds keeps its answer.
     check_contains(&[
-        ("max(done - at) / 1e6", "95400.0 ! an interval that is used as a number counts in microseconds"),
-        ("count_if(done - at > 60000000)", "1 ! an interval that is used as a number"),
+        ("max(done - at) / 1e6", "takes an interval for a number"),
+        ("count_if(done - at > 60000000)", "takes an interval for a number"),
         ("select interval 1 month", "has no fixed length"),
         ("at + 1", "write `interval 1 day`"),
     ]);
@@ -169,7 +156,7 @@ fn decimal_constants_are_exact() {
         ("select count(*) from ks where rate between 0.06 - 0.01 and 0.06 + 0.01", "2"),
         ("select 0.1 + 0.2, 0.1 + 0.2 = 0.3, round(2.675, 2), 2.5::int", "0.3|true|2.68|3"),
         ("n * 0.1", "0.3; 1.0; -0.7"),
-        ("sum(rate::decimal(9, 2)), sum(if(n > 0, 0.1, 0.7))", "0.2|0.9"),
+        ("sum(rate::decimal(9, 2)), sum(if(n > 0, 0.1, 0.7))", "0.20|0.9"),
         ("max((n + 9223372036854775000) * 1.5) > 1e19", "true"),
     ]);
 }
@@ -199,7 +186,7 @@ fn decimal_columns_are_exact() {
 #[test]
 fn decimals_are_exact_to_38_digits() {
     check(&[
-        ("max(round((rate * 0 + 1.15)::decimal(18, 2) * 0.5, 2)), max(rate::numeric * 0.5)", "0.58|0.04"),
+        ("max(round((rate * 0 + 1.15)::decimal(18, 2) * 0.5, 2)), max(rate::numeric * 0.5)", "0.58|0.0400"),
         ("sum(wide), sum(-wide), avg(wide)", "3.000000000000000003|-3.000000000000000003|1.0"),
         ("sum(wide * wide)", "3.000000000000000006000000000000000005"),
         ("sum(wide) filter (where n > 3), sum(wide) filter (where n > 10)", "1.000000000000000002|null"),
@@ -209,7 +196,7 @@ fn decimals_are_exact_to_38_digits() {
         ("max(coalesce(n + 9000000000000000000, 0.5))::decimal(38, 1)", "9000000000000000010.0"),
         ("count_if(id + 9007199254740992 > 9007199254740992.5)", "3"),
         ("sum(price) * 1000000000000000000", "700750000000000000000.00"),
-        ("max(round(price + 50, -2)), max(trunc(price, 1)), max(round(price, -99))", "500.0|400.4|0.0"),
+        ("max(round(price + 50, -2)), max(trunc(price, 1)), max(round(price, -99))", "500|400.4|0"),
         ("select n::decimal(38, 1) * 2 as d, count(*) from ks group by d order by d", "-14.0|1; 6.0|1; 20.0|1"),
         ("avg(distinct if(id = 3, 4, wide)), max(trunc(n, 1)), max(trunc(nothing, 1))", "2.0|10|null"),
         ("count_if(n * 1.5 > 4.5), count_if(n * 1.5 >= 4.5), count_if(n * 1.5 >= 4.51)", "1|2|1"),
@@ -218,14 +205,15 @@ fn decimals_are_exact_to_38_digits() {
         ("select '-0.1234567890123456789550000000000000000000001'::decimal(38, 20)", "-0.12345678901234567896"),
     ]);
     check_contains(&[
-        ("wide * wide * wide", "! decimals that do not fit 38 digits"),
+        ("wide * wide * wide", "38 digits"),
         ("n * 99999999999999999999999999999999999999", "too many digits"),
         ("sum(id + 40000000000000000000000000000000000000)", "too many digits"),
-        ("n::decimal(39, 2)", "! decimals that do not fit 38 digits"),
-        ("max(n * 0.5000000000000000001) as half", "5.0 ! `half` is rounded to a double"),
-        ("select 7.5 // 2", "3.0 ! `//` reads a decimal as a double"),
-        ("median(n * 1.5)", "4.5 ! `median` reads a decimal as a double"),
-        ("median(wide)", "! `median` reads a decimal as a double"),
+        ("n::decimal(39, 2)", "there is no type DECIMAL(39,2)"),
+        ("max(n * 0.5000000000000000001) as half", "5.0"),
+        ("max(n + 9007199254740992.5) as long", "`long` would lose digits as a double"),
+        ("select 7.5 // 2, 0.3 // 0.1", "3.0|3.0"),
+        ("median(n * 1.5)", "4.5"),
+        ("median(wide)", "`1.000000000000000001` would lose digits as a double"),
     ]);
 }
 
@@ -264,11 +252,11 @@ fn arrays_and_objects_are_values() {
         ("tags || tags", "arrays cannot be joined"),
         ("tags->'$[*]'", "without wildcards"),
         ("len(coupon)", "`coupon`"),
-        ("count_if(tags = 'vip')", "0 ! an array or object of `tags` equals no single value"),
+        ("count_if(tags = 'vip')", "an array or object of `tags` equals no single value"),
         ("upper(n)", "not (i64): cast the column `n`, or declare its type"),
         ("select ([9007199254740993])[1] + 1", "would lose digits as a double"),
-        ("max((scores[1] * 2)::varchar)", "200.0 ! an element of an array is a double"),
-        ("max(concat('#', scores[1] + 1))", "#11.0 ! an element of an array is a double"),
+        ("max((scores[1] * 2)::varchar)", "an element of an array is a double"),
+        ("max(concat('#', scores[1] + 1))", "an element of an array is a double"),
     ]);
     check(&[("max((scores[1]::bigint * 2)::varchar), max(rate::varchar)", "200|0.08")]);
 }
@@ -364,12 +352,12 @@ fn aliases_hide_columns_only_where_they_do_in_duckdb() {
         ("select n as x from ks o order by o.x", "there is no column `x`"),
         ("select n as x from ks where ks.x > 0", "there is no column `x`"),
         ("select sum(n) as n from ks o group by id having o.n > 0", "no aggregate and no group"),
-        ("select -n as n from ks group by 1 having -n > 0", "7 ! `n`: HAVING reads the column"),
-        ("select distinct id as n from ks order by -n", "`n`: this is the alias"),
-        ("select id, coalesce(gone, 0) as gone from ks where gone is null", "1|0; 2|0; 3|0 ! `gone`: no row"),
+        ("select -n as n from ks group by 1 having -n > 0", "`n` can be the column or the alias here"),
+        ("select distinct id as n from ks order by -n", "`n` can be the column or the alias here"),
+        ("select id, coalesce(gone, 0) as gone from ks where gone is null", "there is no column `gone`"),
     ]);
     let nested = |text| ask_with(text, &Bindings::default(), &[r#"{"id":1,"ks":{"id":2}}"#]);
-    assert!(nested("select ks.id from ks").starts_with("2 ! `ks.id`: this is the nested field"));
+    assert!(nested("select ks.id from ks").contains("`ks.id` can be a nested field or the column"));
     assert_eq!(nested(r#"select "ks.id" from ks"#), "2");
 }
 

@@ -53,10 +53,7 @@ pub struct Context<'a> {
     /// For each column of the schema; may be empty.
     pub readings: &'a [Readings],
     pub conversions: RefCell<BTreeSet<(usize, LogicalType)>>,
-    pub warnings: RefCell<BTreeSet<String>>,
     pub patterns: RefCell<Vec<Regex>>,
-    /// How many differences of two dates were translated so far.
-    pub date_differences: Cell<usize>,
     /// Whether a value from within a document was read as a double so far.
     pub has_double_element: Cell<bool>,
     /// Whether a decimal column or a cast to decimal was translated so far.
@@ -69,9 +66,7 @@ impl<'a> Context<'a> {
             statement,
             readings,
             conversions: RefCell::default(),
-            warnings: RefCell::default(),
             patterns: RefCell::default(),
-            date_differences: Cell::new(0),
             has_double_element: Cell::new(false),
             has_decimal_type: Cell::new(false),
         }
@@ -167,10 +162,6 @@ impl Translator<'_> {
         expr.collect_columns(&mut columns);
         let first = self.scope.columns.borrow().first;
         first == self.schema.len() && columns.iter().all(|column| *column < first)
-    }
-
-    pub fn warn(&self, warning: &str) {
-        self.context.warnings.borrow_mut().insert(warning.to_owned());
     }
 
     /// The name of the column whose values the operand has, if there is one.
@@ -318,10 +309,9 @@ impl Translator<'_> {
             kind == ValueType::Text && matches!(operation, Operation::Cast { .. } | Operation::Concat { .. });
         let has_double = arguments.iter().any(|argument| argument.logical == LogicalType::F64);
         if is_written && has_double && self.context.has_double_element.get() {
-            self.warn(
-                "an element of an array is a double in arithmetic, so its text has a fraction: for whole numbers, \
-                 cast it first, as in `scores[1]::bigint`",
-            );
+            let message = "an element of an array is a double in arithmetic, so its text would have a fraction: cast \
+                           it first, as in `scores[1]::bigint` or `scores[1]::double`";
+            return Err(self.mismatch(message.to_owned(), syntax));
         }
         let arguments: Vec<Expr> = arguments.into_iter().map(|argument| argument.expr).collect();
         let mut columns = Vec::new();
@@ -502,11 +492,8 @@ impl Translator<'_> {
     }
 
     fn binary(&self, operator: &BinaryOperator, left: &Syntax, right: &Syntax, syntax: &Syntax) -> Translated {
-        let date_differences = self.context.date_differences.get();
         if let Some(comparison) = comparison_of(operator) {
-            let test = compare(self, comparison, left, right, syntax);
-            temporal::warn_of_days(self, date_differences, right);
-            return test.map(Typed::from);
+            return compare(self, comparison, left, right, syntax).map(Typed::from);
         }
         if let Some(sign @ (Arithmetic::Add | Arithmetic::Subtract)) = arithmetic_of(operator)
             && let Some(moved) = temporal::shift(self, sign, left, right, syntax).transpose()
@@ -515,9 +502,6 @@ impl Translator<'_> {
         }
         let one = Operand { typed: self.expr(left)?, syntax: left };
         let other = Operand { typed: self.expr(right)?, syntax: right };
-        if matches!(arithmetic_of(operator), Some(Arithmetic::Divide | Arithmetic::DivideWhole)) {
-            temporal::warn_of_days(self, date_differences, right);
-        }
         self.combine(operator, one, other, syntax)
     }
 
@@ -563,13 +547,12 @@ impl Translator<'_> {
         if one.is_null() || other.is_null() {
             return Ok(Typed::null());
         }
-        for (operand, beside) in [(&one, &other), (&other, &one)] {
-            if operator == Arithmetic::DivideWhole {
-                decimal::warn_of_inexact(self, operand, "`//`");
-            } else if beside.is_dynamic() && operator != Arithmetic::Divide {
-                decimal::warn_of_inexact(self, operand, "arithmetic with an element of a document");
-            }
-        }
+        // An element is read as a double, and so is the decimal beside it.
+        let is_in_doubles = operator != Arithmetic::Divide && (one.is_dynamic() || other.is_dynamic());
+        let checked =
+            |operand, side| if is_in_doubles { decimal::checked_float(self, operand, side) } else { Ok(operand) };
+        let one = checked(one, left)?;
+        let other = checked(other, right)?;
         // Text that is subtracted from an instant, or an instant from it, is one too.
         let quantity = |operand: Typed, beside: &Typed, side| {
             let is_open = operand.is_dynamic() || operand.constant_text().is_some();

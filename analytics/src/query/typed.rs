@@ -2,8 +2,8 @@
 //!
 //! Each conversion returns its operand unchanged if it does not apply; the caller then checks the type.
 //!
-//! **Invariant.** A conversion that can drop a value of a column is recorded, so that the caller can warn of it. Any
-//! other fails the query.
+//! **Invariant.** A conversion that can drop a value of a column is recorded, so that the caller can refuse the
+//! query if it does. Any other fails by itself.
 
 use super::{Expr, QueryError, decimal, translate::Translator};
 use crate::{
@@ -181,11 +181,11 @@ impl Translator<'_> {
             return self.read_dynamic(operand, LogicalType::F64, syntax);
         }
         if operand.logical == LogicalType::Interval {
-            self.warn(
-                "an interval that is used as a number counts in microseconds: compare it with `interval 1 hour`, or \
-                 write epoch(…) for seconds",
+            let message = format!(
+                "`{syntax}` takes an interval for a number: compare it with one such as `interval 1 hour`, or write \
+                 epoch(…) for its seconds"
             );
-            return Ok(operand.expr.into());
+            return Err(self.mismatch(message, syntax));
         }
         Ok(operand)
     }
@@ -258,6 +258,10 @@ impl Translator<'_> {
     pub fn as_ordered(&self, operand: Typed, is_extreme: bool, syntax: &Syntax) -> Translated {
         let readings = self.readings(&operand);
         let is_numeric = if is_extreme { readings.has_numeric_extremes } else { readings.sorts_as_number };
+        // Numbers in quotes have two orders, which is recorded as for any text.
+        if is_numeric && !readings.sorts_as_number {
+            self.record(&operand, LogicalType::Text);
+        }
         match (readings.number, readings.time) {
             (Some(kind), _) if is_numeric => self.read_column(operand, kind.into(), syntax),
             (_, Some(logical)) if readings.sorts_as_time => self.read_column(operand, logical, syntax),

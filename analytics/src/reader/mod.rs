@@ -461,6 +461,11 @@ impl Reader {
         if self.files.len() > 1 { error.in_file(&self.files[self.current]) } else { error }
     }
 
+    /// The file that is being read, unless it is the only one.
+    pub(crate) fn file_among_several(&self) -> Option<&Path> {
+        (self.files.len() > 1).then(|| self.files[self.current].as_path())
+    }
+
     /// What was noticed in the header.
     pub(crate) fn warning(&self) -> Option<Warning> {
         let Rows::Delimited(rows) = &self.rows else { return None };

@@ -142,7 +142,7 @@ impl ResultSet {
         if self.types[column] != Some(LogicalType::Json) {
             return None;
         }
-        let mut kind = DocumentType::default();
+        let mut kind = self.document_types[column].clone();
         let mut texts: Vec<Option<&str>> = Vec::new();
         let mut text_bytes = SLOT_BYTES * values.len();
         for &value in values {

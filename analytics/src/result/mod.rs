@@ -5,12 +5,10 @@
 
 mod arrow;
 mod nested;
-mod warning;
 
 pub use crate::format::text_of;
 pub use arrow::{ArrowError, arrow_array, arrow_type};
 pub use nested::DocumentType;
-pub use warning::Warning;
 
 use crate::{aggregate::Partial, expr::Query, format::json_of, logical::LogicalType, schema::Schema, value::Value};
 use serde_json::{Map, Value as Json};
@@ -23,7 +21,8 @@ pub struct ResultSet {
     rows: Vec<Vec<Value>>,
     /// One for each name.
     types: Vec<Option<LogicalType>>,
-    warnings: Vec<Warning>,
+    /// One for each name: the type that its documents have at least.
+    document_types: Vec<DocumentType>,
 }
 
 /// A physical type follows from the values, so it is no difference whether a result states it.
@@ -58,7 +57,8 @@ impl ResultSet {
     pub fn of_rows(names: Vec<String>, rows: Vec<Vec<Value>>) -> ResultSet {
         assert!(rows.iter().all(|row| row.len() == names.len()), "expected one value per column name");
         let types = vec![None; names.len()];
-        ResultSet { names, rows, types, warnings: Vec::new() }
+        let document_types = vec![DocumentType::default(); names.len()];
+        ResultSet { names, rows, types, document_types }
     }
 
     /// The same rows with a logical type for each column. `None` shows the values as they are.
@@ -71,15 +71,15 @@ impl ResultSet {
         ResultSet { types, ..self }
     }
 
-    pub(crate) fn with_warnings(mut self, messages: Vec<String>) -> ResultSet {
-        self.warnings.extend(messages.into_iter().map(Warning::of_statement));
-        self
+    /// Makes the Arrow type of a column of documents at least `kind`, whichever rows the result has.
+    pub(crate) fn set_document_type(&mut self, column: usize, kind: DocumentType) {
+        self.document_types[column] = kind;
     }
 
-    /// The warnings that the plan could not give, such as of a result that lost digits.
+    /// For each column, the type that its documents have at least.
     #[must_use]
-    pub fn warnings(&self) -> &[Warning] {
-        &self.warnings
+    pub fn document_types(&self) -> &[DocumentType] {
+        &self.document_types
     }
 
     /// The logical type of each column. [`ResultSet::rows`] holds the stored values: 1250 for a decimal 12.50.
@@ -132,7 +132,7 @@ impl ResultSet {
             rows.push(vec![Value::Text(name.as_str().into()), Value::Text(self.type_word(index).into())]);
         }
         let names = vec!["column_name".to_owned(), "column_type".to_owned()];
-        ResultSet { names, rows, types: vec![Some(LogicalType::Text); 2], warnings: self.warnings.clone() }
+        ResultSet::of_rows(names, rows).with_types(vec![Some(LogicalType::Text); 2])
     }
 
     /// The names of the columns.

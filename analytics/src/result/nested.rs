@@ -55,6 +55,12 @@ impl DocumentType {
         self.0.type_bytes() <= TYPE_BYTES_MAX && self.data_type().is_nested()
     }
 
+    /// A document of this type, with null where the type is none or JSON text.
+    #[must_use]
+    pub fn example(&self) -> String {
+        self.0.example().to_string()
+    }
+
     /// The type of its arrays.
     #[must_use]
     pub fn data_type(&self) -> DataType {
@@ -154,6 +160,19 @@ impl Node {
             _ => *self = Node::Json,
         }
         has_grown
+    }
+
+    fn example(&self) -> serde_json::Value {
+        match self {
+            Node::Null | Node::Json => serde_json::Value::Null,
+            Node::Bool => false.into(),
+            Node::Integer => 0.into(),
+            Node::LargeInteger => i64::MAX.into(),
+            Node::Float => 0.5.into(),
+            Node::Text => "".into(),
+            Node::List(item) => [item.example()].into(),
+            Node::Struct(members) => members.iter().map(|(name, member)| (name, member.example())).collect(),
+        }
     }
 
     /// About the length of its serialized form.

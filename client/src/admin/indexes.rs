@@ -27,7 +27,7 @@ pub struct IndexInfo {
     pub keyspace: String,
     /// The JSON field, such as `email` or `address.city`.
     pub field: String,
-    /// Its declared type, such as `text`.
+    /// The type of the constants that it serves, such as `text`.
     pub kind: String,
     /// Whether every replica that answered has built it, and so has at least one of each shard.
     pub is_ready: bool,
@@ -41,8 +41,8 @@ pub struct IndexInfo {
     pub rows: u64,
     /// Those with a value of the type.
     pub rows_indexed: u64,
-    /// Those whose value does not convert to the type. Queries read it as null.
-    pub rows_left_out: u64,
+    /// Those with a value of another type. Every lookup reads them too.
+    pub rows_other_type: u64,
 }
 
 impl IndexInfo {
@@ -57,21 +57,22 @@ impl IndexInfo {
             replicas_unreachable: index.replicas_unreachable,
             rows: index.rows,
             rows_indexed: index.rows_indexed,
-            rows_left_out: index.rows_left_out,
+            rows_other_type: index.rows_other_type,
         }
     }
 }
 
 impl Admin {
-    /// Creates an index on a JSON field of a CP keyspace. `kind` is a type of a schema, and every query then reads the
-    /// field as that type. It returns before the replicas have built the index; until then queries scan.
+    /// Creates an index on a JSON field of a CP keyspace. `kind` is the type of the constants that queries compare the
+    /// field with, such as `text` or `i64`. An index never changes an answer. This returns before the replicas have
+    /// built it; until then queries scan.
     ///
     /// ```no_run
     /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
     /// let admin = client.admin();
     /// admin.create_index("users", "email", "text").await?;
     /// let index = admin.wait_for_index("users", "email", |_| ()).await?;
-    /// println!("{} rows, {} left out", index.rows_indexed, index.rows_left_out);
+    /// println!("{} rows, {} of another type", index.rows_indexed, index.rows_other_type);
     /// # Ok(())
     /// # }
     /// ```

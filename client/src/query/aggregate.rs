@@ -12,6 +12,7 @@ use crate::{
     options::finite,
     retry::Attempt,
     snapshot::ReadScope,
+    transport::rolling_upgrade,
 };
 use kvorum_api::{ReadAt, ReadLevel, proto};
 use std::{pin::Pin, time::Duration};
@@ -120,7 +121,7 @@ impl Aggregate {
         self
     }
 
-    /// The columns that `*` stands for in [`Keyspace::query`]. By default it is the fields of the rows of the result.
+    /// The columns that `*` stands for in [`Keyspace::query`]. By default it is those that `DESCRIBE` lists.
     pub fn star_columns<C: Into<String>>(mut self, columns: impl IntoIterator<Item = C>) -> Self {
         self.request.star_columns = columns.into_iter().map(Into::into).collect();
         self
@@ -153,6 +154,13 @@ impl Aggregate {
         self
     }
 
+    /// Reads each shard at its own moment, so that a transaction may show in part. By default, a linearizable query
+    /// whose shards are written meanwhile takes a snapshot, and fails if that is refused, as on a full disk, or lost.
+    pub fn per_shard(mut self) -> Self {
+        self.request.per_shard = true;
+        self
+    }
+
     /// Which kernels compute.
     pub fn executor(mut self, executor: Executor) -> Self {
         self.request.set_executor(match executor {
@@ -161,6 +169,12 @@ impl Aggregate {
             Executor::Cpu => proto::QueryExecutor::Cpu,
             Executor::Scalar => proto::QueryExecutor::Scalar,
         });
+        self
+    }
+
+    /// Asks for [`Aggregated::document_examples`].
+    pub fn document_examples(mut self) -> Self {
+        self.request.document_examples = true;
         self
     }
 
@@ -183,6 +197,7 @@ impl Aggregate {
         let (messages, node) = QueryCall::to_coordinator(reading.clone(), request, deadline).collect().await?;
         let mut columns = Vec::new();
         let mut column_types = Vec::new();
+        let mut document_examples = Vec::new();
         let mut warnings = Vec::new();
         let mut rows = Vec::new();
         let mut summary = None;
@@ -190,6 +205,7 @@ impl Aggregate {
         for message in messages {
             scope = message.scope.or(scope);
             column_types.extend(message.column_types);
+            document_examples.extend(message.document_examples);
             warnings.extend(message.warnings.into_iter().map(Warning::read));
             let message = message.result.unwrap_or_default();
             columns.extend(message.columns);
@@ -199,6 +215,7 @@ impl Aggregate {
         let rows: Option<Vec<Vec<Value>>> = rows.into_iter().collect();
         let rows = rows.filter(|rows| rows.iter().all(|row| row.len() == columns.len()));
         let (rows, mut summary) = rows.zip(summary).ok_or_else(|| unexpected_response(&node))?;
+        rolling_upgrade::refuse_weaker_result(&summary, scope.as_ref())?;
         let reports = std::mem::take(&mut summary.shards).into_iter();
         let shards: Vec<ShardReport> =
             reports.map(|report| ShardReport::read(report, &reading, &node)).collect::<Result<_, _>>()?;
@@ -207,9 +224,8 @@ impl Aggregate {
         } else {
             ReadScope::read(scope.unwrap_or_default())
         };
-        let estimates = std::mem::take(&mut summary.estimates);
         let skipped = Skipped::read(summary);
-        Ok(Aggregated { columns, column_types, rows, estimates, shards, skipped, warnings, scope })
+        Ok(Aggregated { columns, column_types, document_examples, rows, shards, skipped, warnings, scope })
     }
 }
 

@@ -20,18 +20,18 @@ pub struct Aggregated {
     /// The type of each column: `i64`, `f64`, `bool`, `timestamp`, `text`, `list`, `null`, `date`, `time`, `interval`,
     /// `decimal(P,S)` or `json`.
     pub column_types: Vec<String>,
+    /// If asked for: for each column, JSON with the structure that its arrays and objects have in the keyspace's first
+    /// rows, or `null`. It gives a data frame the same types whichever rows match.
+    pub document_examples: Vec<String>,
     /// One row for each group, in the requested order, else ascending by group; null comes last.
     pub rows: Vec<Vec<Value>>,
-    /// The medians, quantiles and distinct counts that are estimates, because exact ones exceeded the nodes' memory
-    /// limit for queries.
-    pub estimates: Vec<String>,
     /// One report for each shard that was read, with its receipt.
     pub shards: Vec<ShardReport>,
-    /// Values that counted as null because they could not be read.
+    /// Values that counted as null, as a schema asked. Without one, such a value fails the query.
     pub skipped: Skipped,
-    /// The values that the query changed or could not read, including those of `skipped`. Show them to the user.
+    /// The values that a schema has made the query change, including those of `skipped`.
     pub warnings: Vec<Warning>,
-    /// Whether the rows are of one moment, and if not, why.
+    /// Whether the rows are of one moment.
     pub scope: ReadScope,
 }
 
@@ -143,11 +143,11 @@ pub(super) fn note_receipt(
     Ok(delivered.receipt)
 }
 
-/// Tells that a query changed values, or could not read them. It displays as its message.
+/// Tells that a schema has made a query change values, or read them as null. It displays as its message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Warning {
-    /// The whole warning, with the way to settle it.
+    /// The whole warning.
     pub message: String,
     /// Empty if it is not about a column.
     pub column: String,
@@ -170,21 +170,11 @@ impl fmt::Display for Warning {
     }
 }
 
-/// For `kvd` and `kvctl` only: the warning about `count` values that are not JSON, if there are any.
-#[must_use]
-pub fn not_json_warning(count: u64) -> Option<proto::QueryWarning> {
-    if count == 0 {
-        return None;
-    }
-    let message = format!("values that are not JSON, whose fields count as null: {count}");
-    Some(proto::QueryWarning { message, values: count, ..Default::default() })
-}
-
-/// Values that a query treated as null because it could not read them.
+/// Values that a query has read as null, because a schema or a `try_cast` asked for that.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Skipped {
-    /// Rows whose value is not JSON. Counted only if the query names a JSON field.
+    /// Rows whose value begins like a JSON object, and is none. Counted only if the query names a JSON field.
     pub not_json: u64,
     /// Columns with values of another type.
     pub mismatches: Vec<Mismatch>,

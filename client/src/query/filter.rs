@@ -91,7 +91,7 @@ impl IntoFuture for FilteredScan {
             let after = request.scan.as_ref().map(|scan| scan.after.clone()).unwrap_or_default();
             let position = ScanPosition::new(&reading, after);
             let mut stream = FilteredStream {
-                reading: if at.is_some() { reading.for_moment() } else { reading },
+                reading,
                 request,
                 parameters,
                 moment: ReadMoment::new(at),
@@ -135,7 +135,7 @@ impl FilteredStream {
     /// The next entry; `None` at the end.
     ///
     /// # Errors
-    /// The query is invalid, or the stream broke off. Entries returned before are valid.
+    /// The query is invalid, a value does not convert, or the stream broke off. Entries returned before are valid.
     pub async fn next(&mut self) -> Result<Option<Entry>, ClientError> {
         while self.ready.is_empty() && self.replies.is_some() {
             if let Err(failure) = self.receive().await {
@@ -160,6 +160,13 @@ impl FilteredStream {
     }
 
     async fn open(&mut self) -> Result<(), Failure> {
+        if self.moment.request().is_some() {
+            self.reading = self.reading.clone().for_moment();
+        }
+        let scan = self.request.scan.get_or_insert_default();
+        if let Some(keyspace) = self.position.keyspace().filter(|_| scan.after_keyspace == 0) {
+            scan.after_keyspace = keyspace.0;
+        }
         let request = proto::FilterRowsRequest {
             filter: Some(self.request.clone()),
             at: self.moment.request(),
@@ -186,9 +193,12 @@ impl FilteredStream {
     async fn receive(&mut self) -> Result<(), Failure> {
         let Some(replies) = &mut self.replies else { return Ok(()) };
         let message = replies.next(self.reading.timeout.max(SILENCE_MIN)).await?;
+        let scope = message.as_ref().and_then(|message| message.scope.clone());
         if self.moment.is_unresolved() && !message.as_ref().is_some_and(is_keepalive) {
-            let scope = message.as_ref().and_then(|message| message.scope.clone());
             self.moment.resolve(&self.reading.inner, ReadScope::of_moment(scope, &replies.node)?);
+        } else if let Some(scope) = scope.filter(|_| self.moment.request().is_none()) {
+            // The node may have taken a snapshot, at which a broken stream can go on.
+            self.moment.resolve(&self.reading.inner, ReadScope::read(scope));
         }
         let Some(message) = message else {
             self.replies = None;
@@ -210,7 +220,7 @@ impl FilteredStream {
         Ok(())
     }
 
-    /// One receipt for each page so far. A shard is read in one or more pages, each at its own position.
+    /// One receipt for each page so far. A shard is read in one or more pages.
     #[must_use]
     pub fn receipts(&self) -> &[Receipt] {
         &self.receipts
@@ -222,14 +232,14 @@ impl FilteredStream {
         self.moment.scope()
     }
 
-    /// After the end: the values that the filter treated as null because it could not read them. If the scan continued
+    /// After the end: the values that the filter has read as null, as a schema asked. If the scan continued
     /// on another node, only those since then.
     #[must_use]
     pub fn skipped(&self) -> &Skipped {
         &self.skipped
     }
 
-    /// After the end: the values that the filter changed or could not read, including those of
+    /// After the end: the values that a schema has made the filter change, including those of
     /// [`FilteredStream::skipped`].
     #[must_use]
     pub fn warnings(&self) -> &[Warning] {

@@ -26,8 +26,6 @@ mod mirrors;
 mod parameter;
 
 pub use aggregate::{Aggregate, Distribution, Executor};
-#[doc(hidden)]
-pub use answer::not_json_warning;
 pub use answer::{Aggregated, Mismatch, ShardReport, Skipped, Value, Warning};
 #[doc(hidden)]
 pub use call::read_receipt;

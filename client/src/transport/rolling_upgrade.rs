@@ -3,8 +3,8 @@
 //! The libraries are upgraded before the nodes, and an upgraded node forwards requests to the others through this
 //! client. The file goes with the release after 0.2.0.
 
-use crate::{ClientError, Cp, Failure, Keyspace, kv::reply::version_to_proto};
-use kvorum_api::proto;
+use crate::{ClientError, Cp, Failure, FailureKind, Keyspace, kv::reply::version_to_proto};
+use kvorum_api::{Retry, proto};
 use tonic::{
     Response, Status,
     metadata::{MetadataMap, MetadataValue},
@@ -29,4 +29,20 @@ pub(crate) async fn add_version_of_lock(
         reply.version = keyspace.get(reply.key.clone()).await?.entry.map(|entry| version_to_proto(entry.version));
     }
     Ok(())
+}
+
+/// Where a current node fails a query, such a node estimates an exact aggregate or goes on without its snapshot.
+pub(crate) fn refuse_weaker_result(summary: &proto::QuerySummary, scope: Option<&proto::Scope>) -> Result<(), Failure> {
+    if let Some(aggregate) = summary.estimates.first() {
+        let message = format!("`{aggregate}` needs more memory than query.memory_max: use its approx_ version");
+        return Err(Failure {
+            kind: FailureKind::Request,
+            retry: Retry::Never,
+            ..Failure::not_sent("QUERY_LIMIT", message, None)
+        });
+    }
+    match scope.filter(|scope| !scope.warning.is_empty()) {
+        Some(scope) => Err(Failure::not_sent("SHARD_UNAVAILABLE", scope.warning.clone(), None)),
+        None => Ok(()),
+    }
 }

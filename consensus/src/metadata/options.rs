@@ -6,7 +6,7 @@ use super::{
     plan::keyspace_spec::invalid,
 };
 use kvorum_api::{
-    AdminError, MergeRule, Mode, RowCachePolicy, ShardId, WriteOrder,
+    AdminError, Feature, MergeRule, Mode, RowCachePolicy, ShardId, WriteOrder,
     keyspace_options::OPTIONS,
     limits::SCHEMA_BYTES_MAX,
     limits::{HISTORY_BYTES_MIN, HISTORY_KEEP_DAYS_MAX},
@@ -45,7 +45,7 @@ pub struct KeyspaceOptions {
     pub ap_changelog: bool,
     /// Whether each replica keeps a columnar mirror.
     pub columnar: bool,
-    /// The mirror's declared schema; empty = inferred.
+    /// The columns that queries and the mirror see, with their types; empty = inferred.
     pub schema: String,
     /// How the row cache treats the keyspace.
     pub row_cache: RowCachePolicy,
@@ -231,7 +231,13 @@ impl KeyspaceOptions {
     }
 
     /// These options after `spec` is applied to a keyspace of that mode. The planner applies layout and zones.
-    pub(super) fn with(&self, spec: &KeyspaceSpec, mode: Mode, merge: MergeRule) -> Result<Self, AdminError> {
+    pub(super) fn with(
+        &self,
+        spec: &KeyspaceSpec,
+        mode: Mode,
+        merge: MergeRule,
+        feature_version: u32,
+    ) -> Result<Self, AdminError> {
         let options = &spec.options;
         let named = options.named();
         for option in OPTIONS.iter().filter(|option| option.get(&named).is_some()) {
@@ -248,13 +254,13 @@ impl KeyspaceOptions {
                 let problem = format!("{} bytes, the limit is {SCHEMA_BYTES_MAX}: declare fewer columns", schema.len());
                 return Err(invalid("schema", problem));
             }
-            Some(schema) if !columnar && !schema.is_empty() => {
-                return Err(invalid("schema", "a schema describes the columnar mirror: switch columnar on as well"));
-            }
             Some(schema) => schema.clone(),
-            None if columnar => self.schema.clone(),
-            None => String::new(),
+            None => self.schema.clone(),
         };
+        // A leader of the last release would drop such a schema with the next change.
+        if !columnar && !schema.is_empty() {
+            Feature::SchemaWithoutMirror.require(feature_version).map_err(|refusal| refusal.invalid("schema"))?;
+        }
         let ap_changelog = mode == Mode::Ap && !options.drop_changelog && (self.ap_changelog || spec.images.is_some());
         let row_cache = options.row_cache.unwrap_or(self.row_cache);
         let is_restoring = self.is_restoring || options.is_restoring;

@@ -86,7 +86,7 @@ pub struct Execution {
     /// CPU threads, for a file [default: all cores]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub threads: Option<u16>,
-    /// Memory for a file's groups; beyond it medians, quantiles and distinct counts are estimates [default: 1GiB]
+    /// Memory for a file's groups, exact medians, quantiles and distinct counts [default: 1GiB]
     #[arg(long, value_name = "SIZE", value_parser = parse::size)]
     pub memory_max: Option<u64>,
     /// Print on stderr the node, access path, executor, rows and time of each shard, or the stages of a file
@@ -98,6 +98,12 @@ pub struct Execution {
     /// Print the result as CSV or an Arrow IPC stream instead of a table
     #[arg(long = "as", value_enum, value_name = "FORM")]
     pub form: Option<ResultFormat>,
+    /// With --as csv, put no apostrophe before text that a spreadsheet would run as a formula
+    #[arg(long)]
+    pub keep_formulas: bool,
+    /// Take no snapshot, and read each shard at its own moment, so that a transaction may show in part
+    #[arg(long, conflicts_with_all = ["at", "snapshot"])]
+    pub per_shard: bool,
     #[command(flatten)]
     pub moment: Moment,
 }
@@ -119,12 +125,18 @@ pub struct Correlate {
     /// Correlate changes from row to row, or the values themselves
     #[arg(long, value_enum, value_name = "MEASURE", default_value_t = Measure::Returns)]
     pub of: Measure,
+    /// What orders the rows [default: their first date or timestamp, which must ascend or descend]
+    #[arg(long, value_enum, value_name = "ORDER")]
+    pub order: Option<SeriesOrder>,
     /// The kernel that computes the matrix
     #[arg(long, value_enum, value_name = "KERNEL", default_value_t = Kernel::Auto)]
     pub executor: Kernel,
     /// CPU threads [default: all cores]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub threads: Option<u16>,
+    /// Take no snapshot, and read each shard at its own moment, so that a transaction may show in part
+    #[arg(long, conflicts_with_all = ["at", "snapshot"])]
+    pub per_shard: bool,
     #[command(flatten)]
     pub moment: Moment,
     #[command(flatten)]
@@ -166,4 +178,12 @@ pub enum ResultFormat {
 pub enum Measure {
     Returns,
     Levels,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum SeriesOrder {
+    /// Sort the rows by their first date or timestamp
+    Time,
+    /// Keep the order of the file, or of the keys
+    Rows,
 }

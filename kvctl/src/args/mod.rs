@@ -28,6 +28,7 @@ use crate::commands::{
 };
 pub use analytics::{
     Aggregate, Correlate, Distribution, Execution, Kernel, Measure, Query, ResultFormat, STATEMENT_BYTES_MAX,
+    SeriesOrder,
 };
 pub use backup::{Backup, BackupLocation, CreateBackup, PruneBackups};
 use clap::{

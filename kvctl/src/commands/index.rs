@@ -11,10 +11,7 @@ use anyhow::Context as _;
 use clap::Subcommand;
 use indicatif::{HumanCount, ProgressBar, ProgressDrawTarget};
 use kvorum_analytics::{LogicalType, keyspace::Extractor, query::QueryError};
-use kvorum_client::{
-    Client,
-    admin::{Admin, IndexInfo},
-};
+use kvorum_client::admin::{Admin, IndexInfo};
 use serde_json::{Value, json};
 use std::{
     fmt,
@@ -27,8 +24,6 @@ use tokio::time::Instant;
 /// How often a line of progress is printed where there is no terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
-const SAMPLE_TIMEOUT: Duration = Duration::from_secs(5);
-
 const TYPES: &str = "text, i64, f64, bool, timestamp, date, time, interval or decimal(P,S)";
 
 #[derive(Debug, Subcommand)]
@@ -38,14 +33,14 @@ pub enum IndexCommand {
         /// A keyspace of mode cp
         #[arg(value_name = "KEYSPACE")]
         name: String,
-        /// The field and its type, such as email:text or address.zip:i64; every query then reads it as that type
+        /// The field, and the type of the constants that queries compare it with: email:text, address.zip:i64
         #[arg(value_name = "FIELD:TYPE", value_parser = Definition::parse)]
         definition: Definition,
         /// Return at once; `kvctl index list` shows the progress
         #[arg(long)]
         no_wait: bool,
     },
-    /// List indexes, how far they are built, and how many values they leave out
+    /// List indexes, how far they are built, and how many values have another type
     List {
         /// A keyspace [default: all]
         #[arg(value_name = "KEYSPACE")]
@@ -102,7 +97,6 @@ pub async fn run(globals: &Globals, output: &Output, command: IndexCommand) -> a
                 index = wait(&admin, &index, output).await?;
             }
             print_created(&index, output)?;
-            Box::pin(warn_of_retyped_values(&client, &index)).await;
         }
         IndexCommand::List { name } => {
             let indexes = admin.indexes(name.as_deref()).await?;
@@ -145,16 +139,6 @@ async fn wait(admin: &Admin, created: &IndexInfo, output: &Output) -> anyhow::Re
     built.with_context(|| format!("the index was created: `kvctl index list {}` shows its progress", created.keyspace))
 }
 
-/// Shows the warning that queries will give about the type, from the first rows of each shard.
-async fn warn_of_retyped_values(client: &Client, index: &IndexInfo) {
-    let statement = format!("SELECT \"{}\" LIMIT 1", index.field.replace('"', "\"\""));
-    // The index exists, whether or not the caller can read its rows now.
-    let Ok(answer) = client.keyspace(&index.keyspace).query(statement).timeout(SAMPLE_TIMEOUT).await else { return };
-    for warning in answer.warnings.iter().filter(|warning| warning.message.contains("because of the index")) {
-        print_stderr(&format!("warning: in the first rows, {}", escaped(warning.message.as_bytes())));
-    }
-}
-
 fn print_created(index: &IndexInfo, output: &Output) -> anyhow::Result<()> {
     let keyspace = &index.keyspace;
     let field = escaped(index.field.as_bytes());
@@ -168,11 +152,10 @@ fn print_created(index: &IndexInfo, output: &Output) -> anyhow::Result<()> {
     } else {
         output.line(&format!("created index {field}:{kind} on {keyspace}: `kvctl index list` shows its progress"))?;
     }
-    if index.rows_left_out > 0 {
+    if index.rows_other_type > 0 {
         print_stderr(&format!(
-            "warning: the index leaves out {} of the values of {field}, which are not of type {kind}: queries read \
-             them as null. To keep them, drop the index and create {field}:text",
-            HumanCount(index.rows_left_out)
+            "warning: {} of the values of {field} are not of type {kind}; every lookup reads them too, which takes time",
+            HumanCount(index.rows_other_type)
         ));
     } else if index.rows > 0 && index.rows_indexed == 0 {
         print_stderr(&format!("warning: no row of {keyspace} has a value in {field} yet: check the field's name"));
@@ -204,10 +187,10 @@ pub fn list_text(indexes: &[IndexInfo]) -> String {
             replicas,
             index.rows.to_string(),
             index.rows_indexed.to_string(),
-            index.rows_left_out.to_string(),
+            index.rows_other_type.to_string(),
         ]
     };
-    table(["KEYSPACE", "INDEX", "STATE", "REPLICAS", "ROWS", "INDEXED", "LEFT OUT"], indexes.iter().map(row))
+    table(["KEYSPACE", "INDEX", "STATE", "REPLICAS", "ROWS", "INDEXED", "OTHER TYPE"], indexes.iter().map(row))
 }
 
 pub fn list_json(indexes: &[IndexInfo]) -> Value {
@@ -225,7 +208,7 @@ fn index_json(index: &IndexInfo) -> Value {
         "replicas_unreachable": index.replicas_unreachable,
         "rows": index.rows,
         "rows_indexed": index.rows_indexed,
-        "rows_left_out": index.rows_left_out,
+        "rows_other_type": index.rows_other_type,
     })
 }
 

@@ -177,11 +177,3 @@ pub async fn take_default(
 pub fn has_ended(error: &ClientError) -> bool {
     error.is_snapshot_not_found() || error.is_history_unavailable()
 }
-
-/// The warning of a read that goes on without its default snapshot.
-pub fn per_shard_warning(rows: &str, cause: &str) -> String {
-    format!(
-        "without a snapshot, {rows} are read shard by shard, and may show part of a transaction: use --snapshot to \
-         fail instead ({cause})"
-    )
-}

@@ -220,7 +220,14 @@ pub(crate) async fn assert_third_is_whole(cluster: &Cluster) {
         assert_eq!(read(cluster, &format!("-k events get e0001 -o raw --at {}", at.trim())).await.out, overwritten);
     }
     let query = "SELECT _key FROM events WHERE kind = 'k3' ORDER BY 1";
-    printed += &read_with(cluster, &["query", query, "--as", "csv"]).await.out;
+    let selected = read_with(cluster, &["query", query, "--as", "csv"]).await.out;
+    wait_until("the index to be built again", || async {
+        let run = read_with(cluster, &["query", query, "--as", "csv", "--explain"]).await;
+        assert_eq!(run.out, selected);
+        (run.err.contains(" index ") && !run.err.contains(" scan ")).then_some(())
+    })
+    .await;
+    printed += &selected;
     let mut events = Vec::new();
     for line in read(cluster, "consumer run mailer --count 403").await.out.lines() {
         let event: Value = serde_json::from_str(line).unwrap();
@@ -252,6 +259,7 @@ pub(crate) async fn assert_third_is_whole(cluster: &Cluster) {
 
 async fn only_new_keyspaces_get_auto_leaders(cluster: &Cluster) {
     let path = |name: &str| cluster.root().join(name).display().to_string();
+    kvctl(cluster, &["keyspace", "alter", "events", "--schema", "kind:text"]).await.refused(&["finalize"]);
     read(cluster, "cluster upgrade finalize").await;
     for node in &cluster.nodes {
         wait_until("the node to learn the version", || async {

@@ -86,9 +86,10 @@ async fn index_answers_as_the_rows_say_under_writes_kills_moves_and_restores() {
     let puts = model.iter().map(|(id, team)| users.put(format!("u{id}"), user(*id, *team)).into_future());
     futures::future::try_join_all(puts).await.unwrap();
     users.put("odd", r#"{"id":0,"team":"none"}"#).await.unwrap();
+    run(&cluster, "keyspace alter users --schema team:i64").await.ok();
 
     let (created, ()) = tokio::join!(run(&cluster, "index create users team:i64"), churn(&client, &mut model, 11));
-    assert!(created.ok().err.contains("leaves out 1 of the values of team"));
+    assert!(created.ok().err.contains("1 of the values of team are not of type i64"));
     check(&client, "users", &model).await;
 
     // The node misses writes, a drop and a new index with the same definition.
@@ -152,8 +153,6 @@ async fn indexes_are_declared_in_a_cluster_file_and_bad_ones_are_refused() {
     assert_eq!(apply(&dump, " --prune").await, "no changes\n");
 
     run(&cluster, "index create carts a:text").await.refused(&["--mode cp"]);
-    run(&cluster, "index create users age:text").await.refused(&["the schema declares age as i64"]);
-    run(&cluster, "keyspace alter users --schema email:i64").await.refused(&["the index as text"]);
     run(&cluster, "index create users _key:text").await.refused(&["_key"]);
     run(&cluster, "index create users email:i64").await.code_is(5);
     run(&cluster, "index create nowhere email:text").await.code_is(3);
@@ -162,9 +161,9 @@ async fn indexes_are_declared_in_a_cluster_file_and_bad_ones_are_refused() {
     run(&cluster, &format!("-k users put u1 {}", user(1, 1))).await.ok();
     apply("keyspaces:\n  carts: {}\n  users: {indexes: [email:i64]}\n", " --prune").await;
     let indexes = built(&cluster, "users").await;
-    assert_eq!((indexes.len(), &indexes[0]["type"], &indexes[0]["rows_left_out"]), (1, &json!("i64"), &json!(1)));
+    assert_eq!((indexes.len(), &indexes[0]["type"], &indexes[0]["rows_other_type"]), (1, &json!("i64"), &json!(1)));
     let (_, page) = http(cluster.nodes[0].ports.admin, "/metrics").unwrap();
-    assert!(page.contains("kv_storage_index_left_out_rows{keyspace=\"users\",field=\"email\"} 1"), "{page}");
+    assert!(page.contains("kv_storage_index_other_type_rows{keyspace=\"users\",field=\"email\"} 1"), "{page}");
     assert!(run(&cluster, "cluster events").await.ok().out.contains("keyspace users lost the index email:text"));
 }
 

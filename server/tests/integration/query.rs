@@ -254,10 +254,12 @@ const PEOPLE: &[(&str, &str)] = &[
 
 async fn check_people(fixture: &Fixture, name: &str) {
     let aggregate = async |rest: &str| fixture.run(&format!("-k|{name}|aggregate|{rest}")).await;
-    let run =
-        aggregate("count() as n, avg(user.age) as age, sum(score) as s, count(only_here) as o|-o|json").await.ok();
+    aggregate("avg(user.age)").await.refused(&["`user.age`: 1 value cannot be read as i64", "`old` in the key `m/3`"]);
+    let tried = aggregate("avg(try_cast(user.age as int)) as age|-q|-o|json").await.ok();
+    assert_eq!((tried.json(), tried.err.as_str()), (json!([{ "age": 35.0 }]), ""));
+    let items = "count() as n, avg(user.age) as age, sum(score) as s, count(only_here) as o";
+    let run = aggregate(&format!("{items}|--schema|user.age:i64|-o|json")).await.ok();
     assert_eq!(run.json(), json!([{ "n": 5, "age": 35.0, "s": 7.5, "o": 1 }]), "{name}");
-    assert!(run.err.contains("not JSON, whose fields count as null: 1"), "{run:?}");
     assert!(run.err.contains("`user.age`: 1 value read as null instead of i64, such as `old`"), "{run:?}");
     let receipt: Json = serde_json::from_str(run.err.lines().last().unwrap()).unwrap();
     assert_eq!((&receipt["rows"], &receipt["receipts"][0]["level"]), (&json!(5), &json!("linearizable")));
@@ -274,6 +276,7 @@ async fn check_people(fixture: &Fixture, name: &str) {
     assert_eq!(scan("--where|score >= 1|--keys-only|--reverse|--limit|2").await.ok().out, "t/5\na/2\n");
     let selected = scan("--prefix|a/|--where|user.age > 35|--select|city,user.age|--values-only").await.ok();
     assert_eq!(selected.out, "{\"city\":\"Oslo\",\"user.age\":40}\n");
+    scan("--where|user.age > 35").await.refused(&["`old` in the key `m/3`"]);
     scan("--prefix|a/|--where|only_here").await.refused(&["within the key bounds"]);
     aggregate("min(score) as v, max(score) as v|-o|json").await.refused(&["two columns are named `v`"]);
     scan("--select|citty").await.refused(&["did you mean `city`?"]);
@@ -292,8 +295,10 @@ async fn types_and_errors_are_the_same_for_every_sharding_and_source() {
         check_people(&fixture, name).await;
     }
     fixture.put_all("one", &[("z/6", r#"{"formula":"=1+2","n":-1}"#)]).await;
-    let csv = fixture.run("-k|one|aggregate|max(formula) as f, min(n) as n|--as|csv").await.ok().out;
-    assert_eq!(csv, "f,n\n'=1+2,-1\n");
+    let line = "-k|one|aggregate|max(formula) as f, min(n) as n|--as|csv";
+    let marked = fixture.run(line).await.ok();
+    assert!(marked.out == "f,n\n'=1+2,-1\n" && marked.err.contains("1 cell"), "{marked:?}");
+    assert_eq!(fixture.run(&format!("{line}|--keep-formulas")).await.ok().out, "f,n\n=1+2,-1\n");
     let explained = fixture.run("-k|mirrored|aggregate|sum(score)|--explain|--executor|scalar").await.ok().err;
     assert_eq!(explained.matches("mirror  scalar").count(), 3, "{explained}");
     assert!(!explained.contains("ran again"), "the types of the previous query are the first guess: {explained}");
@@ -390,19 +395,50 @@ async fn limits_are_named_and_the_node_survives_oversized_queries() {
 }
 
 #[tokio::test]
-async fn names_and_their_warnings_hold_across_nodes() {
+async fn refusals_name_their_key_across_nodes_and_an_index_changes_no_answer() {
     let fixture = Fixture::start(3, "").await;
     fixture.create("orders", "--shard-by hash:3 --leaders spread").await;
     for total in [95, 1200, 300] {
         fixture.run(&format!(r#"-k|orders|put|{total}|{{"total":{total},"a.b":1,"a":{{"b":2}}}}"#)).await.ok();
     }
-    let ask = async |sql: &str| fixture.run(&format!("query|{sql}|--as|csv|--distribution|round-robin")).await.ok();
-    let sorted = ask("SELECT -total AS total FROM orders o WHERE gone IS NULL AND a.b > 0 ORDER BY o.total").await;
-    assert_eq!(sorted.out, "total\n-95\n-300\n-1200\n");
-    assert!(sorted.err.contains("`gone`: no row") && sorted.err.contains("`a.b`: 3 values hidden"), "{sorted:?}");
-    let created = fixture.run("index|create|orders|total:text").await.ok();
-    for run in [created, ask("SELECT max(total) FROM orders").await] {
-        assert!(run.err.contains("3 values read as text because of the index"), "{run:?}");
+    let ask = async |sql: &str| fixture.run(&format!("query|{sql}|--as|csv|--distribution|round-robin")).await;
+    ask("SELECT total FROM orders WHERE gone IS NULL").await.refused(&["no column `gone`"]);
+    ask("SELECT total FROM orders WHERE a.b > 0").await.refused(&["`a.b`: 3 values would hide"]);
+    fixture.run("index|create|orders|total:text").await.ok();
+    assert_eq!(
+        ask("SELECT -total AS total FROM orders o ORDER BY o.total").await.ok().out,
+        "total\n-95\n-300\n-1200\n"
+    );
+    assert_eq!(ask("SELECT max(total) AS m, sum(total) AS s FROM orders").await.ok().out, "m,s\n1200,1595\n");
+    for (value, cause) in
+        [(r#"{"total":"NA"}"#, "`NA`"), (r#"{"total":NaN}"#, "`NaN`"), (r#"{"total":1"#, "not valid JSON")]
+    {
+        fixture.put_all("orders", &[("odd", value)]).await;
+        for _ in &fixture.cluster.nodes {
+            ask("SELECT sum(total) FROM orders").await.refused(&[cause, "the key `odd`", "try_cast"]);
+        }
+        ask("SELECT _key FROM orders WHERE total = 95").await.refused(&[cause, "the key `odd`"]);
+        assert_eq!(ask("SELECT sum(try_cast(total AS bigint)) AS s FROM orders").await.ok().out, "s\n1595\n");
+    }
+}
+
+#[tokio::test]
+async fn columns_come_from_the_first_rows_or_from_a_schema_without_a_mirror() {
+    let fixture = Fixture::start(1, "").await;
+    fixture.create("users", "--shard-by hash:2").await;
+    let users = fixture.client.keyspace("users");
+    let columns = async |rest: &str| {
+        let answer = users.query(format!("SELECT * {rest}")).await.unwrap();
+        (answer.columns.join(","), answer.column_types.join(","))
+    };
+    fixture.put_all("users", &[("a", r#"{"id":1,"name":"Ada"}"#), ("b", r#"{"id":2.5,"born":"1912-06-23"}"#)]).await;
+    for rest in ["", "WHERE id = 1", "WHERE id > 9", "WHERE _key = 'none'", "LIMIT 0"] {
+        assert_eq!(columns(rest).await, ("id,name,born".into(), "f64,text,date".into()), "{rest}");
+    }
+    fixture.run("keyspace|alter|users|--schema|id:decimal(5,1),plan:text").await.ok();
+    assert!(fixture.client.admin().mirrors("users").await.is_empty());
+    for rest in ["", "WHERE id > 9"] {
+        assert_eq!(columns(rest).await, ("id,plan".into(), "decimal(5,1),text".into()), "{rest}");
     }
 }
 
@@ -422,9 +458,14 @@ async fn correlate_over_a_keyspace_equals_that_over_the_file() {
     fixture.create("shuffled", "--shard-by hash:1").await;
     fixture.run(&format!("-k|shuffled|import|{}|--key|{{C}}/{{day}}", file.display())).await.ok();
     for line in ["-k|shuffled|correlate", "-k|shuffled|correlate|--columns|A,B"] {
-        let run = fixture.run(line).await.ok();
-        assert!(run.err.contains("`day` neither ascends nor descends"), "{run:?}");
+        fixture.run(line).await.refused(&["`day` neither ascends nor descends", "--order"]);
     }
+    let sorted = fixture.run("-k|shuffled|correlate|--order|time").await.ok().out;
+    assert_eq!(sorted, fixture.run("-k|prices|correlate").await.ok().out);
+    assert_ne!(sorted, fixture.run("-k|shuffled|correlate|--order|rows").await.ok().out);
+    fixture.put_all("prices", &[("2020-01-29", r#"{"day":"2020-01-29","A":"n/a","B":1,"C":1}"#)]).await;
+    fixture.run("-k|prices|correlate").await.refused(&["`A`: values that are not numbers", "2020-01-29"]);
+    fixture.run("-k|prices|correlate|--columns|A,B|--schema|A:f64").await.ok();
 }
 
 #[tokio::test]

@@ -121,11 +121,11 @@ async fn check_lookups_under_transfers(fixture: &Fixture) {
     let sums = async {
         for _ in 0..40 {
             let sum = accounts.aggregate("coalesce(sum(_value), 0)").filter("_key IN ('a', 'b', 'z')").await.unwrap();
-            assert!(integers(&sum) == [0] && sum.scope.warning.is_none(), "{sum:?}");
+            assert!(integers(&sum) == [0] && sum.scope.across_shards, "{sum:?}");
         }
     };
     tokio::join!(transfers, sums);
-    let last = accounts.query("SELECT _value WHERE _key = 'a'").await.unwrap();
+    let last = accounts.query("SELECT _value::bigint WHERE _key = 'a'").await.unwrap();
     assert_eq!(integers(&last), [80]);
 }
 
@@ -191,13 +191,14 @@ async fn check_types_beyond_the_limit(fixture: &Fixture) {
     };
     for name in ["spread", "cp", "ap"] {
         fixture.put_all(name, &[("u/2999", r#"{"n":"none","email":7,"late":true}"#)]).await;
-        for items in ["n", "email", "late", "n + 1", "lower(n)", "*"] {
+        for items in ["n", "email", "late", "try_cast(n AS bigint) + 1", "lower(n)"] {
             let answer = first(name, items).await.unwrap();
             let all = first("spread", items).await.unwrap();
             assert_eq!((&answer.rows, &answer.column_types), (&all.rows, &all.column_types), "{name}: {items}");
-            let stops_early = name != "spread" && ["email", "*"].contains(&items);
+            let stops_early = name != "spread" && items == "email";
             assert_eq!(access(&answer).2 < 1_100, stops_early, "{name}: {items}");
         }
+        assert_eq!(access(&first(name, "*").await.unwrap()).2 < 1_100, name != "spread", "{name}");
         assert!(first(name, "emial").await.is_err(), "{name}");
     }
 }
@@ -209,12 +210,15 @@ const SHOP: &[(&str, &str)] = &[
     ("user/1", r#"{"name":"O'Hara","plan":"free"}"#),
 ];
 
-const SCHEMA: &str = "total:decimal(9,2),day:date,at:time";
+const SCHEMA: &str = "total:decimal(9,2),day:date,at:time,n:i64";
 
 async fn check_star_and_parameters(fixture: &Fixture) {
     let shop = fixture.client.keyspace("shop");
     let user = shop.query("SELECT * WHERE name = $name").named_param("name", "O'Hara").await.unwrap();
-    assert_eq!((user.columns, user.rows[0][0].as_str()), (vec!["name".into(), "plan".into()], Some("O'Hara")));
+    assert_eq!(
+        (user.columns.join(","), user.rows[0][6].as_str()),
+        ("id,total,day,at,tags,n,name,plan".into(), Some("O'Hara"))
+    );
     let sorted = shop.query("SELECT * EXCLUDE (tags) ORDER BY 1 DESC NULLS LAST LIMIT 1").await.unwrap();
     assert!(integers(&sorted) == [3] && !sorted.columns.contains(&"tags".to_owned()), "{sorted:?}");
     let named = shop.query("SELECT * LIMIT 1").star_columns(["_key"]).await.unwrap();
@@ -225,7 +229,7 @@ async fn check_star_and_parameters(fixture: &Fixture) {
     assert_eq!((integers(&constant), constant.shards.len()), (vec![2], 0));
 
     let query = async |rest: &str| fixture.run(&format!("-k|shop|query|{rest}")).await;
-    let run = query("SELECT * WHERE _key = ? AND plan = $plan|--param|user/1|--param|plan=free|-o|json").await;
+    let run = query("SELECT name, plan WHERE _key = ? AND plan = $plan|--param|user/1|--param|plan=free|-o|json").await;
     assert_eq!(run.ok().json(), json!([{ "name": "O'Hara", "plan": "free" }]));
     query("SELECT id WHERE id = ?").await.refused(&["no value was given for the parameter `$1`"]);
     query(r#"SELECT id WHERE day = ?|--param|{"date":"soon"}"#).await.refused(&["is no date"]);

@@ -17,6 +17,7 @@ use kvorum_client::{
 use serde_json::{Value, json};
 use std::{
     collections::BTreeSet,
+    fs,
     sync::atomic::{AtomicBool, Ordering::Relaxed},
     time::Duration,
 };
@@ -65,8 +66,12 @@ async fn plain_total(cluster: &Cluster) -> Option<Kind> {
     replies.into_iter().flat_map(|reply| reply.result.unwrap_or_default().rows).next().unwrap().values.remove(0).kind
 }
 
-async fn filtered_total(client: &Client, at: ReadAt) -> i64 {
-    let mut rows = client.keyspace("data").scan().filter("_value <> 0").at(at).await.unwrap();
+async fn filtered_total(client: &Client, at: Option<ReadAt>) -> i64 {
+    let mut scan = client.keyspace("data").scan().filter("_value <> 0");
+    if let Some(at) = at {
+        scan = scan.at(at);
+    }
+    let mut rows = scan.await.unwrap();
     let mut total = 0;
     while let Some(entry) = rows.next().await.unwrap() {
         total += str::from_utf8(&entry.value).unwrap().parse::<i64>().unwrap();
@@ -101,11 +106,11 @@ async fn check_totals(cluster: &Cluster, client: &Client, source: &str) {
         };
         let by_tickets = async {
             let tickets = flight::tickets(node(0), &balances()).await.unwrap();
-            assert_eq!(flight::sum(node(1), &tickets).await.unwrap(), (TOTAL, Vec::new()));
+            assert_eq!(flight::sum(node(1), &tickets).await.unwrap(), TOTAL);
         };
-        let by_command = async { assert_eq!(flight::sum(node(2), &[balances()]).await.unwrap(), (TOTAL, Vec::new())) };
+        let by_command = async { assert_eq!(flight::sum(node(2), &[balances()]).await.unwrap(), TOTAL) };
         let plain = async { assert_eq!(plain_total(cluster).await, Some(Kind::Integer(TOTAL))) };
-        let filtered = async { assert_eq!(filtered_total(client, ReadAt::NewSnapshot).await, TOTAL) };
+        let filtered = async { assert_eq!(filtered_total(client, None).await, TOTAL) };
         tokio::join!(
             Box::pin(aggregate),
             Box::pin(by_tickets),
@@ -166,7 +171,7 @@ async fn aggregate_without_writes_logs_nothing_and_a_weaker_level_holds_per_shar
 }
 
 #[tokio::test]
-async fn only_a_default_snapshot_gives_way_to_the_present_and_the_stream_says_so() {
+async fn read_that_loses_its_snapshot_fails_and_names_the_flag_if_it_took_that_itself() {
     let (cluster, client) = start(1).await;
     let node = || cluster.nodes[0].channel();
     let data = client.keyspace("data");
@@ -178,31 +183,58 @@ async fn only_a_default_snapshot_gives_way_to_the_present_and_the_stream_says_so
     let explicit = flight::tickets(node(), &command).await.unwrap();
     data.put("late", "5").await.unwrap();
     for tickets in [&planned, &explicit] {
-        assert_eq!(flight::sum(node(), tickets).await.unwrap(), (TOTAL, Vec::new()));
+        assert_eq!(flight::sum(node(), tickets).await.unwrap(), TOTAL);
     }
     assert_eq!(sums(&data.aggregate(SUMS).at(snapshot.clone()).await.unwrap())[0], TOTAL);
-    assert_eq!(filtered_total(&client, snapshot.clone().into()).await, TOTAL);
+    assert_eq!(filtered_total(&client, Some(snapshot.clone().into())).await, TOTAL);
 
     assert!(client.release_snapshot(&snapshot).await.unwrap());
     assert_eq!(calls::refusal(flight::sum(node(), &explicit).await).reason, "SNAPSHOT_NOT_FOUND");
     assert!(data.aggregate(SUMS).at(snapshot.clone()).await.unwrap_err().is_snapshot_not_found());
     let yesterday = ReadAt::Ago(Duration::from_secs(86_400));
     assert!(data.aggregate(SUMS).at(yesterday).await.unwrap_err().is_history_unavailable());
-    let mut lost = planned.clone();
-    let mut released = planned;
-    for (lost, released) in lost.iter_mut().zip(&mut released) {
-        lost["snapshot"] = snapshot.to_string().into();
-        released.as_object_mut().unwrap().remove("snapshot").unwrap();
+    let mut lost = planned;
+    for ticket in &mut lost {
+        ticket["snapshot"] = snapshot.to_string().into();
     }
-    for tickets in [lost, released] {
-        let (total, warnings) = flight::sum(node(), &tickets).await.unwrap();
-        assert_eq!((total, warnings.len()), (TOTAL + 5, tickets.len()), "{warnings:?}");
-    }
+    assert!(flight::sum(node(), &lost).await.unwrap_err().message().contains("per_shard"));
+    let mut command = balances();
+    command["per_shard"] = true.into();
+    let tickets = flight::tickets(node(), &command).await.unwrap();
+    data.put("later", "1").await.unwrap();
+    assert_eq!(flight::sum(node(), &tickets).await.unwrap(), TOTAL + 6);
+}
+
+#[tokio::test]
+async fn query_whose_snapshot_is_refused_fails_unless_each_shard_may_have_its_own_moment() {
+    let mut cluster = Cluster::prepare(tempfile::tempdir().unwrap(), 1);
+    let free = cluster.root().join("free");
+    fs::write(&free, "1000000000000").unwrap();
+    let configuration = cluster.configuration(&format!("[fault]\ndisk_free_from = {free:?}\n"));
+    let node = cluster.node(1);
+    node.configure(&configuration);
+    node.start();
+    node.ready().await;
+    let client = Client::new(cluster.endpoints(), Default::default()).unwrap();
+    client.admin().create_keyspace_from("data", calls::hash(4).unwrap().into()).await.unwrap();
+    open_accounts(&client).await;
+    fs::write(&free, "1000").unwrap();
+    wait_until("the full disk", async || client.keyspace("default").put("probe", "1").await.err()).await;
+
+    let scan = ["-k", "data", "scan", "--where", "_value > 0", "--keys-only", "-o", "raw"];
+    let refused = kvctl(&cluster, &scan).await;
+    assert!(refused.code != 0 && refused.out.is_empty() && refused.err.contains("--per-shard"), "{}", refused.err);
+    let weaker = kvctl(&cluster, &[&scan[..], &["--per-shard"]].concat()).await.ok();
+    assert_eq!(weaker.out.lines().count(), ACCOUNTS as usize);
+    let node = || cluster.nodes[0].channel();
+    assert!(flight::tickets(node(), &balances()).await.unwrap_err().message().contains("per_shard"));
+    let answer = client.keyspace("data").aggregate(SUMS).per_shard().await.unwrap();
+    assert!(sums(&answer)[0] == TOTAL && !answer.scope.across_shards, "{answer:?}");
 }
 
 /// One writer adds to a key, and then takes from another, so the sum is always 0 or 1.
 #[tokio::test]
-async fn aggregate_during_plain_writes_is_of_one_moment_and_a_lookup_says_if_it_is_not() {
+async fn aggregate_and_lookup_during_plain_writes_are_of_one_moment() {
     let (_cluster, client) = start(3).await;
     let data = client.keyspace("data");
     data.put("a", "0").await.unwrap();
@@ -217,17 +249,16 @@ async fn aggregate_during_plain_writes_is_of_one_moment_and_a_lookup_says_if_it_
     let aggregate = || data.aggregate(SUMS).distribution(Distribution::RoundRobin);
     let reads = async {
         let mut snapshots = 0;
-        let mut unproven = 0;
         for _ in 0..25 {
             let answer = aggregate().await.unwrap();
             assert!(answer.scope.across_shards && [0, 1].contains(&sums(&answer)[0]), "{answer:?}");
             snapshots += usize::from(answer.scope.snapshot.is_some());
             let lookup = aggregate().filter("_key IN ('a', 'b', 'c', 'd')").await.unwrap();
-            assert!(lookup.scope.snapshot.is_none() && lookup.scope.warning.is_none(), "{lookup:?}");
-            assert!(!lookup.scope.across_shards || [0, 1].contains(&sums(&lookup)[0]), "{lookup:?}");
-            unproven += usize::from(!lookup.scope.across_shards);
+            assert!(lookup.scope.across_shards && [0, 1].contains(&sums(&lookup)[0]), "{lookup:?}");
+            let weaker = aggregate().per_shard().await.unwrap().scope;
+            assert!(!weaker.across_shards && weaker.snapshot.is_none(), "{weaker:?}");
         }
-        assert!(snapshots > 0 && unproven > 0, "no query met a write");
+        assert!(snapshots > 0, "no query met a write");
         is_done.store(true, Relaxed);
     };
     tokio::join!(Box::pin(writes), Box::pin(reads));

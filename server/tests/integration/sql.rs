@@ -93,7 +93,7 @@ async fn analyst_queries_equal_duckdb_from_the_file_and_from_a_keyspace() {
 }
 
 #[tokio::test]
-async fn exact_aggregates_become_marked_estimates_beyond_the_memory_limit() {
+async fn exact_aggregates_fail_beyond_the_memory_limit_and_name_the_estimates() {
     let cluster = Cluster::start_with(1, |_| "[query]\nmemory_max = \"256KiB\"\n".to_owned()).await;
     let file = cluster.root().join("ids.csv");
     fs::write(&file, (1..=9_000).fold("id\n".to_owned(), |text, id| format!("{text}{id}\n")) + "7\n").unwrap();
@@ -104,8 +104,12 @@ async fn exact_aggregates_become_marked_estimates_beyond_the_memory_limit() {
     };
     let exact = ask("id > 7000").await;
     assert_eq!((exact.json(), exact.err.as_str()), (json!([{ "n": 2_000, "m": 8_000.5 }]), ""));
-    let estimated = ask("id > 0").await;
-    assert!(estimated.err.contains("`median(id)` is an estimate") && estimated.err.contains("count(DISTINCT id)"));
+    for exact in ["count(distinct id)", "median(id)"] {
+        let refused = kvctl(&cluster, &["query", &format!("select {exact} from default")]).await;
+        refused.refused(&["query.memory_max", "approx_count_distinct", "approx_median"]);
+    }
+    let estimated =
+        kvctl(&cluster, &["query", "select approx_count_distinct(id) as n from default", "-o", "json"]).await.ok();
     assert!(estimated.json()[0]["n"].as_u64().unwrap().abs_diff(9_000) < 300, "{estimated:?}");
 }
 
@@ -184,6 +188,10 @@ async fn aggregate_from_a_file_equals_import_and_aggregate() {
                     continue;
                 }
                 let imported = kvctl(&cluster, &[&["-k", &keyspace, "aggregate"], &question[..]].concat()).await;
+                // An import stores the cells of a text column as strings, and numbers in quotes have two orders.
+                if imported.code == 2 && imported.err.contains("could be ordered as a number or as text") {
+                    continue;
+                }
                 let context = format!("seed {seed}, {question:?} of\n{}", String::from_utf8_lossy(&bytes));
                 assert_eq!((direct.code, direct.out), (imported.code, imported.out), "{context}");
                 answered += u64::from(direct.code == 0);

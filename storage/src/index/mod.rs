@@ -11,8 +11,9 @@ use crate::record;
 use std::{sync::Arc, time::Duration};
 use thiserror::Error;
 
-/// The term of every large hash, whose fields are not in its row. No text or number has it.
-pub const LARGE_HASH_TERM: &[u8] = &[0xff];
+/// The term of every value of another type, and of every large hash, whose fields are not in its row. A lookup that
+/// must not miss those adds it to its terms. No extractor may give it.
+pub const OTHER_TERM: &[u8] = &[0xff];
 
 /// An index, as the cluster map defines it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,7 +22,7 @@ pub struct IndexSpec {
     pub id: u64,
     /// The column name of a JSON field.
     pub field: String,
-    /// The name of the field's declared type.
+    /// The name of the type of the values that have a term.
     pub kind: String,
 }
 
@@ -30,9 +31,9 @@ record!(IndexSpec { id, field, kind });
 /// What a value has in the indexed field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Extracted {
-    /// A value of the declared type.
+    /// A value of the index's type.
     Term,
-    /// A value that does not convert to the declared type.
+    /// Any other value. It is listed under [`OTHER_TERM`].
     OtherType,
     /// Null, or no such field.
     Absent,
@@ -79,10 +80,10 @@ pub struct IndexCounts {
     /// Those with a term.
     pub indexed: u64,
     /// Those with a value of another type.
-    pub left_out: u64,
+    pub other_type: u64,
 }
 
-record!(IndexCounts { rows, indexed, left_out });
+record!(IndexCounts { rows, indexed, other_type });
 
 /// How far one replica has built an index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

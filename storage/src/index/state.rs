@@ -111,7 +111,7 @@ mod tests {
             definition: Arc::new(Definition { spec, extractor_version: 3, hash_key: 4 }),
             position: Some(LogPosition { term: 5, index: 6 }),
             stage,
-            counts: IndexCounts { rows: 9, indexed: 8, left_out: 1 },
+            counts: IndexCounts { rows: 9, indexed: 8, other_type: 1 },
         }
     }
 

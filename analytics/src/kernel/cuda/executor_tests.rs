@@ -275,7 +275,7 @@ fn auto_opens_the_device_and_moves_a_query_there_once_repeats_would_have_paid_fo
     let on_cpu = (0..500).take_while(|_| run(&query).executor == "cpu").count();
     assert!((40..100).contains(&unopened) && (10..40).contains(&on_cpu), "{unopened}, {on_cpu}");
     assert_eq!(run(&query).executor, "cuda");
-    let unsupported = parse(&store, "median(n)", None);
+    let unsupported = parse(&store, "approx_median(n)", None);
     assert!(run(&unsupported).reason.starts_with("not on the GPU: no kernel for"));
     let stats = executor.stats();
     assert_eq!((stats.fallbacks, stats.device.unwrap().uploads), (0, 3));

@@ -1,5 +1,4 @@
-//! Plans the creation and the drop of an index. The server checks what needs the query language: the type's name, and
-//! its agreement with the schema.
+//! Plans the creation and the drop of an index. The server checks what needs the query language: the type's name.
 
 use super::{PlanBuilder, keyspace_spec::invalid};
 use crate::metadata::{Row, check_indexable};

@@ -303,7 +303,7 @@ impl<'a> PlanBuilder<'a> {
         keyspace_spec::check_name(name)?;
         keyspace_spec::check_values(spec, mode)?;
         let spec = &if mode == Mode::Ap { defaults::with_read_level(spec) } else { spec.clone() };
-        let mut options = base.with(spec, mode, spec.merge.unwrap_or_default())?;
+        let mut options = base.with(spec, mode, spec.merge.unwrap_or_default(), self.map.feature_version.0)?;
         options.layout = layout::merged(&base.layout, &spec.options.layout)?;
         options.zones = zones::merged(&base.zones, spec, mode)?;
         if options.layout.split != SplitMode::Off {
@@ -433,7 +433,11 @@ impl<'a> PlanBuilder<'a> {
         };
         let mut altered = KeyspaceRow {
             replicas,
-            options: KeyspaceOptions { zones, has_default_replicas, ..row.options.with(spec, row.mode, row.merge)? },
+            options: KeyspaceOptions {
+                zones,
+                has_default_replicas,
+                ..row.options.with(spec, row.mode, row.merge, self.map.feature_version.0)?
+            },
             read_level: zones::read_level(spec).unwrap_or(row.read_level),
             write_ack: spec.write_ack.unwrap_or(row.write_ack),
             limits: keyspace_spec::limits(spec, row.limits),

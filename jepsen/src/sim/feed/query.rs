@@ -184,7 +184,7 @@ impl Shards for Dispatch<'_> {
         sleep(rng.millis(0..DISPATCH_MS_MAX)).await;
         for _ in 0..ATTEMPTS_MAX {
             let Ok(replica) = store.any_replica(id, &mut rng) else { break };
-            let spec = MirrorSpec { mode, sharding, schema: None, indexes: Vec::new() };
+            let spec = MirrorSpec { mode, sharding, schema: None };
             let mirror = rng.hits(mirror_per_mille).then(|| queries.mirror(id, &replica, spec));
             let replicator = replica.replicator;
             let snapshots = replica.host.snapshots().clone();

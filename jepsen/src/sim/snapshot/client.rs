@@ -151,10 +151,11 @@ async fn transact(store: &SimStore, id: &SnapshotId) -> Result<Rows, Failure> {
 }
 
 async fn aggregate(store: &SimStore, at: Option<SnapshotId>, uses_mirrors: bool) -> Result<View, Failure> {
+    let is_named = at.is_some();
     let totals = match store.queries.totals_by_key(store, at, uses_mirrors).await {
         Ok(totals) => totals,
         Err(QueryFailure::Snapshot(error))
-            if matches!(error.reason(), Reason::SnapshotNotFound | Reason::HistoryUnavailable) =>
+            if is_named && matches!(error.reason(), Reason::SnapshotNotFound | Reason::HistoryUnavailable) =>
         {
             return Err(Failure::Refused(error.to_string()));
         }
@@ -162,9 +163,8 @@ async fn aggregate(store: &SimStore, at: Option<SnapshotId>, uses_mirrors: bool)
     };
     let snapshot = match totals.scope {
         Scope::Snapshot(id) => Some(id),
-        // The query is linearizable, so only a warning excuses part of a transaction.
+        // The query is linearizable, so nothing excuses part of a transaction.
         Scope::Whole | Scope::PerShard => None,
-        Scope::Fallback(warning) => return Err(Failure::PerShard(warning)),
     };
     Ok(View { rows: totals.rows, snapshot, is_mirrored: totals.is_mirrored })
 }

@@ -12,7 +12,7 @@ use crate::{
 };
 use anyhow::{Context as _, Result, bail};
 use futures::StreamExt as _;
-use kvorum_api::{Effect, ReadAt, Sharding, SnapshotId, snapshot::time_text};
+use kvorum_api::{Effect, ReadAt, Sharding, SnapshotId, snapshot::PER_SHARD_ADVICE, snapshot::time_text};
 use kvorum_client::{
     Client, ClientError, Cp, Entry, Keyspace, Put, ReadScope,
     admin::{KeyspaceOptions, KeyspaceSpec},
@@ -66,11 +66,16 @@ fn error(reason: impl ToString) -> Failure {
     Failure::Error(CallError { reason: reason.to_string(), effect: Effect::None })
 }
 
+/// Whether a read has lost a snapshot that it took by itself. No promise keeps such a snapshot.
+pub(super) fn is_of_own_snapshot(message: &str) -> bool {
+    message.contains(PER_SHARD_ADVICE)
+}
+
 /// Sorts an error of the library by its text, which has the reason.
 fn classify(error: impl Into<CallError>) -> Failure {
     let error: CallError = error.into();
     let has = |word: &str| error.reason.contains(word);
-    if has("SNAPSHOT_NOT_FOUND") || has("HISTORY_UNAVAILABLE") {
+    if (has("SNAPSHOT_NOT_FOUND") || has("HISTORY_UNAVAILABLE")) && !is_of_own_snapshot(&error.reason) {
         Failure::Refused(error.reason)
     } else {
         Failure::Error(error)

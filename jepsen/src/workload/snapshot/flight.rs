@@ -89,7 +89,7 @@ fn error(reason: impl Display) -> Failure {
 fn failure(status: Status) -> Failure {
     let why = status.message().to_owned();
     match status.code() {
-        Code::NotFound | Code::OutOfRange => Failure::Refused(why),
+        Code::NotFound | Code::OutOfRange if !super::cluster::is_of_own_snapshot(&why) => Failure::Refused(why),
         _ => error(status),
     }
 }

@@ -1,8 +1,8 @@
 //! `kvctl correlate`: how the columns of a file or a keyspace move together.
 
-use super::{print::table, read, usage, warn};
+use super::{print::table, read, refuse_per_shard, usage, warn};
 use crate::{
-    args::{Correlate, Globals, Kernel, Measure, OutputFormat},
+    args::{Correlate, Globals, Kernel, Measure, OutputFormat, SeriesOrder},
     exit::print_stderr,
     output::{Output, Stdout},
 };
@@ -27,6 +27,7 @@ pub struct Input {
 }
 
 fn read_file(path: &Path, correlate: &Correlate) -> anyhow::Result<Input> {
+    refuse_per_shard(correlate.per_shard)?;
     let mut dataset = read(path, &correlate.reading, None)?;
     let columns = columns(&mut dataset, correlate)?;
     let named: Vec<(usize, &str)> = columns.iter().map(|(index, name)| (*index, name.as_str())).collect();
@@ -41,34 +42,46 @@ fn read_file(path: &Path, correlate: &Correlate) -> anyhow::Result<Input> {
     Ok(Input { names: columns.into_iter().map(|(_, name)| name).collect(), series, labels, time })
 }
 
-/// Reverses rows whose times descend, and warns if they have no order.
+/// Puts the rows into the order of their times, or checks that they have it.
 fn follow_time(mut input: Input, correlate: &Correlate) -> anyhow::Result<Input> {
-    let Some((name, values)) = input.time.take() else { return Ok(input) };
+    let Some((name, values)) = input.time.take() else {
+        if correlate.order == Some(SeriesOrder::Time) {
+            return Err(usage("--order time: no column has dates or timestamps"));
+        }
+        return Ok(input);
+    };
     let times = || values.iter().filter(|time| !time.is_missing());
     // Levels over all rows are the same in any order.
-    if times().is_sorted() || (correlate.of != Measure::Returns && correlate.window.is_none()) {
-        return Ok(input);
+    let is_order_free = correlate.of != Measure::Returns && correlate.window.is_none();
+    let mut order: Vec<usize> = (0..values.len()).collect();
+    match correlate.order {
+        Some(SeriesOrder::Rows) => return Ok(input),
+        Some(SeriesOrder::Time) if times().count() < values.len() => {
+            return Err(usage(format!("--order time: some rows have no `{name}`")));
+        }
+        Some(SeriesOrder::Time) => order.sort_by_key(|row| &values[*row]),
+        None if is_order_free || times().is_sorted() => return Ok(input),
+        None if times().rev().is_sorted() => order.reverse(),
+        None => {
+            return Err(usage(format!(
+                "`{name}` neither ascends nor descends, and changes and windows depend on the order of the rows: pass \
+                 --order time to sort by it, or --order rows to keep theirs"
+            )));
+        }
     }
-    if times().rev().is_sorted() {
-        warn(&format!("`{name}` descends, so the rows are taken from the last to the first"));
-        let reversed = |index| input.series.column(index).iter().rev().copied().collect();
-        input.series = Series::new((0..input.series.len()).map(reversed).collect()).map_err(usage)?;
-        input.labels.reverse();
-    } else {
-        let source = if correlate.from.is_some() { "the file" } else { "the keys: begin each key with its time" };
-        warn(&format!("`{name}` neither ascends nor descends; changes and windows follow the order of {source}"));
-    }
+    let ordered = |index| order.iter().map(|row| input.series.column(index)[*row]).collect();
+    input.series = Series::new((0..input.series.len()).map(ordered).collect()).map_err(usage)?;
+    input.labels = order.iter().map(|row| input.labels[*row].clone()).collect();
     Ok(input)
 }
 
 pub async fn run(globals: &Globals, output: &Output, correlate: &Correlate) -> anyhow::Result<ExitCode> {
     let computer = computer(correlate)?;
-    let input = match (&correlate.from, &correlate.reading.schema) {
-        (Some(path), _) => read_file(path, correlate)?,
-        (None, Some(_)) => return Err(usage("`kvctl correlate` takes --schema only with --from: use --columns")),
-        (None, None) => {
+    let input = match &correlate.from {
+        Some(path) => read_file(path, correlate)?,
+        None => {
             super::keyspace::refuse_file_flags(&correlate.reading, &[])?;
-            super::keyspace::series(globals, output, correlate).await?
+            Box::pin(super::series::read(globals, output, correlate)).await?
         }
     };
     let Input { names: named, series, labels, .. } = follow_time(input, correlate)?;
@@ -134,7 +147,7 @@ fn columns(dataset: &mut Dataset, correlate: &Correlate) -> anyhow::Result<Vec<(
     let candidates = [named, declared].into_iter().find(|it| it.len() > usize::from(!is_chosen));
     let mut columns = Vec::new();
     for index in candidates.unwrap_or_else(|| (0..schema.len()).collect()) {
-        dataset.read_as_numbers(index);
+        dataset.read_as_numbers(index).map_err(usage)?;
         let field = &dataset.store().schema().fields()[index];
         let cause = if field.kind == ValueType::Text { dataset.cause_of_text(&field.name) } else { None };
         match cause {

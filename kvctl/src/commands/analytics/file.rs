@@ -1,6 +1,6 @@
 //! `aggregate --from` and `query` over a file: computed in this process.
 
-use super::{Job, parameters, print::print, read, usage, warn, warn_of_estimates};
+use super::{Job, parameters, print::print, read, refuse_per_shard, usage, warn};
 use crate::{
     args::{Globals, Kernel, Reading},
     exit::print_stderr,
@@ -48,6 +48,7 @@ pub(super) fn run(globals: &Globals, output: &Output, path: &Path, job: Job<'_>)
     if flags.distribution.is_some() {
         return Err(usage("--distribution chooses among replicas, and a file has none: leave it out"));
     }
+    refuse_per_shard(flags.per_shard)?;
     if let Some(kept) = &flags.keep {
         overwrite::check("--keep", kept, path, CHUNKS_SIGNATURE)?;
     }
@@ -60,7 +61,10 @@ pub(super) fn run(globals: &Globals, output: &Output, path: &Path, job: Job<'_>)
     let (statement, mut dataset) =
         load(path, reading, request, &parameters::bindings(&arguments)?, flags.keep.is_some())?;
     let loaded = start.elapsed();
-    let checked = dataset.check(&statement);
+    let mut checked = dataset.check(&statement);
+    if checked.is_ok() && flags.keep.is_some() {
+        checked = dataset.check_columns();
+    }
     let columns = statement.columns().map_err(usage)?;
     let is_used = |name: &str| flags.keep.is_some() || columns.iter().any(|column| column.eq_ignore_ascii_case(name));
     for warning in dataset.warnings(is_used) {
@@ -77,18 +81,14 @@ pub(super) fn run(globals: &Globals, output: &Output, path: &Path, job: Job<'_>)
         dataset.run(&statement, (&executor, choice(flags.executor)), memory_max as usize, &|| start.elapsed());
     let mut outcome = outcome.map_err(|error| match error {
         ExecuteError::Query(QueryError::Limit { limit: "memory_max", .. }) => {
-            usage(format!("{error}: filter, use fewer groups or a smaller LIMIT, or raise --memory-max"))
+            usage(format!("{error}: {}; or raise --memory-max", statement.memory_advice()))
         }
         _ => usage(error),
     })?;
     if described.is_some() {
         outcome.answer = outcome.answer.description();
     }
-    print(globals, output, flags.form, &outcome.answer)?;
-    for warning in outcome.answer.warnings() {
-        warn(&warning.message);
-    }
-    warn_of_estimates(&outcome.estimates, "--memory-max");
+    print(globals, output, flags, &outcome.answer)?;
     if flags.executor == Kernel::Cuda {
         for why in &outcome.explain.fallbacks {
             warn(&format!("fell back to the CPU from {why}"));

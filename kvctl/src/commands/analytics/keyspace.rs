@@ -1,42 +1,24 @@
-//! `aggregate`, `query` and `correlate` over a keyspace, whose rows are its JSON values.
+//! `aggregate` and `query` over a keyspace, whose rows are its JSON values.
 
-use super::{Job, correlate::Input, file::Request, not_blank, print::print, usage, warn, warn_of_estimates};
+use super::{Job, file::Request, not_blank, print::print, usage, warn};
 use crate::{
-    args::{Correlate, Distribution, Globals, Kernel, OutputFormat, Reading},
-    commands::{
-        keyspace::{find, is_leaderless},
-        snapshot,
-    },
+    args::{Distribution, Globals, Kernel, OutputFormat, Reading},
     exit::print_stderr,
     output::{
-        Output, collection, escaped, receipt_json, receipt_level, scope_json,
+        Output, escaped, receipt_json, receipt_level, scope_json,
         table::{table, text_or_dash},
     },
     session::KeyspaceAccess,
 };
-use kvorum_analytics::{
-    LogicalType,
-    correlate::{SERIES_MAX, Series},
-    logical::parse_decimal,
-    reader::for_each_field,
-    result::ResultSet,
-    timestamp,
-    value::Value,
-};
+use kvorum_analytics::{LogicalType, logical::parse_decimal, result::ResultSet, value::Value};
 use kvorum_api::Mode;
 use kvorum_client::{
-    ClientError, ReadAt, ReadLevel, ReadScope, SnapshotId,
+    ReadScope,
     query::{self, Aggregated, ShardReport, Skipped, Warning},
 };
 use serde_json::{Map, Value as Json, json};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use tokio::time::Instant;
-
-/// Numbers that `correlate` holds in memory: 1 GiB.
-const CELLS_MAX: usize = 1 << 27;
-
-/// Rows in which `correlate` looks for a field of times.
-const TIME_SAMPLE_ROWS: u64 = 16;
 
 pub fn refuse_file_flags(reading: &Reading, others: &[(&'static str, bool)]) -> anyhow::Result<()> {
     let other = others.iter().find(|(_, is_given)| *is_given).map(|(flag, _)| *flag);
@@ -82,6 +64,9 @@ fn request_of(globals: &Globals, access: &KeyspaceAccess, job: &Job<'_>) -> anyh
     if let Some(at) = flags.moment.at() {
         request = request.at(at);
     }
+    if flags.per_shard {
+        request = request.per_shard();
+    }
     for argument in arguments {
         request = request.named_param(&argument.name, argument.for_node());
     }
@@ -96,11 +81,9 @@ pub(super) async fn run(globals: &Globals, output: &Output, job: Job<'_>) -> any
     let access = KeyspaceAccess::open(globals)?;
     let started = Instant::now();
     let outcome = request_of(globals, &access, &job)?.await;
-    let Aggregated { columns, column_types, rows, estimates, shards, skipped, warnings, scope, .. } =
-        access.finish(outcome)?;
+    let Aggregated { columns, column_types, rows, shards, skipped, warnings, scope, .. } = access.finish(outcome)?;
     let elapsed = started.elapsed();
-    print(globals, output, flags.form, &result_set(columns, &column_types, rows))?;
-    warn_of_estimates(&estimates, "query.memory_max");
+    print(globals, output, flags, &result_set(columns, &column_types, rows))?;
     print_warnings(&warnings);
     if flags.executor == Kernel::Cuda {
         warn_of_fallbacks(&shards);
@@ -156,7 +139,7 @@ fn value(cell: query::Value, logical: Option<LogicalType>) -> Value {
     }
 }
 
-/// Printed even with `--quiet`: the answer is not what the user may take it for.
+/// Printed even with `--quiet`: a schema may drop more than the user expects.
 pub fn print_warnings(warnings: &[Warning]) {
     for Warning { message, .. } in warnings {
         if message.contains(char::is_control) {
@@ -165,11 +148,6 @@ pub fn print_warnings(warnings: &[Warning]) {
             warn(message);
         }
     }
-}
-
-fn warn_of_mismatch(column: &str, kind: &str, values: u64) {
-    let column = escaped(column.as_bytes());
-    print_stderr(&format!("warning: values of `{column}` that are not {kind} and count as null: {values}"));
 }
 
 fn warn_of_fallbacks(shards: &[ShardReport]) {
@@ -232,161 +210,4 @@ fn receipt(
     let level =
         first.and_then(|receipt| Some(format!("{} · {}", receipt.mode, receipt_level(receipt)?))).unwrap_or_default();
     format!("{level} · {rows} rows · {}", shards.iter().map(position).collect::<Vec<_>>().join(", "))
-}
-
-/// One field of all rows.
-#[derive(Default)]
-struct Field {
-    /// NaN where the row has no number; may be shorter than the rows.
-    numbers: Vec<f64>,
-    number_count: u64,
-    other_count: u64,
-}
-
-fn collect_fields(fields: &mut BTreeMap<String, Field>, row: usize, prefix: &str, object: Map<String, Json>) {
-    for (name, value) in object {
-        let name = format!("{prefix}{name}");
-        if let Json::Object(nested) = value {
-            collect_fields(fields, row, &format!("{name}."), nested);
-            continue;
-        }
-        let field = fields.entry(name).or_default();
-        let written = || value.as_str()?.trim().parse().ok().filter(|number: &f64| number.is_finite());
-        if let Some(number) = value.as_f64().or_else(written) {
-            field.numbers.resize(row, f64::NAN);
-            field.numbers.push(number);
-            field.number_count += 1;
-        } else if !value.is_null() {
-            field.other_count += 1;
-        }
-    }
-}
-
-/// The snapshot of a linearizable read of a CP keyspace that names no moment; `None` for other reads.
-async fn default_snapshot(globals: &Globals, access: &KeyspaceAccess) -> Result<Option<SnapshotId>, ClientError> {
-    // The read itself reports an unknown keyspace.
-    let Ok(keyspace) = find(&access.client.admin(), &globals.keyspace).await else { return Ok(None) };
-    let is_linearizable = match globals.level {
-        Some(level) => level == ReadLevel::Linearizable,
-        None => keyspace.spec.as_ref().is_some_and(|spec| spec.read_level == ReadLevel::Linearizable.as_str()),
-    };
-    if is_leaderless(&keyspace) || !is_linearizable {
-        return Ok(None);
-    }
-    snapshot::take_default(&access.client, globals, &keyspace).await.map(Some)
-}
-
-/// The numeric columns of a keyspace in key order.
-pub async fn series(globals: &Globals, output: &Output, correlate: &Correlate) -> anyhow::Result<Input> {
-    let access = KeyspaceAccess::open(globals)?;
-    let wanted: Vec<&str> = correlate.columns.iter().map(|name| name.trim()).collect();
-    let read = |at| Box::pin(read_series(globals, output, &access, &wanted, at));
-    if let Some(at) = correlate.moment.at() {
-        return read(Some(at)).await;
-    }
-    let cause = match Box::pin(default_snapshot(globals, &access)).await {
-        Ok(None) => return read(None).await,
-        Ok(Some(id)) => match read(Some(id.into())).await {
-            Err(error) if error.downcast_ref::<ClientError>().is_some_and(snapshot::has_ended) => error.to_string(),
-            outcome => return outcome,
-        },
-        Err(error) => error.to_string(),
-    };
-    let input = read(None).await?;
-    super::warn(&snapshot::per_shard_warning("the rows", &cause));
-    Ok(input)
-}
-
-/// The first field of a value that holds a date or a timestamp, among those named `wanted` if that is given.
-fn first_time(value: &[u8], wanted: Option<&str>) -> Option<(String, i64)> {
-    let mut found = None;
-    // A value that is no object has no fields.
-    let _ = for_each_field(std::str::from_utf8(value).ok()?.trim(), |name, json| {
-        if found.is_none() && wanted.is_none_or(|wanted| wanted == name) {
-            found = timestamp::parse(json.trim_matches('"')).map(|micros| (name.to_owned(), micros));
-        }
-    });
-    found
-}
-
-/// A return depends on the previous row, which may be in another shard, so the rows are fetched; only the wanted
-/// columns travel.
-async fn read_series(
-    globals: &Globals,
-    output: &Output,
-    access: &KeyspaceAccess,
-    wanted: &[&str],
-    at: Option<ReadAt>,
-) -> anyhow::Result<Input> {
-    let scan = || {
-        let mut scan = access.scan();
-        if let Some(level) = globals.request_level() {
-            scan = scan.level(level);
-        }
-        if let Some(at) = at.clone() {
-            scan = scan.at(at);
-        }
-        scan
-    };
-    let mut time_field: Option<String> = None;
-    let mut sample = scan().limit(TIME_SAMPLE_ROWS).await?;
-    while let Some(entry) = sample.next().await? {
-        time_field = time_field.or_else(|| Some(first_time(&entry.value, None)?.0));
-    }
-    let mut selected = wanted.to_vec();
-    if !wanted.is_empty() {
-        selected.extend(time_field.as_deref());
-    }
-    let mut stream = scan().select(selected).await?;
-    let mut times = Vec::new();
-    let mut keys = Vec::new();
-    let mut fields = BTreeMap::new();
-    let mut not_json = 0_u64;
-    while let Some(entry) = stream.next().await? {
-        match serde_json::from_slice(collection::whole_value(&entry).unwrap_or(b"{}")) {
-            Ok(Json::Object(object)) => collect_fields(&mut fields, keys.len(), "", object),
-            Ok(_) => {}
-            Err(_) => not_json += 1,
-        }
-        times.push(time_field.as_deref().and_then(|name| Some(first_time(&entry.value, Some(name))?.1)));
-        keys.push(bytes::Bytes::copy_from_slice(&entry.key));
-        if fields.len() > SERIES_MAX || keys.len() * fields.len().max(8) > CELLS_MAX {
-            let limits = format!("{SERIES_MAX} fields or {CELLS_MAX} values");
-            return Err(usage(format!("more than {limits}: name fewer --columns, or use aggregate 'corr(a, b)'")));
-        }
-    }
-    access.save_session()?;
-    for receipt in stream.receipts() {
-        output.receipt(receipt);
-    }
-    output.scope(stream.scope());
-    not_json += stream.skipped().not_json;
-    if let Some(warning) = query::not_json_warning(not_json) {
-        warn(&warning.message);
-    }
-    // Of the others, only the one about large collections has an example but no column.
-    for warning in stream.warnings().iter().filter(|it| it.column.is_empty() && !it.example.is_empty()) {
-        print_warnings(std::slice::from_ref(warning));
-    }
-    let is_numeric = |field: &Field| field.number_count > 0 && field.number_count >= field.other_count;
-    let names: Vec<String> = if wanted.is_empty() {
-        fields.iter().filter(|(_, field)| is_numeric(field)).map(|(name, _)| name.clone()).collect()
-    } else {
-        wanted.iter().map(|name| (*name).to_owned()).collect()
-    };
-    let mut order: Vec<usize> = (0..keys.len()).collect();
-    order.sort_by_key(|row| &keys[*row]);
-    let column = |name: &String| {
-        let field = fields.get(name).filter(|field| is_numeric(field));
-        let field = field.ok_or_else(|| usage(format!("--columns: `{name}` is not a column of numbers")))?;
-        if field.other_count > 0 {
-            warn_of_mismatch(name, "numbers", field.other_count);
-        }
-        Ok(order.iter().map(|row| field.numbers.get(*row).copied().unwrap_or(f64::NAN)).collect())
-    };
-    let series = Series::new(names.iter().map(column).collect::<anyhow::Result<_>>()?).map_err(usage)?;
-    let labels = order.iter().map(|row| Value::Text(String::from_utf8_lossy(&keys[*row]).into())).collect();
-    let times = order.iter().map(|row| times[*row].map_or(Value::Missing, Value::Timestamp));
-    let time = time_field.map(|name| (escaped(name.as_bytes()), times.collect()));
-    Ok(Input { names, series, labels, time })
 }

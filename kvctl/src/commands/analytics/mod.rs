@@ -8,12 +8,13 @@ mod file;
 mod keyspace;
 pub mod parameters;
 mod print;
+mod series;
 
 pub use correlate::run as correlate;
 pub use keyspace::{explanation, print_warnings};
 
 use crate::{
-    args::{Aggregate, Execution, Globals, OutputFormat, Query, Reading},
+    args::{Aggregate, Execution, Globals, OutputFormat, Query, Reading, ResultFormat},
     exit::{Usage, print_stderr},
     output::Output,
 };
@@ -81,6 +82,9 @@ async fn run(globals: &Globals, output: &Output, path: Option<&Path>, job: Job<'
     if job.flags.form.is_some() && globals.output == OutputFormat::Json {
         return Err(usage("--as and -o json ask for two forms at once: leave one out"));
     }
+    if job.flags.keep_formulas && job.flags.form != Some(ResultFormat::Csv) {
+        return Err(usage("--keep-formulas is for --as csv: add that, or leave it out"));
+    }
     match path {
         Some(path) => std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().stack_size(file::STACK_BYTES);
@@ -97,6 +101,10 @@ fn usage(error: impl ToString) -> anyhow::Error {
     Usage(error.to_string()).into()
 }
 
+fn refuse_per_shard(is_given: bool) -> anyhow::Result<()> {
+    if is_given { Err(usage("--per-shard is for a keyspace, and a file has no shards: leave it out")) } else { Ok(()) }
+}
+
 fn not_blank<'a>(flag: &str, text: Option<&'a str>) -> anyhow::Result<&'a str> {
     match text {
         Some(text) if text.trim().is_empty() => Err(usage(format!("{flag} is empty: leave it out"))),
@@ -106,12 +114,6 @@ fn not_blank<'a>(flag: &str, text: Option<&'a str>) -> anyhow::Result<&'a str> {
 
 pub fn warn(message: &str) {
     print_stderr(&format!("warning: {message}"));
-}
-
-fn warn_of_estimates(aggregates: &[String], limit: &str) {
-    for aggregate in aggregates {
-        warn(&format!("`{aggregate}` is an estimate: its exact value needs more memory than {limit}"));
-    }
 }
 
 fn read(path: &Path, reading: &Reading, wanted: Option<&[String]>) -> anyhow::Result<Dataset> {

@@ -1,17 +1,28 @@
 //! Prints the result of a query as a table, JSON, CSV or Arrow.
 
-use super::usage;
+use super::{usage, warn};
 use crate::{
-    args::{Globals, OutputFormat, ResultFormat},
+    args::{Execution, Globals, OutputFormat, ResultFormat},
     output::{Output, Stdout, escaped},
 };
 use comfy_table::{CellAlignment, Table, presets};
 use kvorum_analytics::{LogicalType, result::ResultSet, value::Value};
 use std::{collections::BTreeSet, io::IsTerminal as _};
 
-pub fn print(globals: &Globals, output: &Output, form: Option<ResultFormat>, answer: &ResultSet) -> anyhow::Result<()> {
-    match (form, globals.output) {
-        (Some(ResultFormat::Csv), _) => output.raw(&csv(answer, std::io::stdout().is_terminal())?),
+pub fn print(globals: &Globals, output: &Output, flags: &Execution, answer: &ResultSet) -> anyhow::Result<()> {
+    match (flags.form, globals.output) {
+        (Some(ResultFormat::Csv), _) => {
+            let (bytes, marked) = csv(answer, flags.keep_formulas, std::io::stdout().is_terminal())?;
+            output.raw(&bytes)?;
+            if marked > 0 {
+                let cells = if marked == 1 { "cell has" } else { "cells have" };
+                warn(&format!(
+                    "{marked} {cells} got a leading apostrophe, so that a spreadsheet runs no formula: --keep-formulas \
+                     writes text as it is"
+                ));
+            }
+            Ok(())
+        }
         (Some(ResultFormat::Arrow), _) if std::io::stdout().is_terminal() => {
             Err(usage("--as arrow is binary: redirect it to a file or a program"))
         }
@@ -38,12 +49,16 @@ pub fn print(globals: &Globals, output: &Output, form: Option<ResultFormat>, ans
     }
 }
 
-/// Text that a spreadsheet would run as a formula gets a leading apostrophe. A terminal gets no control characters.
-fn csv(answer: &ResultSet, is_terminal: bool) -> anyhow::Result<Vec<u8>> {
-    let inert = |text: &str| {
+/// The CSV, and how many cells got a leading apostrophe because a spreadsheet would run them as a formula. A terminal
+/// gets no control characters.
+fn csv(answer: &ResultSet, keeps_formulas: bool, is_terminal: bool) -> anyhow::Result<(Vec<u8>, u64)> {
+    let mut marked = 0;
+    let mut inert = |text: &str| {
         let is_formula = text.starts_with(['\t', '\r', '\n']) || text.trim_start().starts_with(['=', '+', '-', '@']);
         let is_number = text.parse::<f64>().is_ok_and(f64::is_finite);
-        let text = if is_formula && !is_number { format!("'{text}") } else { text.to_owned() };
+        let is_marked = is_formula && !is_number && !keeps_formulas;
+        marked += u64::from(is_marked);
+        let text = if is_marked { format!("'{text}") } else { text.to_owned() };
         if is_terminal { escaped(text.as_bytes()) } else { text }
     };
     let mut writer = csv::Writer::from_writer(Vec::new());
@@ -55,7 +70,7 @@ fn csv(answer: &ResultSet, is_terminal: bool) -> anyhow::Result<Vec<u8>> {
         };
         writer.write_record(row.iter().enumerate().map(cell))?;
     }
-    Ok(writer.into_inner()?)
+    Ok((writer.into_inner()?, marked))
 }
 
 /// Numbers to the right, under names.

@@ -206,7 +206,6 @@ impl Settings {
             | "leader-zone" | "leaders" => self.spec.mode == "cp",
             "split-at" | "keep-together" => self.spec.shard_by == "range",
             "split-size" => self.placement.split == Some(SplitMode::Auto),
-            "schema" => self.options.columnar == Some(true),
             "replicas" => self.options.default_replicas != Some(true),
             "shards" => false,
             _ => mode_problem(name, &self.spec.mode, &self.spec.merge).is_none(),

@@ -91,7 +91,7 @@ pub fn text(options: &KeyspaceOptions) -> String {
         text += ", columnar";
     }
     if let Some(schema) = declared_schema(options) {
-        text += &format!(" ({})", escaped(schema.as_bytes()));
+        text += &format!(", schema {}", escaped(schema.as_bytes()));
     }
     for option in OPTIONS.iter().filter(|option| !SHOWN_APART.contains(&option.name)) {
         if let Some(value) = option.get(options).filter(|value| value != option.default) {

@@ -73,6 +73,9 @@ pub struct Read {
     /// In a ticket, a snapshot id.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
+    /// Whether a linearizable read may read each shard at its own moment.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    per_shard: bool,
     prefix: Option<Octets>,
     start: Option<Octets>,
     end: Option<Octets>,
@@ -95,7 +98,7 @@ pub struct Ticket {
     /// The columns that are lists or structs, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub nested: BTreeMap<String, DocumentType>,
-    /// The snapshot that the plan took by default. Unlike `read.at`, the read goes on without it.
+    /// The snapshot that the plan took by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<String>,
     pub bindings: TicketBindings,
@@ -109,7 +112,7 @@ pub struct Ticket {
 #[serde(deny_unknown_fields)]
 pub struct TicketBindings {
     now_micros: i64,
-    /// The id, field and type of each.
+    /// The id, field and type of each, as in [`proto::QueryBindings`].
     indexes: Vec<(u64, String, String)>,
     /// As in [`proto::QueryBindings`].
     #[serde(default)]
@@ -222,7 +225,6 @@ pub fn scope_json(scope: Scope) -> serde_json::Value {
             json!({ "across_shards": true, "snapshot": id.to_string(), "time": time_text(time_ms), "time_ms": time_ms })
         }
         Scope::PerShard => json!({ "across_shards": false }),
-        Scope::Fallback(warning) => json!({ "across_shards": false, "warning": warning }),
     }
 }
 
@@ -266,7 +268,15 @@ impl Read {
         let session_token = bytes(self.session.as_ref());
         let header = Some(proto::RequestHeader { keyspace, session_token, ..Default::default() });
         let level = self.level.as_deref().map(level).transpose()?;
-        Ok(proto::ScanRequest { header, start, end, level, full_scan: true, ..Default::default() })
+        Ok(proto::ScanRequest {
+            header,
+            start,
+            end,
+            level,
+            full_scan: true,
+            per_shard: self.per_shard,
+            ..Default::default()
+        })
     }
 
     pub fn locality(&self) -> Locality {

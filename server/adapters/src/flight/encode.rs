@@ -4,7 +4,7 @@
 //! declared, and is an error otherwise. The type within a list or struct is never declared.
 
 use super::{
-    command::{Read, Ticket, malformed, scope_json, shown},
+    command::{Read, Ticket, malformed, shown},
     ipc,
     proto::FlightData,
 };
@@ -27,10 +27,8 @@ use kvorum_server_core::{
     services::query::{
         QueryFailure,
         coordinator::Notices,
-        isolation::Scope,
         parse,
         shard::{ShardRunner, Task, entry_kind},
-        wire,
     },
 };
 use serde_json::json;
@@ -92,20 +90,10 @@ impl Output {
             ))
         })
     }
-
-    /// Whether it holds values that have the type `found` by themselves.
-    fn holds(&self, found: ColumnType) -> bool {
-        match (self.kind.logical, found.logical) {
-            (LogicalType::Text, _)
-            | (LogicalType::F64, LogicalType::I64)
-            | (LogicalType::Timestamp, LogicalType::Date) => true,
-            (planned, logical) => planned == logical || found.readings.is_untyped,
-        }
-    }
 }
 
 /// The type counts of the rows of a stream so far.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Examined {
     /// By the columns of the filter, of the rows that it was applied to.
     pub filter: Profile,
@@ -134,28 +122,22 @@ impl Layout {
         let Ticket { read, columns, .. } = ticket;
         let names: Vec<String> = columns.iter().map(|(name, _)| name.clone()).collect();
         let fields = declared(read)?.map_or_else(Vec::new, |schema| schema.fields().to_vec());
-        let mut bindings = ticket.query_bindings();
-        let indexes = wire::indexes(&bindings);
+        let bindings = ticket.query_bindings();
         let mut request = read.query()?;
         let filter = parse::plan(&request, &read.keyspace, &bindings)?;
         // Documents are sent as they are stored, not compacted. Declaring a column as text does that, but would change
         // the meaning of a filter that uses it.
-        let mut as_stored: Vec<String> = Vec::new();
-        for (name, word) in columns {
-            let is_declared = fields.iter().any(|field| field.name == *name);
-            if word == JSON && !is_declared && filter.names().all(|other| other != name.as_str()) {
-                let text = ValueType::Text.word().to_owned();
-                bindings.indexes.push(proto::IndexedField { index: 0, field: name.clone(), r#type: text });
-                as_stored.push(name.clone());
-            }
-        }
+        let is_as_stored = |(name, word): &&(String, String)| {
+            word == JSON && fields.iter().all(|field| field.name != *name) && filter.names().all(|other| other != name)
+        };
+        let as_stored: Vec<String> = columns.iter().filter(is_as_stored).map(|(name, _)| name.clone()).collect();
         request.rows.get_or_insert_default().select = names;
-        let plan = parse::plan(&request, &read.keyspace, &bindings)?;
+        let plan = parse::plan(&request, &read.keyspace, &bindings)?.with_text_columns(&as_stored);
         let output = |(name, word): &(String, String)| {
             let is_text = name == KEY_COLUMN || as_stored.contains(name);
             let kind = if is_text { ColumnType::from(ValueType::Text) } else { ColumnType::from_word(word)? };
             let index = plan.names().position(|it| it == name)?;
-            let is_declared = fields.iter().any(|it| it.name == *name) || indexes.iter().any(|it| it.field == *name);
+            let is_declared = fields.iter().any(|it| it.name == *name);
             let nested = ticket.nested.get(name).cloned();
             if nested.as_ref().is_some_and(|nested| !nested.is_nested() || !is_json(word) || name == KEY_COLUMN) {
                 return None;
@@ -194,34 +176,26 @@ impl Layout {
         FlightData { app_metadata: metadata.to_string().into(), ..self.message(arrays.collect()) }
     }
 
-    /// States a scope.
-    pub fn scope_message(&self, scope: Scope) -> FlightData {
-        self.metadata_message(&json!({ "not_json": 0, "mismatched": {}, "scope": scope_json(scope) }))
-    }
-
-    /// The last message of a stream, if a value was changed or could not be read. `filter` is the plan of the filter
-    /// alone. Needs the stack of the pool.
-    pub fn notices_message(&self, filter: &Task, examined: &Examined) -> Option<FlightData> {
-        let mut kinds = filter.plan.types(&Profile::default(), &filter.kinds);
-        let mut notices = Notices::new(&filter.plan, &examined.filter, &kinds);
-        let filter_columns = kinds.len();
-        kinds.resize(self.plan.names().len(), ValueType::Text.into());
-        for output in self.outputs.iter().filter(|output| output.index >= filter_columns) {
-            kinds[output.index] = output.kind;
-        }
+    /// What a schema has made null or changed among the rows of a stream. `filter` is the plan of the filter alone.
+    /// Needs the stack of the pool.
+    ///
+    /// # Errors
+    /// A value was changed or dropped unasked.
+    pub fn notices(&self, filter: &Task, examined: &Examined) -> Result<Notices, QueryFailure> {
+        let kinds = filter.plan.types(&Profile::default(), &filter.kinds);
+        let mut notices = Notices::new(&filter.plan, &examined.filter, &kinds)?;
         // The filter has seen more rows of its own columns.
         let is_only_output = |name: &str| filter.plan.names().all(|other| other != name);
-        let of_output = Notices::new(&self.plan, &examined.output, &kinds);
-        notices.mismatches.extend(of_output.mismatches.into_iter().filter(|(name, ..)| is_only_output(name)));
-        for warning in of_output.warnings {
-            // The one that counts rows of no column is about large collections.
-            let is_repeated = warning.column.is_empty() && warning.count > 0 && filter.plan.reads_json();
-            if is_only_output(&warning.column) && !is_repeated {
-                notices.warnings.push(warning);
-            }
-        }
-        let not_json = notices.not_json.max(of_output.not_json);
-        if not_json == 0 && notices.mismatches.is_empty() && notices.warnings.is_empty() {
+        let outputs = self.outputs.iter().map(|output| (output.index, output.kind));
+        let of_output = self.plan.check_listed(&examined.output, outputs)?;
+        notices.add(of_output.into_iter().filter(|warning| is_only_output(&warning.column)).collect());
+        notices.not_json = notices.not_json.max(examined.output.not_json);
+        Ok(notices)
+    }
+
+    /// The last message of a stream, if there is anything to say.
+    pub fn notices_message(&self, notices: Notices) -> Option<FlightData> {
+        if notices.not_json == 0 && notices.warnings.is_empty() {
             return None;
         }
         let mut mismatched = BTreeMap::<String, u64>::new();
@@ -229,7 +203,7 @@ impl Layout {
             *mismatched.entry(name).or_default() += count;
         }
         let warnings: Vec<_> = notices.warnings.iter().map(warning_json).collect();
-        let metadata = json!({ "not_json": not_json, "mismatched": mismatched, "warnings": warnings });
+        let metadata = json!({ "not_json": notices.not_json, "mismatched": mismatched, "warnings": warnings });
         Some(self.metadata_message(&metadata))
     }
 
@@ -274,22 +248,6 @@ impl Layout {
         }
         Ok(self.message(arrays))
     }
-
-    /// Checks that the undeclared columns still hold the values of `profile`.
-    fn check_types(&self, profile: &Profile) -> Result<(), QueryFailure> {
-        let found = self.plan.types(profile, &[]);
-        for output in self.outputs.iter().filter(|output| !output.is_declared) {
-            if !output.holds(found[output.index]) {
-                return Err(QueryFailure::Invalid(format!(
-                    "`{}` has got values that are not {} since the read was planned: read again, or declare its type \
-                     in the schema",
-                    shown(&output.name),
-                    output.kind.logical
-                )));
-            }
-        }
-        Ok(())
-    }
 }
 
 /// With the members that a warning has over HTTP.
@@ -327,14 +285,13 @@ pub struct Batches {
 
 impl Batches {
     /// `view` has one segment, and `rows` ascend.
-    pub fn new(layout: Arc<Layout>, view: View, rows: Vec<usize>) -> Result<Batches, QueryFailure> {
+    pub fn new(layout: Arc<Layout>, view: View, rows: Vec<usize>) -> Batches {
         let fields = layout.outputs.iter().filter(|output| output.name != KEY_COLUMN);
         let (indices, kinds): (Vec<usize>, Vec<ValueType>) =
             fields.map(|output| (output.index, output.kind.physical())).unzip();
         let chunk = view.columns(indices).chunks(&kinds).swap_remove(0);
         let profile = view.profile();
-        layout.check_types(&profile)?;
-        Ok(Batches { layout, view, chunk, rows, sent: 0, profile })
+        Batches { layout, view, chunk, rows, sent: 0, profile }
     }
 
     pub fn is_done(&self) -> bool {

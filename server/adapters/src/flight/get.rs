@@ -1,36 +1,35 @@
 //! `DoGet`: streams shards, each from its mirror on this node, or else in pages of a filtered scan on any replica.
 //! A plan reads them the same way to find the types of lists and structs.
 //!
-//! **Invariant.** The stream ends with OK only after the last row, and has each key at most once. In a linearizable
-//! read, a warning comes before any row that is not of the snapshot.
+//! **Invariant.** The stream ends with OK only after the last row, and has each key at most once. No batch is sent
+//! in which a value is changed or dropped unasked. A linearizable read is of one moment, unless it has `per_shard`.
 
 use super::{
     command::{GetRequest, Ticket, malformed},
     encode::{Batches, Examined, Layout, is_json},
-    holds::TicketHolds,
-    lookup,
-    plan::{Purpose, ReadPlan, default_snapshot, plan},
+    holds::{TICKET_KEEP, TicketHolds},
+    plan::{Purpose, ReadPlan, plan},
     proto::FlightData,
 };
 use bytes::Bytes;
 use kvorum_analytics::{
-    keyspace::{Batch, Profile, View},
+    keyspace::{Batch, Profile, Sample, View},
     result::DocumentType,
 };
 use kvorum_api::{
-    ReadLevel, Receipt, ShardId, SnapshotId,
+    ShardId, SnapshotId,
     proto::{self, QueryDistribution},
 };
-use kvorum_consensus::replicator::CommitAge;
 use kvorum_server_core::frontend::scan_plan;
 use kvorum_server_core::services::{
     query::{
         Pool, Queries, QueryFailure,
-        coordinator::Shards as _,
+        coordinator::Notices,
         dispatch::{PreparedQuery, RoutedShards},
         isolation::Scope,
+        pages::{self, Page, read_page},
         send,
-        shard::{Job, MirrorRows, Payload, ShardOutput, Task, entry_kind},
+        shard::{Job, MirrorRows, Task, entry_kind},
     },
     snapshot::Moment,
 };
@@ -39,6 +38,9 @@ use tokio::sync::mpsc::Sender;
 
 /// What a replica reads from storage at once, so that a page discards none of it.
 const PAGE_ROWS: u64 = 2_048;
+
+/// Bytes of the rows of a lookup that are kept back, to spare it a snapshot.
+const LOOKUP_BYTES_MAX: usize = 32 << 20;
 
 /// How long a ticket waits for this node to learn of its shard.
 const NEW_SHARD_WAIT: Duration = Duration::from_secs(1);
@@ -67,26 +69,25 @@ pub async fn get(
     let mut looked_up = Vec::new();
     let mut _keep_alive = None;
     let scope = match (planned, ticket.read.moment()?) {
-        (_, None) if ticket.lookup => match Box::pin(lookup::read(&prepared)).await? {
-            Some((pages, scope)) => {
-                looked_up = pages;
-                ids.clear();
-                scope
-            }
-            None => {
-                ids = prepared.shards(QueryDistribution::Affinity)?.routes().map(|route| route.row.shard).collect();
-                match Box::pin(default_snapshot(&queries, &prepared, &ticket.read)).await? {
-                    Ok((id, guard)) => {
-                        _keep_alive = Some(guard);
-                        Scope::Snapshot(id)
-                    }
-                    Err(fallback) => fallback,
+        (_, None) if ticket.lookup => {
+            let shards = prepared.shards(QueryDistribution::Dynamic)?;
+            match Box::pin(pages::read_present(&shards, &prepared.task, LOOKUP_BYTES_MAX)).await? {
+                Some(pages) => {
+                    looked_up = pages;
+                    ids.clear();
+                    Scope::Whole
+                }
+                None => {
+                    ids = shards.routes().map(|route| route.row.shard).collect();
+                    let (id, guard) = Box::pin(prepared.open_own_snapshot(TICKET_KEEP)).await?;
+                    _keep_alive = Some(guard);
+                    Scope::Snapshot(id)
                 }
             }
-        },
+        }
         (Some(scope), _) => scope,
         (None, Some(at)) => Scope::Snapshot(prepared.read_at(&at).await?.id),
-        (None, None) => default_scope(&queries, &prepared, &ticket),
+        (None, None) => default_scope(&queries, &prepared, &ticket)?,
     };
     let _renewal = scope.snapshot().map(|id| holds.keep(frontend, id, prepared.resolved.keyspace_id()));
     let gone =
@@ -109,25 +110,14 @@ pub async fn get(
         target: Target::Client(&sender),
     };
     send(&sender, stream.layout.schema_message()).await;
-    if matches!(scope, Scope::Fallback(_)) || ticket.lookup && scope == Scope::PerShard {
-        send(&sender, stream.layout.scope_message(scope)).await;
-    }
     for page in looked_up {
         stream.send_page(page).await?;
     }
     for (id, shard) in shards {
-        let mut after = Bytes::new();
-        match stream.send_shard(id, &shard, &mut after).await {
-            Err(QueryFailure::Snapshot(error)) if ticket.read.at.is_none() => {
-                send(&sender, stream.layout.scope_message(Scope::fallback(error))).await;
-                stream.task.at = None;
-                stream.send_shard(id, &shard, &mut after).await?;
-            }
-            outcome => outcome?,
-        }
+        let sent = stream.send_shard(id, &shard).await;
+        sent.map_err(|failure| if ticket.read.at.is_none() { failure.with_snapshot_advice() } else { failure })?;
     }
-    stream.finish(&sender).await;
-    Ok(())
+    stream.finish(&sender).await
 }
 
 async fn prepare(queries: &Arc<Queries>, ticket: &Ticket) -> Result<PreparedQuery, QueryFailure> {
@@ -140,11 +130,17 @@ pub async fn document_types(
     queries: &Arc<Queries>,
     mut ticket: Ticket,
     at: Option<SnapshotId>,
+    sample: Option<Arc<Sample>>,
 ) -> Result<BTreeMap<String, DocumentType>, QueryFailure> {
     let mut types = BTreeMap::new();
     ticket.columns.retain(|(_, word)| is_json(word));
     if ticket.columns.is_empty() {
         return Ok(types);
+    }
+    if let Some(sample) = sample {
+        let names: Vec<String> = ticket.columns.iter().map(|(name, _)| name.clone()).collect();
+        let sampled = move || names.into_iter().map(|name| (name.clone(), sample.document_type(&name))).collect();
+        types = queries.runner.pool().run(sampled).await;
     }
     let prepared = prepare(queries, &ticket).await?;
     let layout = Layout::of(&queries.runner, &ticket).await?;
@@ -162,43 +158,23 @@ pub async fn document_types(
         target: Target::Types(&mut types),
     };
     for (id, shard) in shards {
-        stream.send_shard(id, &shard, &mut Bytes::new()).await?;
+        stream.send_shard(id, &shard).await?;
     }
     types.retain(|_, kind| kind.is_nested());
     Ok(types)
 }
 
-/// One page of the rows of a shard that pass the filter.
-pub struct Page {
-    pub entries: Vec<proto::Entry>,
-    /// `None` if the shard has no more.
-    pub resume_after: Option<Bytes>,
-    pub receipt: Receipt,
-    pub commit_age: Option<CommitAge>,
-    pub write_age: Option<CommitAge>,
-    /// Of the rows that the filter was applied to.
-    profile: Profile,
-}
-
-pub async fn read_page(shards: &RoutedShards<'_>, index: usize, task: Task) -> Result<Page, QueryFailure> {
-    let ShardOutput { receipt, profile, payload, stats, .. } = shards.run(index, task).await?;
-    let Payload::Page(entries, resume_after) = payload else {
-        return Err(QueryFailure::ShardUnavailable { shard: receipt.shard, why: "its reply has no rows".to_owned() });
-    };
-    Ok(Page { entries, resume_after, receipt, commit_age: stats.commit_age, write_age: stats.write_age, profile })
-}
-
 /// The scope of a ticket whose read names no moment.
-fn default_scope(queries: &Queries, prepared: &PreparedQuery, ticket: &Ticket) -> Scope {
+fn default_scope(queries: &Queries, prepared: &PreparedQuery, ticket: &Ticket) -> Result<Scope, QueryFailure> {
     match &ticket.snapshot {
-        Some(id) => match Moment::of_id(&queries.frontend, id, &prepared.resolved.keyspace) {
-            Ok(moment) => Scope::Snapshot(moment.id),
-            Err(error) => Scope::fallback(error),
-        },
-        None if prepared.task.level == ReadLevel::Linearizable => {
-            Scope::fallback("the ticket has no snapshot, because GetFlightInfo could not take one")
+        Some(id) => {
+            let moment = Moment::of_id(&queries.frontend, id, &prepared.resolved.keyspace);
+            Ok(Scope::Snapshot(moment.map_err(|error| QueryFailure::Snapshot(error).with_snapshot_advice())?.id))
         }
-        None => Scope::PerShard,
+        None if prepared.needs_own_moment() => {
+            Err(malformed("ticket", "has no snapshot: plan the read again, with `per_shard` if it needs none").into())
+        }
+        None => Ok(Scope::PerShard),
     }
 }
 
@@ -221,27 +197,21 @@ struct Stream<'a> {
 }
 
 impl Stream<'_> {
-    /// Sends the rows of a shard that follow `after`, which it advances, so that a failed read can be continued.
-    async fn send_shard(
-        &mut self,
-        id: ShardId,
-        shard: &RoutedShards<'_>,
-        after: &mut Bytes,
-    ) -> Result<(), QueryFailure> {
+    async fn send_shard(&mut self, id: ShardId, shard: &RoutedShards<'_>) -> Result<(), QueryFailure> {
         if !self.is_raw
-            && after.is_empty()
             && let Some(rows) = self.prepared.mirror_rows(id, &self.task, self.layout.plan.clone()).await
         {
             return self.send_mirror(rows).await;
         }
         let keys_only = !self.is_raw && self.layout.plan.reads_only_keys();
+        let mut after = Bytes::new();
         loop {
-            let job = Job::Filter { limit: PAGE_ROWS, after: after.clone(), keys_only };
+            let job = Job::Filter { limit: PAGE_ROWS, after, keys_only };
             let mut page = read_page(shard, 0, Task { job, ..self.task.clone() }).await?;
             let resume_after = page.resume_after.take();
             self.send_page(page).await?;
             match resume_after {
-                Some(key) => *after = key,
+                Some(key) => after = key,
                 None => return Ok(()),
             }
         }
@@ -257,10 +227,11 @@ impl Stream<'_> {
         if self.is_raw
             && let Target::Client(sender) = self.target
         {
+            self.notices().await?;
             let message = self.pool.run(move || layout.raw_message(&entries)).await?;
             send(sender, message).await;
         } else {
-            for batches in self.pool.run(move || decoded(&layout, &entries)).await? {
+            for batches in self.pool.run(move || decoded(&layout, &entries)).await {
                 self.send_batches(batches).await?;
             }
         }
@@ -298,6 +269,7 @@ impl Stream<'_> {
 
     async fn send_batches(&mut self, mut batches: Batches) -> Result<(), QueryFailure> {
         self.examined.output.add(&batches.profile);
+        self.notices().await?;
         match &mut self.target {
             Target::Client(sender) => {
                 while !batches.is_done() {
@@ -314,11 +286,19 @@ impl Stream<'_> {
         Ok(())
     }
 
-    async fn finish(self, sender: &Sender<FlightData>) {
-        let Stream { pool, task, layout, examined, .. } = self;
-        if let Some(message) = pool.run(move || layout.notices_message(&task, &examined)).await {
+    /// Fails if a value of the rows so far was changed or dropped unasked.
+    async fn notices(&self) -> Result<Notices, QueryFailure> {
+        let layout = self.layout.clone();
+        let task = self.task.clone();
+        let examined = self.examined.clone();
+        self.pool.run_if(task.plan.is_long(), move || layout.notices(&task, &examined)).await
+    }
+
+    async fn finish(self, sender: &Sender<FlightData>) -> Result<(), QueryFailure> {
+        if let Some(message) = self.layout.notices_message(self.notices().await?) {
             send(sender, message).await;
         }
+        Ok(())
     }
 }
 
@@ -330,18 +310,18 @@ fn filtered(layout: Arc<Layout>, segment: View, task: &Task) -> Result<Option<(B
     let operands = segment.columns(0..kinds.len());
     let Some(chunk) = operands.typed_chunks(&kinds).pop() else { return Ok(None) };
     let rows = task.plan.bind_types(&kinds)?.program.matching(&chunk)?;
-    Ok(Some((Batches::new(layout, segment, rows)?, operands.profile())))
+    Ok(Some((Batches::new(layout, segment, rows), operands.profile())))
 }
 
 /// `entries` have passed the filter, so the plan selects them all.
-fn decoded(layout: &Arc<Layout>, entries: &[proto::Entry]) -> Result<Vec<Batches>, QueryFailure> {
+fn decoded(layout: &Arc<Layout>, entries: &[proto::Entry]) -> Vec<Batches> {
     let mut decoded = Vec::new();
     let mut batch = Batch::new(&layout.plan);
     for entries in entries.chunks(PAGE_ROWS as usize) {
         for entry in entries {
             batch.push_as(&entry.key, &entry.value, entry_kind(entry));
         }
-        decoded.push(Batches::new(layout.clone(), batch.take(), (0..entries.len()).collect())?);
+        decoded.push(Batches::new(layout.clone(), batch.take(), (0..entries.len()).collect()));
     }
-    Ok(decoded)
+    decoded
 }

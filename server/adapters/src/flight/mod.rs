@@ -18,7 +18,6 @@ mod encode;
 mod get;
 mod holds;
 mod ipc;
-mod lookup;
 mod plan;
 mod proto;
 mod put;

@@ -1,8 +1,7 @@
 //! Planning a read: finds its moment, its columns, one type for each over all shards, and the shards' replicas.
 //!
-//! **Invariant.** The columns and their types depend on the rows that the key bounds and the filter's conditions on
-//! keys and indexed fields select, and not on the rest of the filter. What is within lists and structs follows
-//! from the rows that are read.
+//! **Invariant.** The columns and their types are those of the sample within the key bounds. The rows that the filter
+//! selects by their keys and by `=` and `IN` can only add a column or widen a type.
 
 use super::{
     COMMAND_BYTES_MAX,
@@ -10,31 +9,22 @@ use super::{
     encode::{self, Layout},
     get::document_types,
     holds::TICKET_KEEP,
-    lookup,
     proto::{FlightEndpoint, FlightInfo, Location, Opaque},
 };
 use kvorum_analytics::{
     LogicalType, ValueType,
-    keyspace::{ColumnType, KEY_COLUMN, Plan, Profile, Table, TypeCounts, VALUE_COLUMN},
+    keyspace::{ColumnType, KEY_COLUMN, Plan, Profile, Sample, TypeCounts, VALUE_COLUMN},
     schema::Schema,
 };
 use kvorum_api::{
-    ReadAt, ReadLevel, Refused, Retry, SnapshotId,
+    Refused, Retry, SnapshotId,
     proto::{QueryBindings, QueryDistribution, ShardQueryRequest},
 };
-use kvorum_consensus::snapshot::{KeepAlive, OpenRequest};
 use kvorum_server_core::{
     frontend::{Frontend, ResolvedRequest, router::ShardRoute, zone::is_near},
     gossip::Rank,
-    services::query::{
-        Queries, QueryFailure,
-        coordinator::{self, FilterCursor},
-        dispatch::PreparedQuery,
-        isolation::Scope,
-        shard::entry_kind,
-    },
+    services::query::{Queries, QueryFailure, coordinator, dispatch::PreparedQuery, isolation::Scope},
 };
-use serde::de::IgnoredAny;
 use std::{collections::BTreeMap, sync::Arc};
 
 /// A shard lists its field names only when a column is missing, so the search for fields includes this one.
@@ -42,6 +32,9 @@ const ABSENT_FIELD: &str = "kvorum: no such field";
 
 /// Columns of a read. With those of the filter and [`ABSENT_FIELD`] a plan may have 512.
 const COLUMNS_MAX: usize = 500;
+
+/// A lookup that is known to select more rows is split by shard, at a snapshot.
+const LOOKUP_ROWS_MAX: u64 = 65_536;
 
 /// Bytes of all tickets of one read.
 const TICKETS_BYTES_MAX: usize = 64 << 20;
@@ -60,24 +53,24 @@ struct Source<'a> {
     queries: &'a Arc<Queries>,
     at: Option<SnapshotId>,
     bindings: QueryBindings,
-    /// Whether the filter selects rows before their types are counted.
-    selects_rows: bool,
+    /// `None` if a schema declares every column.
+    sample: Option<Arc<Sample>>,
 }
 
 impl Source<'_> {
     async fn prepare(&self, request: ShardQueryRequest) -> Result<PreparedQuery, QueryFailure> {
-        let mut bindings = self.bindings.clone();
-        if request.rows.as_ref().is_none_or(|rows| rows.filter.is_empty()) {
-            bindings.parameters.clear();
-        }
-        let mut prepared = PreparedQuery::with_bindings(self.queries.clone(), request, bindings).await?;
+        let mut prepared = PreparedQuery::with_bindings(self.queries.clone(), request, self.bindings.clone()).await?;
         prepared.task.at.clone_from(&self.at);
+        if let Some(sample) = &self.sample {
+            prepared.set_sample(sample.clone()).await;
+        }
         Ok(prepared)
     }
 }
 
-/// The type counts of all shards, by column name.
+/// The type counts of all shards and of the sample, by column name.
 struct Counts {
+    prepared: PreparedQuery,
     profile: Profile,
     columns: BTreeMap<String, (TypeCounts, ColumnType)>,
 }
@@ -100,9 +93,9 @@ impl Counts {
         let plan = &prepared.task.plan;
         let mut columns = BTreeMap::new();
         for (index, (name, kind)) in plan.names().zip(plan.types(&profile, &[])).enumerate() {
-            columns.insert(name.to_owned(), (profile.column(index), kind));
+            columns.insert(name.to_owned(), (plan.counts(&profile, index), kind));
         }
-        Ok(Counts { profile, columns })
+        Ok(Counts { prepared, profile, columns })
     }
 
     fn column(&self, name: &str) -> TypeCounts {
@@ -113,18 +106,17 @@ impl Counts {
         self.columns.get(name).map_or(ValueType::Text.into(), |(_, kind)| *kind)
     }
 
-    /// The types of the columns of a plan.
-    ///
-    /// # Errors
-    /// No row has one of them.
-    fn resolve(&self, plan: &Plan) -> Result<Vec<ColumnType>, QueryFailure> {
-        let mut profile = Profile::default();
-        profile.rows = self.profile.rows;
-        profile.not_json = self.profile.not_json;
-        profile.names.clone_from(&self.profile.names);
-        profile.columns = plan.names().map(|name| self.column(name)).collect();
-        plan.resolve_types(&profile)?;
-        Ok(plan.names().map(|name| self.column_type(name)).collect())
+    /// Checks that some row has each column of `plan`, which are among those that were counted.
+    async fn confirm(&self, plan: &Plan) -> Result<(), QueryFailure> {
+        let counted = &self.prepared.task.plan;
+        let mut absent = counted.absent_columns(&self.profile);
+        absent.retain(|name| plan.names().any(|wanted| wanted == *name));
+        if let Some(name) = absent.first().filter(|_| counted.knows_all_rows()) {
+            return Err(plan.unknown_column(name, &self.profile.names).into());
+        }
+        let mut unconfirmed = counted.unconfirmed_columns(&self.profile);
+        unconfirmed.retain(|name| absent.contains(&name.as_str()));
+        self.prepared.confirm_columns_of(plan, unconfirmed).await
     }
 
     /// Whether the field lies within an object, which has a column of its own.
@@ -184,7 +176,7 @@ impl ReadPlan {
     }
 }
 
-/// Plans a read at the moment that it names. Without one, a linearizable read takes a snapshot if it can,
+/// Plans a read at the moment that it names. Without one, a linearizable read takes a snapshot,
 /// unless an index finds its rows.
 pub async fn plan(queries: &Arc<Queries>, mut read: Read, purpose: Purpose) -> Result<ReadPlan, QueryFailure> {
     let mut prepared =
@@ -202,58 +194,18 @@ pub async fn plan(queries: &Arc<Queries>, mut read: Read, purpose: Purpose) -> R
         read.at = Some(moment.id.to_string());
         return plan_in(queries, &prepared, read, Scope::Snapshot(moment.id)).await;
     }
-    if purpose == Purpose::Schema || prepared.task.level != ReadLevel::Linearizable {
+    if purpose == Purpose::Schema || !prepared.needs_own_moment() {
         return plan_in(queries, &prepared, read, Scope::PerShard).await;
     }
-    if !prepared.task.plan.index_conditions().is_empty() {
+    if !prepared.task.plan.index_lookups().is_empty() {
         let mut planned = plan_in(queries, &prepared, read.clone(), Scope::Whole).await?;
-        if planned.rows <= lookup::ROWS_MAX {
+        if planned.rows <= LOOKUP_ROWS_MAX {
             planned.ticket.lookup = true;
             return Ok(planned);
         }
     }
-    let fallback = match default_snapshot(queries, &prepared, &read).await? {
-        Ok((id, _keep_alive)) => match plan_in(queries, &prepared, read.clone(), Scope::Snapshot(id)).await {
-            Err(QueryFailure::Snapshot(error)) => Scope::fallback(error),
-            outcome => return outcome,
-        },
-        Err(fallback) => fallback,
-    };
-    plan_in(queries, &prepared, read, fallback).await
-}
-
-/// The snapshot of a linearizable read that names no moment, or the scope of going on without one.
-///
-/// # Errors
-/// A shard is unavailable.
-pub async fn default_snapshot(
-    queries: &Arc<Queries>,
-    prepared: &PreparedQuery,
-    read: &Read,
-) -> Result<Result<(SnapshotId, KeepAlive), Scope>, QueryFailure> {
-    let mut opened = open_snapshot(&queries.frontend, prepared).await;
-    if opened.as_ref().is_err_and(QueryFailure::is_transient) {
-        // An election must not cost the read its snapshot.
-        wait_for_shards(queries, read).await?;
-        opened = open_snapshot(&queries.frontend, prepared).await;
-    }
-    Ok(opened.map_err(Scope::fallback))
-}
-
-async fn open_snapshot(frontend: &Frontend, prepared: &PreparedQuery) -> Result<(SnapshotId, KeepAlive), QueryFailure> {
-    let snapshots = frontend.node.snapshots();
-    let keyspaces = vec![prepared.resolved.keyspace_id()];
-    let request = OpenRequest { keyspaces, at: ReadAt::NewSnapshot, keep: TICKET_KEEP, owner: None };
-    let id = Box::pin(snapshots.open(request, prepared.replica_timeout() / 2)).await?.id;
-    let keep_alive = snapshots.keep_alive(&id, true);
-    Ok((id, keep_alive))
-}
-
-async fn wait_for_shards(queries: &Arc<Queries>, read: &Read) -> Result<(), QueryFailure> {
-    let mut request = read.query()?;
-    request.rows.get_or_insert_default().filter.clear();
-    let prepared = PreparedQuery::new(queries.clone(), request).await?;
-    coordinator::count_types(&prepared.shards(QueryDistribution::Dynamic)?, &prepared.task).await.map(drop)
+    let (id, _keep_alive) = Box::pin(prepared.open_own_snapshot(TICKET_KEEP)).await?;
+    plan_in(queries, &prepared, read, Scope::Snapshot(id)).await.map_err(QueryFailure::with_snapshot_advice)
 }
 
 async fn plan_in(
@@ -263,8 +215,6 @@ async fn plan_in(
     scope: Scope,
 ) -> Result<ReadPlan, QueryFailure> {
     let filter = &prepared.task.plan;
-    let bindings = prepared.bindings.clone();
-    let source = Source { queries, at: scope.snapshot().cloned(), bindings, selects_rows: filter.selects_rows() };
     let stored_schema = &prepared.resolved.keyspace.row.options.schema;
     let has_stored_schema = read.schema.is_empty() && !stored_schema.is_empty();
     if has_stored_schema {
@@ -282,23 +232,30 @@ async fn plan_in(
         None if has_stored_schema => Some([&[KEY_COLUMN.to_owned()], &declared_names[..]].concat()),
         None => None,
     };
+    let is_declared = |name: &str| name == KEY_COLUMN || declared_names.iter().any(|declared| declared == name);
+    let are_declared = |names: &Vec<String>| names.iter().map(String::as_str).chain(filter.names()).all(is_declared);
+    let needs_sample = read.nested || !names.as_ref().is_some_and(are_declared);
+    let sample = if needs_sample { Some(prepared.sample().await?) } else { None };
+    let source = Source { queries, at: scope.snapshot().cloned(), bindings: prepared.bindings.clone(), sample };
     let (counts, names) = match names {
         Some(names) => (Counts::of(&source, &read, &names).await?, names),
         None => discover(&source, &read, declared_names).await?,
     };
     let columns = names.iter().map(|name| (name.clone(), counts.word_of(name))).collect();
     let snapshot = scope.snapshot().filter(|_| read.at.is_none()).map(SnapshotId::to_string);
-    let kinds = counts.resolve(filter)?;
+    counts.confirm(filter).await?;
+    let kinds: Vec<ColumnType> = filter.names().map(|name| counts.column_type(name)).collect();
     coordinator::check_types(&queries.runner, filter, &kinds).await?;
     let filter_types = kinds.iter().map(|kind| kind.word()).collect();
     let bindings = TicketBindings::of(&prepared.bindings);
     let nested = BTreeMap::new();
     let mut ticket = Ticket { shard: 0, read, filter_types, columns, nested, snapshot, bindings, lookup: false };
     if ticket.read.nested {
-        ticket.nested = Box::pin(document_types(queries, ticket.clone(), source.at.clone())).await?;
+        ticket.nested =
+            Box::pin(document_types(queries, ticket.clone(), source.at.clone(), source.sample.clone())).await?;
     }
     let layout = Layout::of(&queries.runner, &ticket).await?;
-    counts.resolve(&layout.plan)?;
+    counts.confirm(&layout.plan).await?;
     let routes = prepared.shards(QueryDistribution::Affinity)?.routes().cloned().collect();
     Ok(ReadPlan { ticket, routes, scope, resolved: prepared.resolved.clone(), layout, rows: counts.profile.rows })
 }
@@ -320,14 +277,16 @@ fn checked(names: Vec<String>) -> Result<Vec<String>, Refused> {
     }
 }
 
-/// The key and every top-level field. Those of the first rows keep their order, and any others take a second pass.
+/// The key and every top-level field. Those of the sample keep their order, and any others take a second pass.
 async fn discover(
     source: &Source<'_>,
     read: &Read,
     declared: Vec<String>,
 ) -> Result<(Counts, Vec<String>), QueryFailure> {
     let mut names = vec![KEY_COLUMN.to_owned()];
-    for name in [first_fields(source, read).await?, declared.clone()].concat() {
+    let sample = source.sample.clone().unwrap_or_default();
+    let sampled = source.queries.runner.pool().run(move || sample.member_names()).await;
+    for name in [sampled, declared.clone()].concat() {
         if !names.contains(&name) && name != ABSENT_FIELD {
             names.push(name);
         }
@@ -335,7 +294,8 @@ async fn discover(
     names = checked(names)?;
     let mut counts = Counts::of(source, read, &[&names[..], &[ABSENT_FIELD.to_owned()]].concat()).await?;
     let known = names.len();
-    if counts.column(VALUE_COLUMN).scalars > 0 && !names.iter().any(|name| name == VALUE_COLUMN) {
+    let has_plain_values = source.sample.as_ref().is_some_and(|sample| sample.has_plain_values());
+    if (has_plain_values || counts.column(VALUE_COLUMN).scalars > 0) && !names.iter().any(|name| name == VALUE_COLUMN) {
         names.insert(1, VALUE_COLUMN.to_owned());
     }
     for name in &counts.profile.names {
@@ -351,39 +311,6 @@ async fn discover(
         name == KEY_COLUMN || declared.contains(name) || (counts.column(name).total() > 0 && !counts.is_nested(name))
     });
     Ok((counts, names))
-}
-
-/// The fields of the first page of rows, and [`VALUE_COLUMN`] if one of those is JSON but no object.
-async fn first_fields(source: &Source<'_>, read: &Read) -> Result<Vec<String>, QueryFailure> {
-    const ROWS: u64 = 256;
-    let mut request = read.query()?;
-    let rows = request.rows.get_or_insert_default();
-    if !source.selects_rows {
-        rows.filter.clear();
-    }
-    rows.scan.get_or_insert_default().limit = ROWS;
-    let prepared = source.prepare(request).await?;
-    let runner = &source.queries.runner;
-    let shards = prepared.shards(QueryDistribution::Dynamic)?;
-    let mut cursor = FilterCursor::open(runner, &shards, prepared.task.clone()).await?;
-    let mut entries = Vec::new();
-    while entries.is_empty()
-        && let Some((page, _)) = cursor.next().await?
-    {
-        entries = page;
-    }
-    let fields = move || {
-        let mut table = Table::new(None, 0);
-        for entry in &entries {
-            table.put_as(&entry.key, &entry.value, entry_kind(entry), None);
-        }
-        let is_bare = |value: &[u8]| {
-            !value.trim_ascii_start().starts_with(b"{") && serde_json::from_slice::<IgnoredAny>(value).is_ok()
-        };
-        let has_bare_value = entries.iter().any(|entry| is_bare(&entry.value));
-        table.column_names().filter(|name| has_bare_value || *name != VALUE_COLUMN).map(str::to_owned).collect()
-    };
-    Ok(runner.pool().run(fields).await)
 }
 
 /// The replicas of a shard, near and best-ranked first. Clients take the first, so it differs from shard to shard.

@@ -66,6 +66,7 @@ pub async fn run(request: &Request<'_>) -> Result<Response, Problem> {
         schema: document.take("schema", json::string)?.unwrap_or_default(),
         parameters: document.take("parameters", parameters)?.unwrap_or_default(),
         star_columns: if document.flag("star_fields")? { Vec::new() } else { vec!["_key".into(), "_value".into()] },
+        per_shard: document.flag("per_shard")?,
     };
     document.finish()?;
     if query.statement.is_empty() {
@@ -103,7 +104,7 @@ pub async fn run(request: &Request<'_>) -> Result<Response, Problem> {
     let receipts = receipt::of_shards(request, &receipts);
     let mismatched: Value = summary.mismatches.into_iter().map(|it| (it.column, it.values)).collect();
     let rest = json!({
-        "columns": columns, "not_json": summary.not_json, "mismatched": mismatched, "estimates": summary.estimates,
+        "columns": columns, "not_json": summary.not_json, "mismatched": mismatched,
         "receipts": receipts, "scope": receipt::scope(&scope), "column_types": column_types, "warnings": warnings,
     });
     Ok(body::response(body::JSON, rows.into_member("rows", &rest), HeaderMap::new()))

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //!   request  │ 1 │ count (4) │ keyspace (4) …
-//!   answer   │ 1 │ count (4) │ (shard (8) │ index (8) │ ready (1) │ rows (8) │ indexed (8) │ left out (8)) …
+//!   answer   │ 1 │ count (4) │ (shard (8) │ index (8) │ ready (1) │ rows (8) │ indexed (8) │ other type (8)) …
 //! ```
 
 use bytes::Bytes;
@@ -29,7 +29,7 @@ use std::{
 const FORMAT: u8 = 1;
 
 /// Raise it whenever [`Extractor`] gives another result for some value, so that stored indexes are built again.
-const EXTRACTOR_VERSION: u32 = 1;
+const EXTRACTOR_VERSION: u32 = 2;
 
 /// About a millisecond of work, for which the shard's writes wait.
 const STEP_ROWS_MAX: usize = 1_024;
@@ -44,7 +44,7 @@ impl TermExtractor for JsonField {
     fn extract(&mut self, value: &[u8], term: &mut Vec<u8>) -> Extracted {
         match self.0.extract(value, term) {
             keyspace::Extracted::Term => Extracted::Term,
-            keyspace::Extracted::LeftOut => Extracted::OtherType,
+            keyspace::Extracted::OtherType => Extracted::OtherType,
             keyspace::Extracted::Absent => Extracted::Absent,
         }
     }
@@ -132,7 +132,7 @@ pub async fn cluster_progress(
 struct Totals {
     building: u64,
     indexed: u64,
-    left_out: u64,
+    other_type: u64,
 }
 
 /// Sets the gauges of each index that has a replica here.
@@ -148,7 +148,7 @@ pub fn record_metrics(node: &Node) {
             let totals = totals.entry((replica.shard().spec().keyspace, progress.id)).or_default();
             totals.building += u64::from(!progress.is_ready);
             totals.indexed += progress.counts.indexed;
-            totals.left_out += progress.counts.left_out;
+            totals.other_type += progress.counts.other_type;
         }
     }
     for ((keyspace, id), totals) in totals {
@@ -159,7 +159,7 @@ pub fn record_metrics(node: &Node) {
         };
         set("kv_storage_index_building_replicas", totals.building);
         set("kv_storage_index_rows", totals.indexed);
-        set("kv_storage_index_left_out_rows", totals.left_out);
+        set("kv_storage_index_other_type_rows", totals.other_type);
     }
 }
 
@@ -171,7 +171,7 @@ mod tests {
     #[test]
     fn progress_golden_bytes() {
         assert_eq!(field::encode(FORMAT, &BTreeSet::from([KeyspaceId(2)])), golden("1 u32:1 u32:2"));
-        let counts = IndexCounts { rows: 9, indexed: 8, left_out: 1 };
+        let counts = IndexCounts { rows: 9, indexed: 8, other_type: 1 };
         let answer: NodeProgress = vec![(ShardId(3), IndexProgress { id: 4, is_ready: true, counts })];
         assert_eq!(field::encode(FORMAT, &answer), golden("1 u32:1 u64:3 u64:4 1 u64:9 u64:8 u64:1"));
     }

@@ -161,8 +161,7 @@ impl OneShard {
         let sharding = Sharding::Range;
         let budget = Budget::new(1 << 30);
         let env = MirrorEnv::new(Blocking::inline(), clock, budget.clone(), 1);
-        let mirror =
-            Mirror::new(replicator.clone(), MirrorSpec { mode, sharding, schema: None, indexes: Vec::new() }, env);
+        let mirror = Mirror::new(replicator.clone(), MirrorSpec { mode, sharding, schema: None }, env);
         let range = ScanRange::default();
         let keys = None;
         let snapshots = node.snapshots().clone();
@@ -439,7 +438,7 @@ async fn mirror_judges_expiry_by_the_time_of_the_snapshot() {
 }
 
 #[tokio::test]
-async fn raced_aggregate_is_repeated_at_a_snapshot_and_warns_only_if_none_can_be_had() {
+async fn raced_aggregate_is_repeated_at_a_snapshot_and_fails_if_none_can_be_had() {
     let fixture = OneShard::start(Executor::new(Cpu::new(1), Err("none".to_owned()))).await;
     fixture.put(0..10).await;
     let commit_age = |_| CommitAge { age: Duration::ZERO, is_seen: true };
@@ -458,14 +457,15 @@ async fn raced_aggregate_is_repeated_at_a_snapshot_and_warns_only_if_none_can_be
         *shards.refusals.lock() = refusals;
         let task = sum_of("a", KernelChoice::Cpu);
         let aggregate = isolation::aggregate(&shards.fixture.runner, &shards, task, starts_with_snapshot);
-        let (result, scope) = Box::pin(aggregate).await.unwrap();
-        assert_eq!(result.answer.rows(), [[Value::I64(90)]]);
-        match (&scope, cause) {
-            (Scope::Snapshot(_), None) => {}
-            (Scope::Fallback(warning), Some(cause)) if warning.contains(cause) => {}
-            _ => panic!("{scope:?} instead of the warning {cause:?}"),
+        match (Box::pin(aggregate).await, cause) {
+            (Ok((result, Scope::Snapshot(_))), None) => assert_eq!(result.answer.rows(), [[Value::I64(90)]]),
+            (Err(failure), Some(cause)) => {
+                let message = failure.to_string();
+                assert!(message.contains(cause) && message.contains("--per-shard"), "{message}");
+            }
+            (outcome, _) => panic!("{outcome:?} instead of the failure {cause:?}"),
         }
-        assert_eq!(shards.passes.swap(0, Relaxed), passes, "{scope:?}");
+        assert_eq!(shards.passes.swap(0, Relaxed), passes, "{cause:?}");
     }
 }
 

@@ -225,7 +225,7 @@ async fn snapshots_indexes_mirrors_and_tickets_give_the_same_answers(cluster: &C
             let found = keyspace.scan().filter("team = 3").await.unwrap().into_stream();
             let keys: Vec<Bytes> = found.map_ok(|entry| entry.key).try_collect().await.unwrap();
             assert_eq!(keys, (3..ROWS).step_by(10).map(row_key).collect::<Vec<_>>());
-            assert_eq!(flight::sum(cluster.nodes[1].channel(), &tickets).await.unwrap(), (sum_of_ids, Vec::new()));
+            assert_eq!(flight::sum(cluster.nodes[1].channel(), &tickets).await.unwrap(), sum_of_ids);
         }
     };
     let splitter = async {
@@ -237,7 +237,7 @@ async fn snapshots_indexes_mirrors_and_tickets_give_the_same_answers(cluster: &C
     tokio::join!(reader, splitter);
     keyspace.batch().delete(row_key(3)).delete(row_key(293)).await.unwrap();
 
-    assert_eq!(flight::sum(cluster.nodes[2].channel(), &tickets).await.unwrap(), (sum_of_ids, Vec::new()));
+    assert_eq!(flight::sum(cluster.nodes[2].channel(), &tickets).await.unwrap(), sum_of_ids);
     assert_eq!(rest_of(keyspace.scan().at(snapshot.clone()).await.unwrap()).await.len(), ROWS as usize);
     assert!(keyspace.get(row_key(293)).at(snapshot.clone()).await.unwrap().entry.is_some());
     client.renew_snapshot(&snapshot, HOUR).await.unwrap();

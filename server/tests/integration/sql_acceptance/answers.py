@@ -27,6 +27,7 @@ class Answer:
     rows: list[Row] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     refusal: str | None = None
+    schema: pa.Schema | None = None
 
 
 def run_kvctl(*arguments: str) -> subprocess.CompletedProcess[bytes]:
@@ -57,7 +58,8 @@ def ask_kvctl(sql: str, *flags: str) -> Answer:
     if run.returncode == 2:
         return Answer(refusal=run.stderr.decode())
     assert run.returncode == 0, f"{sql}: exit code {run.returncode}: {run.stderr.decode()}"
-    return Answer(rows_of(pa.ipc.open_stream(run.stdout).read_all()), warnings_in(run.stderr))
+    table = pa.ipc.open_stream(run.stdout).read_all()
+    return Answer(rows_of(table), warnings_in(run.stderr), schema=table.schema)
 
 
 def ask_python(keyspace: kvorum.Keyspace, sql: str, **options: Any) -> Answer:
@@ -68,7 +70,7 @@ def ask_python(keyspace: kvorum.Keyspace, sql: str, **options: Any) -> Answer:
         except kvorum.InvalidRequest as error:
             return Answer(refusal=str(error))
     messages = [str(warning.message) for warning in caught if warning.category is kvorum.DataWarning]
-    return Answer(rows_of(table), sorted("\n".join(messages).splitlines()))
+    return Answer(rows_of(table), sorted("\n".join(messages).splitlines()), schema=table.schema)
 
 
 def connect_duckdb() -> duckdb.DuckDBPyConnection:

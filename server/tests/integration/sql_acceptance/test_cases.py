@@ -11,7 +11,7 @@ from pathlib import Path
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-from answers import ask_kvctl, ask_python, clear, explain, kvctl, run_kvctl, sources, warnings_in
+from answers import ask_kvctl, ask_python, clear, explain, kvctl, run_kvctl, sources
 
 import kvorum
 
@@ -70,41 +70,42 @@ class Case:
     """`{t}` is the file or the keyspace."""
     rows: list[list[object]]
     """As cells of CSV."""
-    warned: str | None = None
-    """The column that a warning must name. Without one there must be no warning."""
-    may_warn: bool = False
+    refused: str | None = None
+    """What a refusal must name. The rows are then the answer with `flags`."""
+    flags: tuple[str, ...] = ()
     is_file_only: bool = False
     """The case is about something that a keyspace does not store."""
 
 
+EMPTY_TIME = "paid_at", ("--schema", "paid_at:timestamp")
+
 CASES = {
     "text is compared as text": Case("two-id-columns.jsonl", "SELECT count(*) FROM {t} WHERE billed <> used", [[2]]),
     "an empty time is before no date": Case(
-        "one-empty-time.jsonl", "SELECT count(*) FROM {t} WHERE paid_at < '2024-02-01'", [[1]], warned="paid_at"
+        "one-empty-time.jsonl", "SELECT count(*) FROM {t} WHERE paid_at < '2024-02-01'", [[1]], *EMPTY_TIME
     ),
     "an empty time keeps the offsets of others": Case(
-        "one-empty-time.jsonl", "SELECT id FROM {t} WHERE paid_at > '2024-03-02 02:00:00'", [[1]], warned="paid_at"
+        "one-empty-time.jsonl", "SELECT id FROM {t} WHERE paid_at > '2024-03-02 02:00:00'", [[1]], *EMPTY_TIME
     ),
     "an empty time has no month": Case(
-        "one-empty-time.jsonl", "SELECT id FROM {t} WHERE month(paid_at) = 1", [[4]], warned="paid_at"
+        "one-empty-time.jsonl", "SELECT id FROM {t} WHERE month(paid_at) = 1", [[4]], *EMPTY_TIME
     ),
     "numbers beside an empty string sort as numbers": Case(
-        "one-empty-number.jsonl", "SELECT n FROM {t} ORDER BY n DESC LIMIT 1", [[100]], warned="n"
+        "one-empty-number.jsonl", "SELECT n FROM {t} ORDER BY n DESC LIMIT 1", [[100]], "n", ("--schema", "n:i64")
     ),
     "numbers beside a quoted one sort as numbers": Case(
-        "one-quoted-number.jsonl", "SELECT n FROM {t} ORDER BY n DESC LIMIT 1", [[100]], may_warn=True
+        "one-quoted-number.jsonl", "SELECT n FROM {t} ORDER BY n DESC LIMIT 1", [[100]]
     ),
     "a numeric filter keeps the zeros of groups": Case(
         "zip-codes.csv",
         "SELECT zip, sum(parcels) FROM {t} WHERE zip > 0 GROUP BY zip ORDER BY 2",
         [["01067", 1], ["1067", 2], ["00501", 4], ["10115", 8]],
-        may_warn=True,
     ),
-    "max does not change a distinct count": Case(
-        "versions.jsonl", "SELECT count(DISTINCT v), max(v) FROM {t}", [[3, "1.9"]], may_warn=True
+    "versions have no order by themselves": Case(
+        "versions.jsonl", "SELECT count(DISTINCT v), max(v) FROM {t}", [[3, "1.9"]], "v", ("--schema", "v:text")
     ),
     "large integers beside a float stay distinct": Case(
-        "large-integers-and-a-float.jsonl", "SELECT count(DISTINCT u) FROM {t}", [[3]], may_warn=True
+        "large-integers-and-a-float.jsonl", "SELECT count(DISTINCT u) FROM {t}", [[3]]
     ),
     "dates differ by days": Case(
         "two-dates.csv", "SELECT avg(shipped - ordered), count_if(shipped - ordered > 7) FROM {t}", [["5.0", 1]]
@@ -139,10 +140,10 @@ CASES = {
     "current_date": Case("two-dates.csv", "SELECT count(*) FROM {t} WHERE ordered < current_date", [[3]]),
     "booleans of PostgreSQL": Case("postgres-booleans.csv", "SELECT count(*) FROM {t} WHERE ok", [[2]]),
     "a repeated name in the header": Case(
-        "same-name-twice.csv", "SELECT count(*), min(name) FROM {t}", [[1, "a"]], may_warn=True
+        "same-name-twice.csv", "SELECT count(*), min(name) FROM {t}", [[1, "a"]]
     ),
-    "NaN in JSON is null": Case(
-        "python-nan.jsonl", "SELECT count(*), count(x) FROM {t}", [[2, 1]], may_warn=True, is_file_only=True
+    "NaN in JSON is null only on request": Case(
+        "python-nan.jsonl", "SELECT count(*), count(x) FROM {t}", [[2, 1]], "NaN", ("--null", "NaN"), True
     ),
     "a time of day": Case("time-of-day.parquet", "SELECT v FROM {t} WHERE id = 1", [["09:30:00"]]),
     "times in a list": Case("list-of-times.parquet", "SELECT v FROM {t} WHERE id = 1", [['["2024-01-01T00:00:00Z"]']]),
@@ -171,15 +172,13 @@ def load(client: kvorum.Client, keyspace: kvorum.Keyspace, path: Path) -> None:
 
 
 def check(case: Case, table: str) -> None:
-    run = run_kvctl("query", case.sql.format(t=table), "--as", "csv")
+    sql = case.sql.format(t=table)
+    if case.refused:
+        assert case.refused in (ask_kvctl(sql).refusal or ""), table
+    run = run_kvctl("query", sql, "--as", "csv", *case.flags)
     assert run.returncode == 0, run.stderr.decode()
     rows = list(csv.reader(io.StringIO(run.stdout.decode())))[1:]
     assert rows == [[str(cell) for cell in row] for row in case.rows], table
-    warnings = warnings_in(run.stderr)
-    if case.warned:
-        assert any(f"`{case.warned}`" in warning for warning in warnings), (table, warnings)
-    elif not case.may_warn:
-        assert warnings == [], table
 
 
 @pytest.mark.parametrize("name", CASES)
@@ -253,10 +252,16 @@ def test_index_does_not_change_the_rows_of_a_lookup(client: kvorum.Client) -> No
     values = ["7", "7.0", "7e0", '"7"', "7.5", '"x"']
     keyspace.put_many({str(id): f'{{"id": {id}, "n": {value}}}' for id, value in enumerate(values)})
     sql = "SELECT id FROM spellings WHERE n = 7 ORDER BY id"
-    assert ask_python(keyspace, sql).rows == [(0,), (1,), (2,), (3,)]
-    assert "leaves out 2" in run_kvctl("index", "create", "spellings", "n:i64").stderr.decode()
-    assert sources(sql) == {"index"}
-    assert ask_python(keyspace, sql).rows == [(0,), (1,), (2,), (3,)]
+
+    def check_answers() -> None:
+        assert "`x` in the key `5`" in (ask_python(keyspace, sql).refusal or "")
+        assert ask_python(keyspace, sql, schema="n:i64").rows == [(0,), (1,), (2,), (3,)]
+        assert ask_python(keyspace, "SELECT id WHERE n = 7 AND _key < '5' ORDER BY id").rows == [(0,), (1,), (2,), (3,)]
+
+    check_answers()
+    kvctl("index", "create", "spellings", "n:i64")
+    assert sources(sql, "--schema", "n:i64") == {"index"}
+    check_answers()
 
 
 @pytest.fixture(scope="module")
@@ -269,9 +274,9 @@ def shop(client: kvorum.Client) -> kvorum.Keyspace:
     return keyspace
 
 
-def test_star_shows_the_fields_of_the_selected_row(shop: kvorum.Keyspace) -> None:
+def test_star_adds_the_fields_of_the_selected_row(shop: kvorum.Keyspace) -> None:
     sql = "SELECT * FROM shop WHERE _key = 'user/1'"
-    expected = [{"name": "first", "plan": "pro"}]
+    expected = [{"id": None, "total": None, "name": "first", "plan": "pro"}]
     assert json.loads(kvctl("query", sql, "-o", "json")) == expected
     assert shop.query(sql).to_pylist() == expected
 

@@ -1,8 +1,7 @@
-"""Generated queries over generated documents: each answer equals DuckDB's, has a warning, or is refused.
+"""Generated queries over generated documents: each answer equals DuckDB's, or is refused for a cause in the data.
 
-A query over clean columns must be equal. A file, a scan, a mirror and an index must give the same rows and warnings.
-Conditions on `_key` or on an indexed field select rows before types are decided, so such a query is compared with the
-rest of it over a file of the selected rows.
+A scan, a mirror and an index, in different shards, must give the same rows, columns and types. So must a file, which
+may also refuse a value in a row that the query does not select.
 """
 
 import json
@@ -36,12 +35,12 @@ from grammar import Query
 
 import kvorum
 
-INDEXES = {"email": "text", "account": "i64", "ref": "i64"}
+INDEXES = {"email": "text", "account": "i64", "ref": "i64", "qty": "text", "amount": "i64", "label": "bool"}
 QUERIES_OF_ALL_ROWS = 48
 QUERIES_OF_A_SELECTION = 4
 EXPLAINED_ONE_IN = 8
-INDEX_VALUES_MAX = 1024
-MIXED_EQUAL_SHARE_MIN = 0.2
+MIXED_EQUAL_SHARE_MIN = 0.3
+CLEAN_REFUSED_SHARE_MAX = 0.1
 
 
 def seeds() -> list[int]:
@@ -54,17 +53,7 @@ def seeds() -> list[int]:
 class Selection:
     condition: str
     selects: Callable[[Document], bool]
-    scanned_condition: str = ""
-
-    @property
-    def is_indexed(self) -> bool:
-        return bool(self.scanned_condition)
-
-
-def beyond_index(field: str, *values: str | int) -> str:
-    """A condition that selects the rows with these values, and lists too many others for the index to serve it."""
-    absent = [type(values[0])(100 + number) for number in range(INDEX_VALUES_MAX)]
-    return f"{field} IN {(*values, *absent)}"
+    is_indexed: bool = False
 
 
 def selections(rng: random.Random, rows: list[Document]) -> list[Selection]:
@@ -81,20 +70,10 @@ def selections(rng: random.Random, rows: list[Document]) -> list[Selection]:
     return [
         Selection(f"_key IN ({listed})", lambda row: key_of(row) in keys),
         rng.choice(ranges),
-        Selection(f"email = '{email}'", lambda row: row.get("email") == email, beyond_index("email", email)),
-        Selection(f"account IN {accounts}", lambda row: row.get("account") in accounts, beyond_index("account", *accounts)),
-        Selection("ref = 2", lambda row: row.get("ref") in (2, "2"), beyond_index("ref", 2)),
+        Selection(f"email = '{email}'", lambda row: row.get("email") == email, is_indexed=True),
+        Selection(f"account IN {accounts}", lambda row: row.get("account") in accounts, is_indexed=True),
+        Selection("ref = 2", lambda row: row.get("ref") in (2, "2"), is_indexed=True),
     ]
-
-
-def has_field(row: object, column: str) -> bool:
-    if isinstance(row, dict) and column in row:
-        return True
-    for name in column.split("."):
-        if not isinstance(row, dict) or name not in row:
-            return False
-        row = row[name]
-    return True
 
 
 class Table:
@@ -125,9 +104,6 @@ class Table:
         except duckdb.Error as error:
             return Answer(refusal=str(error))
 
-    def absent_columns(self, query: Query) -> set[str]:
-        return {column for column in query.columns if not any(has_field(row, column) for row in self.rows)}
-
 
 class Mismatch(Exception):
     """An answer that breaks the safety bound."""
@@ -142,40 +118,33 @@ def with_decimals(rows: list[Row], expected: list[Row]) -> list[Row]:
     ]
 
 
-def judge(query: Query, table: Table, answer: Answer) -> str:
-    """Whether the answer is "equal", "warned" or "refused"."""
-    doubtful = query.mixed_columns | table.absent_columns(query)
+def is_justified(refusal: str, query: Query, selection: Selection | None) -> bool:
+    """Whether the refusal names a mixed or absent column, or a value that the query would change."""
+    text = query.for_kvorum("t", selection.condition if selection else "")
+    columns = query.mixed_columns | (query.columns & {documents.ABSENT}) | ({"ref"} if "ref = 2" in text else set())
+    causes = [f"{column}`" for column in columns]
+    if "items" in query.mixed_columns:
+        causes += ["is not an array", "is not JSON"]
+    # DuckDB knows the type of an array's elements, so it writes 8 where a double is 8.0.
+    if "scores[" in text and ("VARCHAR" in text or "concat(" in text):
+        causes.append("its text would have a fraction")
+    if "9007199254740992.5" in text or "balance" in query.columns:
+        causes.append("would lose digits as a double")
+    return any(cause in refusal for cause in causes)
+
+
+def judge(query: Query, selection: Selection | None, table: Table, answer: Answer) -> str:
+    """Whether the answer is "equal" or "refused". `table` has the rows of the selection."""
     if answer.refusal is not None:
-        # If no selected row has an array, the refusal names the value and its place in the query instead.
-        has_no_array = "items" in query.mixed_columns and "is not an array" in answer.refusal
-        if "items" in query.mixed_columns and "is not JSON" in answer.refusal:
-            has_no_array = not any(isinstance(row.get("items"), list) for row in table.rows)
-        refusable = query.mixed_columns | (query.columns & {documents.ABSENT})
-        if not has_no_array and not any(column in answer.refusal for column in refusable):
-            raise Mismatch(f"refused without naming a mixed column: {answer.refusal}")
+        if not is_justified(answer.refusal, query, selection):
+            raise Mismatch(f"refused without a cause in the data: {answer.refusal}")
         return "refused"
-    # DuckDB knows the type of an array's elements, so it writes 8 where Kvorum writes 8.0 and says so.
-    text = query.for_kvorum("t")
-    may_write_element = "scores[" in text and ("VARCHAR" in text or "concat(" in text)
-    writes_element = False
-    is_rounded = False
-    has_double_price = any(isinstance(row.get("price"), float) for row in table.rows)
-    for warning in answer.warnings:
-        if may_write_element and "its text has a fraction" in warning:
-            writes_element = True
-        elif "is rounded to a double" in warning and "9007199254740992.5" in text:
-            is_rounded = True
-        elif "reads a decimal as a double" in warning and not has_double_price:
-            # `price * 1.5` is then a decimal.
-            continue
-        elif not any(f"`{column}`" in warning or f"`o.{column}`" in warning for column in doubtful):
-            raise Mismatch(f"a warning names none of the query's mixed columns: {warning}")
-    if writes_element or (answer.warnings and query.mixed_columns):
-        return "warned"
+    if answer.warnings:
+        raise Mismatch(f"warned instead of answering or refusing: {answer.warnings}")
     expected = ask_duckdb(table.database, query.for_duckdb(table.path.stem))
 
     def equals(other: Answer) -> bool:
-        rows = answer.rows if is_rounded else with_decimals(answer.rows, other.rows)
+        rows = with_decimals(answer.rows, other.rows)
         return other.refusal is None and are_same_rows(rows, other.rows, is_ordered=query.is_ordered)
 
     # A few selected rows may hold only odd values, which then give the column their type.
@@ -189,7 +158,8 @@ def compare_sources(query: Query, answers: dict[str, Answer]) -> None:
     for source, answer in others:
         is_same = (
             (first.refusal is None) == (answer.refusal is None)
-            and (first.refusal is not None or first.warnings == answer.warnings)
+            and first.warnings == answer.warnings
+            and first.schema == answer.schema
             and are_same_rows(first.rows, answer.rows, is_ordered=query.is_ordered)
         )
         if not is_same:
@@ -209,31 +179,23 @@ class Keyspaces:
                 keyspace.put_many({key_of(row): json.dumps(row, ensure_ascii=False) for row in version})
             clear(client, keyspace, keep=[key_of(row) for row in rows])
 
-    def answers(self, query: Query, table: Table, selection: Selection | None) -> dict[str, Answer]:
+    def answers(self, query: Query, file: Path, condition: str) -> dict[str, Answer]:
         def ask(keyspace: kvorum.Keyspace, at: str | None = None) -> Answer:
-            return ask_python(
-                keyspace, query.for_kvorum(keyspace.name, selection.condition if selection else ""), at=at
-            )
+            return ask_python(keyspace, query.for_kvorum(keyspace.name, condition), at=at)
 
-        if selection and selection.is_indexed:
-            answers = {"index": ask(self.indexed), "snapshot": ask(self.indexed, "now")}
-            answers["scan"] = ask_python(self.indexed, query.for_kvorum("indexed", selection.scanned_condition))
-        else:
-            answers = {"scan": ask(self.scanned), "mirror": ask(self.mirrored)}
-        # Over a file, a column that no row has is an error.
-        if not table.absent_columns(query) and table.rows:
-            of_file = ask_kvctl(query.for_kvorum(f"'{table.path}'"))
-            # Selected rows read as numbers however few are, with a warning. A file refuses that.
-            warnings = next(iter(answers.values())).warnings
-            has_dropped_text = any("instead of i64" in text or "instead of f64" in text for text in warnings)
-            if not (selection and has_dropped_text and of_file.refusal is not None):
-                answers["file"] = of_file
+        answers = {"scan": ask(self.scanned), "mirror": ask(self.mirrored), "index": ask(self.indexed)}
+        if condition:
+            answers["snapshot"] = ask(self.indexed, "now")
+        of_file = ask_kvctl(query.for_kvorum(f"'{file}'", condition))
+        may_select = bool(condition) or " = " in query.condition or " IN " in query.condition
+        if of_file.refusal is None or not may_select:
+            answers["file"] = of_file
         return answers
 
 
 @pytest.fixture(scope="module")
 def keyspaces(client: kvorum.Client, scanned: kvorum.Keyspace, mirrored: kvorum.Keyspace) -> Keyspaces:
-    client.create_keyspace("indexed", shards=2)
+    kvctl("keyspace", "create", "indexed", "--split-at", "doc/008")
     client.keyspace("indexed").put("first", '{"email": "a", "account": 1, "ref": 1}')
     for field, kind in INDEXES.items():
         kvctl("index", "create", "indexed", f"{field}:{kind}")
@@ -243,7 +205,7 @@ def keyspaces(client: kvorum.Client, scanned: kvorum.Keyspace, mirrored: kvorum.
 
 @pytest.fixture(scope="module")
 def verdicts(request: pytest.FixtureRequest) -> Iterator[Counter[str]]:
-    """Counts the verdicts of all seeds. Warning of everything, or refusing it, must not pass."""
+    """Counts the verdicts of all seeds. Refusing everything must not pass."""
     counts = Counter[str]()
     yield counts
     with request.config.pluginmanager.getplugin("capturemanager").global_and_fixture_disabled():
@@ -252,15 +214,14 @@ def verdicts(request: pytest.FixtureRequest) -> Iterator[Counter[str]]:
     # The share of a single seed depends too much on its documents.
     if len(seeds()) >= 5:
         assert counts["mixed equal"] >= MIXED_EQUAL_SHARE_MIN * mixed
-        assert counts["mixed warned"] > counts["mixed refused"]
+        assert counts["clean refused"] <= CLEAN_REFUSED_SHARE_MAX * counts["clean equal"]
 
 
-def generate_query(rng: random.Random, number: int, selection: Selection | None) -> Query:
-    """Every second query is mixed. Beside an index's condition, none selects further or uses the declared `ref`."""
+def generate_query(rng: random.Random, number: int) -> Query:
+    """Every second query is mixed."""
     while True:
         query = grammar.generate(rng, is_mixed=number % 2 == 1)
-        uses_index = "ref" in query.columns or any(f"<{field}>" in query.condition for field in INDEXES)
-        if query.columns and not (selection and selection.is_indexed and uses_index):
+        if query.columns:
             return query
 
 
@@ -275,12 +236,12 @@ def test_seed(seed: int, tmp_path: Path, client: kvorum.Client, keyspaces: Keysp
         selected = [row for row in rows if selection is None or selection.selects(row)]
         table = Table(database, tmp_path / f"rows{position}.jsonl", selected)
         for number in range(QUERIES_OF_A_SELECTION if selection else QUERIES_OF_ALL_ROWS):
-            query = generate_query(rng, number, selection)
+            query = generate_query(rng, number)
             condition = selection.condition if selection else ""
             try:
-                answers = keyspaces.answers(query, table, selection)
+                answers = keyspaces.answers(query, tmp_path / "rows0.jsonl", condition)
                 compare_sources(query, answers)
-                verdict = judge(query, table, next(iter(answers.values())))
+                verdict = judge(query, selection, table, answers["scan"])
             except Mismatch as mismatch:
                 failures.append(f"{query.for_kvorum('t', condition)}\n  over {table.path}\n  {mismatch}")
                 continue
@@ -291,6 +252,5 @@ def test_seed(seed: int, tmp_path: Path, client: kvorum.Client, keyspaces: Keysp
                 assert sources(query.for_kvorum("mirrored")) == {"mirror"}, query
             elif selection.is_indexed:
                 assert sources(query.for_kvorum("indexed", condition)) == {"index"}, query
-                assert sources(query.for_kvorum("indexed", selection.scanned_condition)) == {"scan"}, query
     if failures:
         pytest.fail(f"replay with ./dev queries {seed}..{seed + 1}\n\n" + "\n\n".join(failures), pytrace=False)

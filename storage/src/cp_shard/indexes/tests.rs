@@ -21,7 +21,7 @@ use crate::{
     engine::{Buffer, BufferOptions, ColumnFamily, Direction, Engine, KeyRange, mem::MemDisk},
     entry::Entry,
     history::Moment,
-    index::{Extracted, IndexCounts, IndexRefusal, IndexSpec, Indexing, LARGE_HASH_TERM, TermExtractor},
+    index::{Extracted, IndexCounts, IndexRefusal, IndexSpec, Indexing, OTHER_TERM, TermExtractor},
     keys::{self, MetaKind},
     pages::CollectionPut,
     txn::{Part, Step, Table, TxnCommand, TxnId, TxnOutcome},
@@ -165,12 +165,12 @@ fn check_stored(replica: &TestReplica<'_>) {
         let value = Entry::decode(stored).expect("an entry").value.unwrap_or_default();
         counts.rows += 1;
         match FirstByte.extract(&value, &mut Vec::new()) {
-            Extracted::Term => expected.push(keys::placement_key(&key)),
-            Extracted::OtherType => counts.left_out += 1,
-            Extracted::Absent => {}
+            Extracted::Term => counts.indexed += 1,
+            Extracted::OtherType => counts.other_type += 1,
+            Extracted::Absent => continue,
         }
+        expected.push(keys::placement_key(&key));
     }
-    counts.indexed = expected.len() as u64;
     let mut listed: Vec<Bytes> = index_rows(&*replica.engine).iter().map(|(key, _)| keys::indexed_key(key)).collect();
     listed.sort();
     assert_eq!(listed, expected);
@@ -450,7 +450,7 @@ fn only_a_hash_has_a_term_and_eviction_removes_it() {
     replica.shard.set_indexes(&[spec(1)], &indexing());
     finish_build(&replica.shard);
     write(&mut replica, 2);
-    for (term, expected) in [(&b"a"[..], ["hash1", "hash2"]), (LARGE_HASH_TERM, ["large1", "large2"])] {
+    for (term, expected) in [(&b"a"[..], ["hash1", "hash2"]), (OTHER_TERM, ["large1", "large2"])] {
         let mut scan = replica.shard.lookup(&spec(1), &[term.into()], &ScanRange::default()).unwrap().unwrap();
         let keys: Vec<Bytes> = scan.next(usize::MAX, 10).unwrap().into_iter().map(|row| row.key).collect();
         assert_eq!(keys, expected);

@@ -4,7 +4,7 @@ use super::LocalIndex;
 use crate::{
     engine::{Batch, ColumnFamily},
     entry::Entry,
-    index::{Extracted, IndexCounts, LARGE_HASH_TERM, state::Stage},
+    index::{Extracted, IndexCounts, OTHER_TERM, state::Stage},
     keys, planted,
 };
 use bytes::Bytes;
@@ -13,18 +13,17 @@ use kvorum_api::{LogPosition, ShardId, collection::Kind};
 /// What indexes see of a row.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Content<'a> {
-    /// A string, or the JSON of a small hash.
+    /// A string, or the JSON of a collection or of its summary.
     Value(&'a [u8]),
     LargeHash,
-    /// Any other collection.
-    NoFields,
 }
 
 impl<'a> Content<'a> {
     pub(super) fn of(entry: &'a Entry) -> Option<Self> {
         match &entry.collection {
-            Some(descriptor) if descriptor.kind != Kind::Hash => Some(Content::NoFields),
-            Some(descriptor) if descriptor.paging.is_some() => Some(Content::LargeHash),
+            Some(descriptor) if descriptor.kind == Kind::Hash && descriptor.paging.is_some() => {
+                Some(Content::LargeHash)
+            }
             Some(_) | None => entry.value.as_deref().map(Content::Value),
         }
     }
@@ -35,7 +34,7 @@ impl<'a> Content<'a> {
 enum Indexed {
     NoRow,
     Absent,
-    OtherType,
+    OtherType(u64),
     Hash(u64),
 }
 
@@ -94,11 +93,11 @@ impl IndexWriter {
         count(&mut index.state.counts, before, -1);
         count(&mut index.state.counts, after, 1);
         let id = index.state.id();
-        if let Indexed::Hash(hash) = before {
+        if let Indexed::Hash(hash) | Indexed::OtherType(hash) = before {
             batch.delete(ColumnFamily::Meta, keys::index_key(self.shard, id, hash, key));
             self.changed_hashes.push(hash);
         }
-        if let Indexed::Hash(hash) = after {
+        if let Indexed::Hash(hash) | Indexed::OtherType(hash) = after {
             batch.put(ColumnFamily::Meta, keys::index_key(self.shard, id, hash, key), Bytes::from_static(keys::MARKER));
             self.changed_hashes.push(hash);
         }
@@ -121,17 +120,17 @@ impl IndexWriter {
 }
 
 fn classify(index: &LocalIndex, content: Option<Content<'_>>, term: &mut Vec<u8>) -> Indexed {
+    let other_type = || Indexed::OtherType(index.state.definition.hash(OTHER_TERM));
     let value = match content {
         None => return Indexed::NoRow,
-        Some(Content::NoFields) => return Indexed::Absent,
-        Some(Content::LargeHash) => return Indexed::Hash(index.state.definition.hash(LARGE_HASH_TERM)),
+        Some(Content::LargeHash) => return other_type(),
         Some(Content::Value(value)) => value,
     };
     term.clear();
     let extracted = index.extractor.lock().extract(value, term);
     match extracted {
         Extracted::Term => Indexed::Hash(index.state.definition.hash(term)),
-        Extracted::OtherType => Indexed::OtherType,
+        Extracted::OtherType => other_type(),
         Extracted::Absent => Indexed::Absent,
     }
 }
@@ -140,7 +139,7 @@ fn count(counts: &mut IndexCounts, row: Indexed, change: i64) {
     match row {
         Indexed::NoRow => return,
         Indexed::Absent => {}
-        Indexed::OtherType => counts.left_out = counts.left_out.saturating_add_signed(change),
+        Indexed::OtherType(_) => counts.other_type = counts.other_type.saturating_add_signed(change),
         Indexed::Hash(_) => counts.indexed = counts.indexed.saturating_add_signed(change),
     }
     counts.rows = counts.rows.saturating_add_signed(change);

@@ -10,11 +10,9 @@ use crate::commands::{
     },
     index::Definition,
 };
-use kvorum_analytics::keyspace::parse_schema;
 use kvorum_api::limits::INDEXES_MAX;
 
-/// Drops the indexes whose type changes. That comes before their keyspaces are altered, since a schema must agree with
-/// the indexes.
+/// Drops the indexes whose type changes.
 pub fn drop_changed(Input { file, state, .. }: Input<'_>, plan: &mut Plan) {
     for (name, entry) in file.keyspaces.iter().flatten() {
         let (Some(listed), Some(keyspace)) = (&entry.indexes, state.keyspaces.get(name)) else { continue };
@@ -64,17 +62,6 @@ fn conflict(entry: &KeyspaceEntry, keyspace: Option<&Keyspace>, indexes: &[Defin
     let mode = given("mode").or(current.map(|settings| settings.spec.mode.as_str()));
     if mode == Some("ap") && !indexes.is_empty() {
         return Some("only a keyspace of mode cp can have indexes: leave them out".to_owned());
-    }
-    if given("columnar") == Some("false") {
-        return None;
-    }
-    let schema = parse_schema(given("schema").or(current.and_then(|it| it.options.schema.as_deref()))?).ok()??;
-    for index in indexes {
-        let Some(at) = schema.find(&index.field) else { continue };
-        let declared = schema.logical(at).word();
-        if declared != index.kind {
-            return Some(format!("{} is {declared} in the schema: give both one type", quoted(&index.to_string())));
-        }
     }
     None
 }

@@ -135,12 +135,6 @@ impl FileKeyspace<'_> {
                 self.refuse_unalterable(setting.line, &difference, plan);
             }
         }
-        // Without a mirror the cluster forgets the schema, so one that stays in the file could never match.
-        if after["columnar"] == false && after["schema"] != "" {
-            let is_new = |setting: &&Setting| setting.name == "schema" && !changed.contains(setting);
-            let schema = given.iter().find(is_new).cloned();
-            changed.extend(schema);
-        }
         // The read level may follow a new write level, unless the request repeats it.
         if changed.iter().any(|setting| setting.name == "write-ack") {
             let is_kept = |setting: &&Setting| setting.name == "read-level" && !changed.contains(setting);

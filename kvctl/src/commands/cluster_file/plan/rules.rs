@@ -54,10 +54,7 @@ impl Keyspace<'_> {
             "split" | "split-size" | "keep-together" | "region" | "leader-zone" | "leaders" => {
                 return self.placement_problem(setting);
             }
-            "schema" if is_columnar => return self.schema_problem(),
-            "schema" if !self.is("schema", &[""]) => {
-                "it describes the columnar mirror: remove it, or write columnar: true"
-            }
+            "schema" => return self.schema_problem(),
             "value-bytes-max" if self.wanted.spec.value_bytes_max > VALUE_BYTES_CEILING as u64 => {
                 return Some(format!("the limit is {}", size_text(VALUE_BYTES_CEILING as u64)));
             }

@@ -159,8 +159,7 @@ fn indexes_are_created_replaced_and_pruned() {
 
     let leaderless = "keyspaces:\n  orders: {}\n  new: {mode: ap, indexes: [a:text]}\n";
     assert!(pruning(&state, leaderless).unwrap_err()[0].contains("mode cp"));
-    let schema = "keyspaces:\n  orders: {columnar: true, schema: zip:text}\n";
-    assert!(pruning(&state, schema).unwrap_err()[0].contains("is text in the schema"));
+    assert_eq!(pruning(&state, "keyspaces:\n  orders: {schema: zip:text}\n").unwrap().len(), 1);
 }
 
 #[test]

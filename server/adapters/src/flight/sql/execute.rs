@@ -20,13 +20,14 @@ use crate::{
 use arrow_array::RecordBatch;
 use arrow_schema::Schema;
 use futures::{StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
+use kvorum_analytics::query::DESCRIBED_SELECT;
 use kvorum_api::{ReadAt, Refused, Retry, proto::QueryParameter, zone::LOCAL_QUORUM_LEVEL};
 use kvorum_server_core::{
     access::{Caller, Need},
     error::Error,
     frontend::{Intent, Locality, RequestHeader, convert::from_proto},
     services::query::{
-        Queries, QueryFailure, Replies, Reservation, STAR_SAMPLE, SqlRequest,
+        Queries, QueryFailure, Replies, Reservation, SqlRequest,
         coordinator::AggregateResult,
         isolation::Scope,
         parse::{self, Target},
@@ -60,12 +61,15 @@ impl Execution {
     pub fn new(queries: Arc<Queries>, caller: Arc<Caller>, metadata: &MetadataMap) -> Result<Execution, Error> {
         let level = header_text(metadata, "kvorum-level")?;
         let at = header_text(metadata, "kvorum-at")?.map(str::parse::<ReadAt>).transpose();
+        let per_shard = header_text(metadata, "kvorum-per-shard")?.map(str::parse::<bool>);
         let locality = Locality { is_local_quorum: level == Some(LOCAL_QUORUM_LEVEL), ..rpc::locality(metadata)? };
         let template = SqlRequest {
             header: RequestHeader { timeout: rpc::timeout(metadata)?, locality, ..RequestHeader::default() },
             level: from_proto::read_level(level.map(command::level).transpose()?)?,
             at: at.map_err(|error| malformed("kvorum-at", format!("is {error}")))?,
             schema: header_text(metadata, "kvorum-schema")?.unwrap_or_default().to_owned(),
+            per_shard: per_shard.transpose().map_err(|_| malformed("kvorum-per-shard", "must be true or false"))?
+                == Some(true),
             ..SqlRequest::default()
         };
         Ok(Execution { queries, caller, template })
@@ -110,7 +114,7 @@ impl Execution {
         }))
     }
 
-    /// The columns are those that `DESCRIBE` lists, and come from the first rows.
+    /// The columns are those that `DESCRIBE` lists.
     fn tables_with_columns(&self, filter: &TableFilter, purpose: Purpose) -> Result<Replies<FlightData>, Error> {
         let pass = self.queries.admit(&self.caller, QUERY_NAME, None)?;
         let names = if purpose == Purpose::Rows { self.table_names(filter)? } else { Vec::new() };
@@ -118,7 +122,7 @@ impl Execution {
         for name in &names {
             pass.authorize(&authorizer, Intent::Subscription(Need::read(name, &[])))?;
         }
-        let sample = SqlRequest { statement: STAR_SAMPLE.to_owned(), ..self.template.clone() };
+        let sample = SqlRequest { statement: DESCRIBED_SELECT.to_owned(), ..self.template.clone() };
         Ok(self.queries.start_admitted(pass, QUERY_NAME, self.template.header.timeout, move |queries, sender| {
             Box::pin(send_tables(queries, names, sample, purpose, sender))
         }))
@@ -221,16 +225,6 @@ fn encode(
     selected: AggregateResult,
     scope: Scope,
 ) -> Result<(ArrowResult, Reservation), QueryFailure> {
-    // A data frame shows no warning, so an estimate would pass for the exact value.
-    if let Some(aggregate) = selected.estimates.first() {
-        let max = runner.config().memory_max;
-        let message = format!(
-            "`{}` needs more memory than query.memory_max ({max} bytes): use approx_count_distinct or \
-             approx_quantile, or raise the limit",
-            command::shown(aggregate)
-        );
-        return Err(QueryFailure::Limit { message, limit: "query.memory_max".to_owned(), max: Some(max) });
-    }
     let warnings = selected.notices.warnings.iter().map(ToString::to_string).collect();
     let mut memory = runner.memory().reservation();
     let reserve = |bytes| runner.reserve(&mut memory, bytes);

@@ -9,15 +9,10 @@ use crate::{
         snapshot::moment::refresh_map,
     },
 };
-use kvorum_analytics::{
-    LogicalType,
-    keyspace::{Extractor, parse_schema},
-    query::QueryError,
-    schema::ColumnSource,
-};
+use kvorum_analytics::{LogicalType, keyspace::Extractor, query::QueryError};
 use kvorum_api::{AdminError, NodeId, ShardId, proto};
 use kvorum_consensus::metadata::{ClusterMap, KeyspaceRow, MetadataCommand, check_indexable};
-use kvorum_storage::index::{IndexCounts, IndexProgress, IndexSpec};
+use kvorum_storage::index::{IndexCounts, IndexProgress};
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -46,16 +41,12 @@ pub async fn create(call: &AdminCall, request: proto::CreateIndexRequest) -> Res
         Err(error) => return Err(invalid(error.to_string()).into()),
     }
     let frontend = call.frontend();
-    // Only this node compares the index with the schema, so its map must be recent.
     refresh_map(frontend, call.deadline().time_left()).await;
     frontend.table_with(&keyspace, call.deadline().time_left()).await?;
     let map = frontend.node.map();
     let row = map.keyspace(&keyspace).ok_or_else(|| unknown_keyspace(&keyspace))?;
     check_indexable(row.mode)?;
     let kind = logical.word();
-    if let Some(conflict) = schema_conflict(&row.options.schema, &field, &kind) {
-        return Err(invalid(format!("{conflict}: use the schema's type, or alter the schema first")).into());
-    }
     let command = MetadataCommand::CreateIndex { keyspace: keyspace.clone(), field: field.clone(), kind: kind.clone() };
     let (_, table) = call.change(command).await?;
     let replicas = table.map.shards_of(row.id).iter().map(|shard| shard.replicas.len() as u64).sum();
@@ -78,32 +69,6 @@ pub async fn drop(call: &AdminCall, request: proto::DropIndexRequest) -> Result<
 fn unknown_keyspace(name: &str) -> AdminError {
     let shown: String = name.chars().take(64).collect();
     AdminError::NotFound { what: format!("keyspace {shown:?}: see `kvctl keyspace list`") }
-}
-
-/// Refuses a new schema that declares an indexed field differently.
-pub(super) fn check_schema(schema: &str, indexes: &[IndexSpec]) -> Result<(), AdminError> {
-    for index in indexes {
-        if let Some(conflict) = schema_conflict(schema, &index.field, &index.kind) {
-            let problem = format!("{conflict}: use the index's type, or drop it first with `kvctl index drop`");
-            return Err(AdminError::Invalid { field: "schema", problem });
-        }
-    }
-    Ok(())
-}
-
-/// How a schema disagrees with an index, if it does.
-fn schema_conflict(schema: &str, field: &str, kind: &str) -> Option<String> {
-    let schema = parse_schema(schema).ok()??;
-    let at = schema.find(field)?;
-    if schema.fields()[at].origin != ColumnSource::Field {
-        return Some(format!("the schema takes {field} from the key or from fixed bytes, and an index from JSON"));
-    }
-    let declared = schema.logical(at).word();
-    if declared == kind {
-        None
-    } else {
-        Some(format!("the schema declares {field} as {declared}, the index as {kind}"))
-    }
 }
 
 /// For a caller that may list the keyspace: it shows no key or value.
@@ -189,7 +154,7 @@ impl Reports {
             has_every_shard &= furthest.is_ready;
             description.rows += furthest.counts.rows;
             description.rows_indexed += furthest.counts.indexed;
-            description.rows_left_out += furthest.counts.left_out;
+            description.rows_other_type += furthest.counts.other_type;
         }
         let is_building = description.replicas_ready + description.replicas_unreachable < description.replicas;
         description.ready = has_every_shard && !is_building;

@@ -1,6 +1,6 @@
 //! The admin API for keyspaces: listing, creating and altering them, and their row cache statistics.
 
-use super::{AdminCall, bounds, drops::PROPAGATION_WAIT, indexes, keyspace_spec, splits};
+use super::{AdminCall, bounds, drops::PROPAGATION_WAIT, keyspace_spec, splits};
 use crate::{
     error::{Error, Reason},
     services::{describe, query::shard::check_merge_rule, row_cache, snapshot::moment::refresh_map},
@@ -155,13 +155,7 @@ pub(super) fn parsed_for(
     options: Option<proto::KeyspaceOptions>,
 ) -> Result<KeyspaceSpec, Error> {
     let existing = call.frontend().router.table().keyspace(name).map(|it| it.row.merge).ok();
-    let spec = parsed(spec, options, existing)?;
-    if let Some(schema) = &spec.options.schema
-        && let Some(row) = call.frontend().node.map().keyspace(name)
-    {
-        indexes::check_schema(schema, &row.options.indexes)?;
-    }
-    Ok(spec)
+    Ok(parsed(spec, options, existing)?)
 }
 
 /// Parses a spec with its options. `existing` is the merge rule of a keyspace that is altered. `read_only` is no

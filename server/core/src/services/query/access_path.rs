@@ -22,7 +22,7 @@ use kvorum_consensus::{
 use kvorum_storage::{
     StorageError,
     cp_shard::{Row, ScanRange},
-    index::{IndexRefusal, IndexSpec, LARGE_HASH_TERM},
+    index::{IndexRefusal, IndexSpec, OTHER_TERM},
 };
 use std::sync::Arc;
 
@@ -118,7 +118,7 @@ fn is_point(range: &PlacementRange) -> bool {
 /// Whether the plan names its rows by key or by an indexed value, so that it probably reads few.
 pub(super) fn is_lookup(plan: &Plan) -> bool {
     // Whether the ranges are points does not depend on the sharding.
-    !plan.index_conditions().is_empty() || matches!(KeySelection::of(plan, Sharding::Range), KeySelection::Points(_))
+    !plan.index_lookups().is_empty() || matches!(KeySelection::of(plan, Sharding::Range), KeySelection::Points(_))
 }
 
 /// What a task may read once it has waited.
@@ -234,16 +234,21 @@ impl Paths<'_> {
 
     /// The index of the condition with the fewest values, and those.
     fn best_index(&self) -> Option<(&IndexSpec, &[Vec<u8>])> {
-        let conditions = self.task.plan.index_conditions().iter();
-        let usable = conditions.filter_map(|condition| {
-            let index = self.shard.indexes.iter().find(|index| index.field == condition.field)?;
-            Some((index, &condition.terms[..]))
+        let usable = self.task.plan.index_lookups().iter().filter_map(|lookup| {
+            let index = self.shard.indexes.iter().find(|index| index.field == lookup.field)?;
+            Some((index, &lookup.terms[..]))
         });
         usable.min_by_key(|(_, terms)| terms.len())
     }
 
     async fn look_up_index(&self, range: ScanRange) -> Result<Narrowed, ReadError> {
-        let Some((index, terms)) = self.best_index() else { return Ok(Narrowed::default()) };
+        let Some((index, terms)) = self.best_index() else {
+            let is_wanted = |index: &&IndexSpec| self.task.plan.condition_fields().any(|field| field == index.field);
+            let unfit = self.shard.indexes.iter().find(is_wanted);
+            let note =
+                unfit.map(|it| format!("the index on `{}` is of {}, and the constants are not", it.field, it.kind));
+            return Ok(Narrowed { source: None, note: note.unwrap_or_default() });
+        };
         let name = format!("the index on `{}`", index.field);
         let unused = |why: &str| Ok(Narrowed { source: None, note: format!("{name} {why}") });
         let (receipt, snapshot) = match self.barrier {
@@ -259,8 +264,8 @@ impl Paths<'_> {
         };
         let index = index.clone();
         let mut terms: Vec<Bytes> = terms.iter().map(|term| Bytes::copy_from_slice(term)).collect();
-        // The plan selects large hashes too, to warn that it cannot read them.
-        terms.push(Bytes::from_static(LARGE_HASH_TERM));
+        // A value of another type may equal a constant, or fail the query as it would without the index.
+        terms.push(Bytes::from_static(OTHER_TERM));
         let cursor = SpanCursor::new(vec![range.clone()], self.key_limit.cloned());
         let unreadable = self.unreadable();
         let job = move || {

@@ -4,8 +4,10 @@
 
 use super::{
     Queries, QueryFailure,
-    coordinator::{AggregateResult, FilterCursor},
+    access_path::is_lookup,
+    coordinator::{self, AggregateResult},
     dispatch::PreparedQuery,
+    filter,
     isolation::{self, Scope},
     metrics,
     shard::Task,
@@ -24,11 +26,12 @@ use futures::{
 };
 use kvorum_analytics::{
     keyspace::star_needs_names,
-    query::{Statement, described_select},
+    query::{DESCRIBED_SELECT, Statement, described_select},
+    result::DocumentType,
 };
 use kvorum_api::{
-    KeyspaceId, ReadAt, ReadLevel, Refused,
-    proto::{self, QueryDistribution, shard_query_request::Job},
+    Feature, KeyspaceId, ReadAt, ReadLevel, Refused,
+    proto::{self, QueryDistribution},
 };
 use kvorum_consensus::snapshot::Race;
 use std::{sync::Arc, time::Duration};
@@ -40,9 +43,6 @@ use tokio_stream::wrappers::ReceiverStream;
 
 /// The only aggregate of a filtered scan, which computes none.
 pub const NO_AGGREGATES: &str = "count()";
-
-/// Finds the names that `*` stands for, where a statement cannot be planned without them.
-pub const STAR_SAMPLE: &str = "SELECT * LIMIT 1000";
 
 /// How long a query whose replies are not read keeps a slot that another one needs.
 const SLOT_STALL_MAX: Duration = Duration::from_secs(10);
@@ -60,20 +60,23 @@ pub struct SqlRequest {
     pub statement: String,
     /// Declares the types of columns; empty for the keyspace's own schema.
     pub schema: String,
-    /// What `*` stands for; empty for the fields of the rows.
+    /// What `*` stands for; empty for the columns that `DESCRIBE` lists.
     pub star_columns: Vec<String>,
     pub parameters: Vec<proto::QueryParameter>,
+    /// Whether a linearizable query may read each shard at its own moment.
+    pub per_shard: bool,
 }
 
 impl SqlRequest {
     fn into_aggregate(self) -> (proto::AggregateRequest, QueryOptions) {
-        let SqlRequest { header, level, at, statement, schema, star_columns, parameters } = self;
+        let SqlRequest { header, level, at, statement, schema, star_columns, parameters, per_shard } = self;
         let request = proto::AggregateRequest {
             header: Some(to_proto::read_header(&header)),
             level: level.map(to_proto::read_level),
             statement,
             schema,
             star_columns,
+            per_shard,
             ..Default::default()
         };
         let RequestHeader { timeout, locality, .. } = header;
@@ -146,7 +149,7 @@ impl Queries {
     ) -> Result<Replies<proto::FilterRowsReply>, Error> {
         let scan = request.scan.clone().unwrap_or_default();
         let call = QueryCall { caller, name: "filter", need: need_of(&scan), timeout: options.timeout };
-        self.start(call, |queries, sender| filter(queries, request, options, sender))
+        self.start(call, |queries, sender| filter::run(queries, request, options, sender))
     }
 
     /// One shard's part of a query that another node has admitted.
@@ -272,6 +275,13 @@ impl Queries {
     }
 }
 
+/// How the caller gets arrays and objects.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Documents {
+    Text,
+    Nested,
+}
+
 /// A finished aggregate, with what its replies need.
 struct Answer {
     result: AggregateResult,
@@ -280,11 +290,11 @@ struct Answer {
     locality: Locality,
 }
 
-/// The result of a statement, for an adapter that encodes it itself. It authorizes nothing: run it within
-/// [`Queries::start`].
+/// The result of a statement, for an adapter that encodes its documents as lists and structs. It authorizes nothing:
+/// run it within [`Queries::start`].
 pub async fn select(queries: Arc<Queries>, request: SqlRequest) -> Result<(AggregateResult, Scope), QueryFailure> {
     let (request, options) = request.into_aggregate();
-    let answer = aggregate_across_pauses(queries, request, options).await?;
+    let answer = aggregate_across_pauses(queries, request, options, Documents::Nested).await?;
     Ok((answer.result, answer.scope))
 }
 
@@ -294,9 +304,13 @@ async fn send_aggregate(
     options: QueryOptions,
     sender: Sender<proto::SelectReply>,
 ) -> Result<(), QueryFailure> {
-    let answer = aggregate_across_pauses(queries.clone(), request, options).await?;
+    let documents = if request.document_examples { Documents::Nested } else { Documents::Text };
+    let answer = aggregate_across_pauses(queries.clone(), request, options, documents).await?;
     let Answer { result, scope, keyspace, locality } = answer;
+    let kinds = result.answer.document_types().iter().filter(|_| documents == Documents::Nested);
+    let mut examples = kinds.map(DocumentType::example).collect();
     for mut reply in wire::aggregate_replies(&result, keyspace) {
+        reply.document_examples = std::mem::take(&mut examples);
         if let Some(summary) = reply.result.as_mut().and_then(|part| part.summary.as_mut()) {
             label_receipts(&mut summary.shards, &locality);
             reply.scope = Some(scope.clone().into());
@@ -312,11 +326,13 @@ async fn aggregate_across_pauses(
     queries: Arc<Queries>,
     request: proto::AggregateRequest,
     options: QueryOptions,
+    documents: Documents,
 ) -> Result<Answer, QueryFailure> {
     let frontend = &queries.frontend;
     loop {
         let table = frontend.router.table();
-        let attempt: BoxFuture<'_, _> = Box::pin(aggregate(queries.clone(), request.clone(), options.clone()));
+        let attempt: BoxFuture<'_, _> =
+            Box::pin(aggregate(queries.clone(), request.clone(), options.clone(), documents));
         let failure = match attempt.await {
             Ok(answer) => return Ok(answer),
             Err(failure) => failure,
@@ -334,10 +350,12 @@ async fn aggregate(
     queries: Arc<Queries>,
     request: proto::AggregateRequest,
     options: QueryOptions,
+    documents: Documents,
 ) -> Result<Answer, QueryFailure> {
     let distribution = QueryDistribution::try_from(request.distribution);
     let distribution = distribution.map_err(|_| wire::unknown("distribution", request.distribution))?;
-    let scan = Some(proto::ScanRequest { header: request.header, level: request.level, ..Default::default() });
+    let proto::AggregateRequest { header, level, per_shard, .. } = request;
+    let scan = Some(proto::ScanRequest { header, level, per_shard, ..Default::default() });
     let described = described_select(&request.statement);
     let is_describe = described.is_some();
     let mut request = proto::ShardQueryRequest {
@@ -356,7 +374,7 @@ async fn aggregate(
     if request.star_columns.is_empty() && needs_star_names(&queries, &request.statement).await {
         request.star_columns = Box::pin(star_names(&queries, &request, at.as_ref(), locality.clone())).await?;
     }
-    let mut prepared = PreparedQuery::with_parameters(queries.clone(), request.clone(), parameters, locality).await?;
+    let mut prepared = PreparedQuery::with_parameters(queries.clone(), request, parameters, locality).await?;
     let locality = prepared.resolved.locality.clone();
     let _keep_alive = match &at {
         Some(at) => Some(prepared.read_at(at).await?.keep_alive(&queries.frontend)),
@@ -368,7 +386,11 @@ async fn aggregate(
             let scope = prepared.task.at.clone().map_or(Scope::Whole, Scope::Snapshot);
             (AggregateResult::constant(&queries.runner, answer), scope)
         }
-        None => compute(&queries, prepared, request, distribution).await?,
+        None => {
+            let advice = prepared.task.plan.memory_advice();
+            let computed = compute(&queries, prepared, distribution, documents).await;
+            computed.map_err(|failure| failure.with_memory_advice(advice))?
+        }
     };
     if is_describe {
         result.answer = result.answer.description();
@@ -377,38 +399,48 @@ async fn aggregate(
     Ok(Answer { result, scope, keyspace, locality })
 }
 
-fn label_receipts(reports: &mut [proto::ShardReport], locality: &Locality) {
+pub(super) fn label_receipts(reports: &mut [proto::ShardReport], locality: &Locality) {
     for report in reports {
         locality.label(report.receipt.as_mut());
     }
 }
 
-/// Runs an aggregate on its shards, again if one is split, and with sketches if the exact one runs out of memory.
+/// Runs an aggregate on its shards, and again if one is split.
 async fn compute(
     queries: &Arc<Queries>,
     mut prepared: PreparedQuery,
-    mut request: proto::ShardQueryRequest,
     distribution: QueryDistribution,
+    documents: Documents,
 ) -> Result<(AggregateResult, Scope), QueryFailure> {
-    let snapshot = prepared.task.at.clone();
     let keyspace = prepared.resolved.keyspace_id();
     let (result, scope) = loop {
-        let plan = &prepared.task.plan;
-        let task = Task { kinds: queries.types.guess(keyspace, plan), at: snapshot.clone(), ..prepared.task.clone() };
+        if documents == Documents::Nested {
+            prepared.plan_mut().nest_documents();
+        }
+        prepared.use_sample().await?;
+        let task = Task { kinds: queries.types.guess(keyspace, &prepared.task.plan), ..prepared.task.clone() };
         let shards = prepared.shards(distribution)?;
-        match Box::pin(isolation::aggregate(&queries.runner, &shards, task, prepared.expects_race())).await {
+        let outcome = if prepared.needs_own_moment() || task.at.is_some() {
+            Box::pin(isolation::aggregate(&queries.runner, &shards, task, prepared.expects_race())).await
+        } else {
+            Box::pin(coordinator::aggregate(&queries.runner, &shards, task))
+                .await
+                .map(|result| (result, Scope::PerShard))
+        };
+        match outcome {
             Ok(answer) => break answer,
             Err(QueryFailure::Split { shard, children }) => drop(prepared.table_after(shard, children).await?),
-            Err(failure) if failure.is_out_of_memory() && plan.is_approximable() => request.approximate = true,
             Err(failure) => return Err(failure),
         }
-        prepared = PreparedQuery::with_bindings(queries.clone(), request.clone(), prepared.bindings.clone()).await?;
+        prepared = prepared.with_current_routes().await?;
     };
-    queries.types.remember(keyspace, &prepared.task.plan, &result.kinds);
+    let plan = &prepared.task.plan;
+    prepared.confirm_columns(result.unconfirmed_columns.clone()).await?;
+    queries.types.remember(keyspace, plan, &result.kinds);
     // A query of few rows may miss the writes that the next one meets.
-    let may_read_few = prepared.task.plan.selects_rows() || prepared.task.plan.key_limit().is_some();
-    let is_telling = result.race == Race::Seen || !may_read_few;
-    if snapshot.is_none() && scope != Scope::PerShard && is_telling {
+    let has_limit = plan.row_limit().is_some() || plan.key_limit().is_some();
+    let is_telling = result.race == Race::Seen || !(has_limit || is_lookup(plan) || plan.key_ranges().is_some());
+    if prepared.needs_own_moment() && is_telling {
         queries.races.remember(keyspace, result.race);
     }
     Ok((result, scope))
@@ -428,67 +460,21 @@ async fn needs_star_names(queries: &Queries, statement: &str) -> bool {
     queries.runner.pool().run(job).await
 }
 
-/// The fields of the first rows of the keyspace.
+/// The columns that `DESCRIBE` lists.
 async fn star_names(
     queries: &Arc<Queries>,
     request: &proto::ShardQueryRequest,
     at: Option<&ReadAt>,
     locality: Locality,
 ) -> Result<Vec<String>, QueryFailure> {
-    let sample = proto::ShardQueryRequest { statement: STAR_SAMPLE.to_owned(), ..request.clone() };
-    let mut prepared = PreparedQuery::with_parameters(queries.clone(), sample.clone(), Vec::new(), locality).await?;
+    let empty = proto::ShardQueryRequest { statement: DESCRIBED_SELECT.to_owned(), ..request.clone() };
+    let mut prepared = PreparedQuery::with_parameters(queries.clone(), empty, Vec::new(), locality).await?;
     let _keep_alive = match at {
         Some(at) => Some(prepared.read_at(at).await?.keep_alive(&queries.frontend)),
         None => None,
     };
-    let (result, _) = compute(queries, prepared, sample, QueryDistribution::Dynamic).await?;
+    let (result, _) = compute(queries, prepared, QueryDistribution::Dynamic, Documents::Text).await?;
     Ok(result.answer.names().to_vec())
-}
-
-async fn filter(
-    queries: Arc<Queries>,
-    request: proto::FilterRequest,
-    options: QueryOptions,
-    sender: Sender<proto::FilterRowsReply>,
-) -> Result<(), QueryFailure> {
-    if request.scan.as_ref().is_some_and(|scan| scan.shard != 0) {
-        let problem = "must be 0: a filtered scan reads every shard within its bounds".to_owned();
-        return Err(Refused::Malformed { field: "scan.shard", problem }.into());
-    }
-    let is_bounded = request
-        .scan
-        .as_ref()
-        .is_some_and(|scan| [&scan.start, &scan.end, &scan.after].iter().any(|bound| !bound.is_empty()));
-    let job = Job::Filter.into();
-    let aggregates = NO_AGGREGATES.to_owned();
-    let request = proto::ShardQueryRequest { job, rows: Some(request), aggregates, ..Default::default() };
-    let mut prepared =
-        PreparedQuery::with_parameters(queries.clone(), request, options.parameters, options.locality).await?;
-    let _keep_alive = match &options.at {
-        Some(at) => Some(prepared.read_at(at).await?.keep_alive(&queries.frontend)),
-        None => None,
-    };
-    let mut scope = Some(prepared.task.at.clone().map_or(Scope::PerShard, Scope::Snapshot).into());
-    let shards = prepared.shards(QueryDistribution::Dynamic)?;
-    let cursor = FilterCursor::open(&queries.runner, &shards, prepared.task.clone()).await;
-    let mut cursor = cursor.map_err(|failure| match failure {
-        QueryFailure::Invalid(problem) if is_bounded => QueryFailure::Invalid(format!(
-            "{problem} (columns and their types come from the rows within the key bounds, unless the keyspace \
-             declares them with --columnar --schema)"
-        )),
-        failure => failure,
-    })?;
-    while let Some((entries, receipt)) = cursor.next().await? {
-        let mut receipts = vec![wire::receipt(receipt, prepared.resolved.keyspace_id())];
-        prepared.resolved.locality.label(receipts.first_mut());
-        let filter = Some(proto::FilterReply { entries, receipts, summary: None });
-        send(&sender, proto::FilterRowsReply { filter, scope: scope.take(), warnings: Vec::new() }).await;
-    }
-    let (mut summary, warnings) = wire::summary(&cursor.notices(), cursor.reports(), prepared.resolved.keyspace_id());
-    label_receipts(&mut summary.shards, &prepared.resolved.locality);
-    let filter = Some(proto::FilterReply { summary: Some(summary), ..Default::default() });
-    send(&sender, proto::FilterRowsReply { filter, scope, warnings }).await;
-    Ok(())
 }
 
 async fn run_shard(
@@ -504,6 +490,9 @@ async fn run_shard(
         prepared.task.at = Some(moment.map_err(QueryFailure::Snapshot)?.id);
     }
     let mut output = prepared.run_named_shard().await?;
+    if !prepared.resolved.table.map.has(Feature::KeysInProfiles) {
+        output.profile.forget_keys();
+    }
     let keyspace = prepared.resolved.keyspace_id();
     let is_large = output.payload.is_large();
     let encode = move || (wire::shard_replies(&mut output, keyspace), output);

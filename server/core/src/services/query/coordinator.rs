@@ -1,17 +1,16 @@
 //! The coordinator of a query: scatters it to the shards, agrees on column types, and merges in shard order.
 //!
 //! Each shard computes with the types that it sees and returns its type counts. If the counts of all shards resolve to
-//! other types, the shards that guessed wrong run again. The resolved types are remembered as the next query's guess,
-//! so a query normally takes one round.
+//! other types, the shards that guessed wrong run again. The guess comes from the sample or from an earlier query, so a
+//! query normally takes one round.
 //!
 //! **Invariant.** Partials are merged only if every shard answered, with the types that the counts of exactly those
-//! answers resolve to.
+//! answers resolve to, and if those types lose no value.
 
 use super::{
     QueryFailure,
     shard::{FAN_OUT, Job, Payload, ShardOutput, ShardRunner, ShardStats, Task},
 };
-use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kvorum_analytics::{
     ValueType,
@@ -21,7 +20,7 @@ use kvorum_analytics::{
     query::Usage,
     result::ResultSet,
 };
-use kvorum_api::{KeyspaceId, Receipt, proto};
+use kvorum_api::{KeyspaceId, Receipt};
 use kvorum_consensus::snapshot::{Race, race_during};
 use kvorum_storage::planted;
 use parking_lot::Mutex;
@@ -43,10 +42,10 @@ pub trait Shards: Sync {
     fn run(&self, index: usize, task: Task) -> impl Future<Output = Result<ShardOutput, QueryFailure>> + Send;
 }
 
-/// The values that a query changed, or could not read.
+/// The values that a query changed or could not read, as a schema or a `try_cast` asked.
 #[derive(Debug, Default)]
 pub struct Notices {
-    /// Rows whose value is not JSON.
+    /// Rows whose value is a malformed object.
     pub not_json: u64,
     /// A column, its type, and how many of its values count as null because they have another.
     pub mismatches: Vec<(String, ValueType, u64)>,
@@ -56,12 +55,21 @@ pub struct Notices {
 
 impl Notices {
     /// The notices about the rows of `profile`.
-    #[must_use]
-    pub fn new(plan: &Plan, profile: &Profile, kinds: &[ColumnType]) -> Notices {
-        let not_json = if plan.reads_json() { profile.not_json } else { 0 };
-        let warnings = plan.warnings(profile, kinds);
+    ///
+    /// # Errors
+    /// The query changes or drops one of their values unasked.
+    pub fn new(plan: &Plan, profile: &Profile, kinds: &[ColumnType]) -> Result<Notices, QueryFailure> {
+        let mut notices =
+            Notices { not_json: if plan.reads_fields() { profile.not_json } else { 0 }, ..Notices::default() };
+        notices.add(plan.check(profile, kinds)?);
+        Ok(notices)
+    }
+
+    /// Adds warnings, with their mismatches.
+    pub fn add(&mut self, warnings: Vec<Warning>) {
         let mismatch = |it: &Warning| Some((it.column.clone(), it.dropped_as?.physical(), it.count));
-        Notices { not_json, mismatches: warnings.iter().filter_map(mismatch).collect(), warnings }
+        self.mismatches.extend(warnings.iter().filter_map(mismatch));
+        self.warnings.extend(warnings);
     }
 }
 
@@ -70,8 +78,8 @@ impl Notices {
 pub struct AggregateResult {
     /// The rows.
     pub answer: ResultSet,
-    /// The aggregates that come from sketches although exact ones were requested.
-    pub estimates: Vec<String>,
+    /// As [`Plan::unconfirmed_columns`].
+    pub unconfirmed_columns: Vec<String>,
     /// For each shard that was read: its receipt, and how it answered.
     pub shards: Vec<(Receipt, ShardStats)>,
     /// What was changed or could not be read.
@@ -80,8 +88,6 @@ pub struct AggregateResult {
     pub kinds: Vec<ColumnType>,
     /// Whether a shard was written while the shards were read.
     pub race: Race,
-    /// The same for cross-shard transactions alone.
-    pub transaction_race: Race,
     /// Accounts for the rows until they are sent.
     _memory: super::budget::Reservation,
 }
@@ -151,12 +157,10 @@ pub async fn aggregate(
             let commit_ages: Vec<_> = outputs.values().map(|output| output.stats.commit_age).collect();
             let write_ages: Vec<_> = outputs.values().map(|output| output.stats.write_age).collect();
             let query_time = started.elapsed();
-            let transaction_race = race_during(query_time, &commit_ages);
-            let race =
-                if planted!("write-age-ignored") { transaction_race } else { race_during(query_time, &write_ages) };
+            let race = race_during(query_time, if planted!("write-age-ignored") { &commit_ages } else { &write_ages });
             let merging = runner.clone();
             let job = move || merge(&merging, &plan, outputs, &profile, kinds);
-            return Ok(AggregateResult { race, transaction_race, ..runner.pool().run_if(is_heavy, job).await? });
+            return Ok(AggregateResult { race, ..runner.pool().run_if(is_heavy, job).await? });
         }
         check_types(runner, &plan, &kinds).await?;
         task.kinds = kinds.into_iter().map(Some).collect();
@@ -179,6 +183,7 @@ fn merge(
     kinds: Vec<ColumnType>,
 ) -> Result<AggregateResult, QueryFailure> {
     let bound = plan.bind_types(&kinds)?;
+    let mut notices = Notices::new(plan, profile, &kinds)?;
     let limits = runner.limits(&bound);
     let mut merger = Merger::default();
     let mut shards = Vec::new();
@@ -214,20 +219,15 @@ fn merge(
     })?;
     drop(partial);
     runner.reserve(&mut memory, answer_bytes)?;
-    let result_warnings = answer.warnings().to_vec();
-    let (answer, star_warnings) = plan.expand_star(answer)?;
-    let estimates = if plan.is_approximate() { bound.program.approximable() } else { Vec::new() };
-    let mut notices = Notices::new(plan, profile, &kinds);
-    notices.warnings.extend(result_warnings);
-    notices.warnings.extend(star_warnings);
+    let (answer, star_warnings) = plan.complete(&bound, answer)?;
+    notices.add(star_warnings);
     Ok(AggregateResult {
         answer,
-        estimates,
+        unconfirmed_columns: plan.unconfirmed_columns(profile),
         shards,
         notices,
         kinds,
         race: Race::None,
-        transaction_race: Race::None,
         _memory: memory,
     })
 }
@@ -235,90 +235,20 @@ fn merge(
 impl AggregateResult {
     /// The result of a statement that reads no shard.
     pub fn constant(runner: &ShardRunner, answer: ResultSet) -> AggregateResult {
-        let notices = Notices { warnings: answer.warnings().to_vec(), ..Notices::default() };
         AggregateResult {
             answer,
-            estimates: Vec::new(),
+            unconfirmed_columns: Vec::new(),
             shards: Vec::new(),
-            notices,
+            notices: Notices::default(),
             kinds: Vec::new(),
             race: Race::None,
-            transaction_race: Race::None,
             _memory: runner.memory().reservation(),
         }
     }
 }
 
-/// A filtered scan, read page by page and shard by shard.
-pub struct FilterCursor<'a, S> {
-    shards: &'a S,
-    task: Task,
-    kinds: Vec<ColumnType>,
-    /// The shard of the next page.
-    index: usize,
-    examined: Profile,
-    /// For each shard so far: the receipt of its last page, and the totals of its pages.
-    reports: Vec<(Receipt, ShardStats)>,
-}
-
-impl<'a, S: Shards> FilterCursor<'a, S> {
-    /// Resolves the types of the columns of a [`Job::Filter`], which takes a pass over all shards unless they are
-    /// declared.
-    ///
-    /// # Errors
-    /// As [`aggregate`].
-    pub async fn open(runner: &ShardRunner, shards: &'a S, mut task: Task) -> Result<Self, QueryFailure> {
-        let kinds = task.plan.resolve_types(&profile(shards, &task).await?)?;
-        check_types(runner, &task.plan, &kinds).await?;
-        task.kinds = kinds.iter().copied().map(Some).collect();
-        Ok(FilterCursor { shards, task, kinds, index: 0, examined: Profile::default(), reports: Vec::new() })
-    }
-
-    /// The next page, which may be empty, with its receipt; `None` at the end.
-    ///
-    /// # Errors
-    /// An integer overflows in the filter, or the shard does not answer.
-    pub async fn next(&mut self) -> Result<Option<(Vec<proto::Entry>, Receipt)>, QueryFailure> {
-        if self.index == self.shards.count() || matches!(self.task.job, Job::Filter { limit: 0, .. }) {
-            return Ok(None);
-        }
-        let output = self.shards.run(self.index, self.task.clone()).await?;
-        let ShardOutput { receipt, profile, payload, mut stats, .. } = output;
-        if let Some((_, earlier)) = self.reports.pop_if(|(earlier, _)| earlier.shard == receipt.shard) {
-            stats.rows += earlier.rows;
-            stats.elapsed += earlier.elapsed;
-        }
-        self.reports.push((receipt.clone(), ShardStats { rounds: 1, ..stats }));
-        let (Payload::Page(entries, resume_after), Job::Filter { limit, after, .. }) = (payload, &mut self.task.job)
-        else {
-            return Err(QueryFailure::ShardUnavailable {
-                shard: receipt.shard,
-                why: "its reply has no rows".to_owned(),
-            });
-        };
-        *limit = limit.saturating_sub(entries.len() as u64);
-        // A key of an earlier shard excludes nothing from later ones, so `after` stays as it is.
-        self.index += usize::from(resume_after.is_none());
-        *after = resume_after.unwrap_or_else(|| Bytes::clone(after));
-        self.examined.add(&profile);
-        Ok(Some((entries, receipt)))
-    }
-
-    /// What was changed or could not be read among the rows examined so far.
-    #[must_use]
-    pub fn notices(&self) -> Notices {
-        Notices::new(&self.task.plan, &self.examined, &self.kinds)
-    }
-
-    /// How the shards have answered so far.
-    #[must_use]
-    pub fn reports(&self) -> &[(Receipt, ShardStats)] {
-        &self.reports
-    }
-}
-
 /// The types that columns had in earlier queries. Only a guess: a wrong one costs a round. A query that selects some
-/// rows has types of its own, so it neither uses nor changes them.
+/// rows has types of its own, so it neither uses nor changes them, and guesses those of its sample.
 #[derive(Debug, Default)]
 pub struct TypeCache(Mutex<BTreeMap<(KeyspaceId, String, Usage), ColumnType>>);
 
@@ -326,7 +256,7 @@ impl TypeCache {
     /// The guess for [`Task::kinds`].
     pub fn guess(&self, keyspace: KeyspaceId, plan: &Plan) -> Vec<Option<ColumnType>> {
         if plan.selects_rows() {
-            return Vec::new();
+            return plan.sampled_types().unwrap_or_default();
         }
         let types = self.0.lock();
         plan.usages().map(|(name, usage)| types.get(&(keyspace, name.to_owned(), usage)).copied()).collect()

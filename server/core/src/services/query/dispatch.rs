@@ -1,13 +1,14 @@
 //! Dispatch: checks a query against its keyspace, and brings each shard's task to a replica, local or remote.
 
 use super::{
-    Queries, QueryFailure,
+    NO_AGGREGATES, Pool, Queries, QueryFailure,
     access_path::{KeySelection, is_lookup},
-    coordinator::Shards,
+    coordinator::{self, Shards},
     distribution::{Candidates, best_ranked},
     isolation::SnapshotSource,
     mirror::MirrorState,
     parse::{self, Parsed},
+    sample::RowSet,
     shard::{Job, KeyFilter, LocalShard, MirrorRows, Payload, ShardOutput, Task, check_merge_rule, mirror_rows},
     wire,
 };
@@ -25,7 +26,7 @@ use crate::{
     services::snapshot::{self, Moment},
 };
 use kvorum_analytics::{
-    keyspace::{ColumnType, Plan, Profile},
+    keyspace::{ColumnType, Plan, Profile, Sample},
     query::KeyRange,
     result::ResultSet,
 };
@@ -132,6 +133,10 @@ impl PreparedQuery {
         if rows.schema.is_empty() && scan.shard.is_none() {
             rows.schema.clone_from(&keyspace.options.schema);
         }
+        let has_stored_schema = !rows.schema.is_empty() && rows.schema == keyspace.options.schema;
+        if has_stored_schema && request.star_columns.is_empty() && matches!(source, BindingSource::Coordinator(..)) {
+            request.star_columns = parse::declared_names(&request)?;
+        }
         // The parser takes tens of kilobytes of stack for each level of nesting, so even short text needs the pool's.
         let pool = queries.runner.pool();
         let text = request.clone();
@@ -142,7 +147,7 @@ impl PreparedQuery {
                 (Parsed { plan: plan?, constant: None }, bindings)
             }
             BindingSource::Coordinator(parameters, _) => {
-                let mut bindings = wire::bindings(parameters, frontend.node.stamp(), &keyspace.options.indexes);
+                let mut bindings = wire::bindings(parameters, frontend.node.stamp());
                 if resolved.locality.is_local_quorum {
                     let own = zone_of(&resolved.table.map, frontend.id);
                     bindings.quorum_zone = Some(resolved.locality.zone.as_deref().unwrap_or(own).to_owned());
@@ -154,9 +159,21 @@ impl PreparedQuery {
         };
         // A filtered scan has its own order and limit.
         let may_stop_early = keyspace.sharding == Sharding::Range && !matches!(job, Job::Filter { .. });
-        let plan = Arc::new(if may_stop_early { parsed.plan.with_ordered_keys() } else { parsed.plan });
+        // An index changes no answer, so each node uses those that it knows.
+        let plan = parsed.plan.with_indexes(&parse::index_types(&keyspace.options.indexes));
+        let plan = Arc::new(if may_stop_early { plan.with_ordered_keys() } else { plan });
         let task = Task { plan, job, kinds: wire::kinds(&request.types)?, executor, level, at: None };
         Ok(PreparedQuery { queries, resolved, request, scan, task, bindings, constant: parsed.constant })
+    }
+
+    /// The same read at the same moment, over the shards that the keyspace has now.
+    pub(super) async fn with_current_routes(&self) -> Result<PreparedQuery, QueryFailure> {
+        let mut request = self.request.clone();
+        request.rows.get_or_insert_default().scan = Some(to_proto::scan(&self.scan));
+        let mut prepared = PreparedQuery::with_bindings(self.queries.clone(), request, self.bindings.clone()).await?;
+        prepared.scan.per_shard = self.scan.per_shard;
+        prepared.task.at.clone_from(&self.task.at);
+        Ok(prepared)
     }
 
     /// Makes it a read of the moment `at`.
@@ -173,6 +190,107 @@ impl PreparedQuery {
         Ok(moment)
     }
 
+    /// Gives its plan the sample of the rows within its bounds, if that needs one. Call it after
+    /// [`PreparedQuery::read_at`], and before the task is cloned.
+    pub async fn use_sample(&mut self) -> Result<(), QueryFailure> {
+        if self.task.plan.needs_sample() {
+            let sample = self.sample().await?;
+            self.set_sample(sample).await;
+        }
+        Ok(())
+    }
+
+    /// The sample of the rows within its bounds.
+    pub async fn sample(&self) -> Result<Arc<Sample>, QueryFailure> {
+        Box::pin(self.queries.samples.sample(self)).await
+    }
+
+    /// As [`PreparedQuery::use_sample`], with that of another part of the same read.
+    pub async fn set_sample(&mut self, sample: Arc<Sample>) {
+        let specs = self.task.plan.clone();
+        let unread = sample.clone();
+        self.pool().run_if(!sample.has_read(&specs), move || unread.read(&specs)).await;
+        self.plan_mut().set_sample(sample);
+    }
+
+    pub(super) fn plan_mut(&mut self) -> &mut Plan {
+        Arc::get_mut(&mut self.task.plan).expect("the task has not been cloned yet")
+    }
+
+    /// Checks that some row within its bounds has each of these columns of its plan.
+    pub async fn confirm_columns(&self, names: Vec<String>) -> Result<(), QueryFailure> {
+        self.confirm_columns_of(&self.task.plan, names).await
+    }
+
+    /// As [`PreparedQuery::confirm_columns`], for another plan over the same rows.
+    pub async fn confirm_columns_of(&self, plan: &Plan, names: Vec<String>) -> Result<(), QueryFailure> {
+        if names.is_empty() { Ok(()) } else { Box::pin(self.queries.samples.confirm(self, plan, names)).await }
+    }
+
+    pub(super) fn row_set(&self) -> RowSet {
+        RowSet {
+            keyspace: self.resolved.keyspace_id(),
+            start: self.scan.range.start.clone(),
+            end: self.scan.range.end.clone(),
+            at: self.task.at.as_ref().map(SnapshotId::to_string),
+        }
+    }
+
+    /// A read of the columns `select` in all rows within its bounds, in ascending scan order.
+    ///
+    /// In place of `linearizable` it has the level `local`, for use on the [leaders](PreparedQuery::leaders): they have
+    /// all acknowledged writes, and a lookup must not wait for the quorums and transactions of other shards.
+    pub(super) async fn of_all_rows(&self, select: Vec<String>) -> Result<PreparedQuery, QueryFailure> {
+        let rows = Some(proto::FilterRequest { select, ..Default::default() });
+        let request = proto::ShardQueryRequest { rows, aggregates: NO_AGGREGATES.to_owned(), ..Default::default() };
+        let bindings = proto::QueryBindings { parameters: Vec::new(), ..self.bindings.clone() };
+        let name = self.resolved.keyspace.row.name.clone();
+        let job = move || (parse::plan(&request, &name, &bindings), request, bindings);
+        let (plan, request, bindings) = self.pool().run(job).await;
+        let mut scan = ScanRequest { limit: 0, reverse: false, after: bytes::Bytes::new(), ..self.scan.clone() };
+        let mut task = Task { plan: Arc::new(plan?), kinds: Vec::new(), ..self.task.clone() };
+        if task.level == ReadLevel::Linearizable && task.at.is_none() {
+            task.level = ReadLevel::Local;
+            scan.level = Some(ReadLevel::Local);
+        }
+        let queries = self.queries.clone();
+        Ok(PreparedQuery { queries, resolved: self.resolved.clone(), request, scan, task, bindings, constant: None })
+    }
+
+    /// Whether it must be of one moment, and the caller has named none.
+    pub fn needs_own_moment(&self) -> bool {
+        self.task.level == ReadLevel::Linearizable && self.task.at.is_none() && !self.scan.per_shard
+    }
+
+    /// The snapshot of a read that [needs its own moment](PreparedQuery::needs_own_moment), which stays readable until
+    /// about `keep` after the guard is dropped.
+    ///
+    /// # Errors
+    /// A shard is unavailable, or the snapshot is refused.
+    pub async fn open_own_snapshot(&self, keep: Duration) -> Result<(SnapshotId, KeepAlive), QueryFailure> {
+        let shards = self.shards(QueryDistribution::Dynamic)?;
+        let mut opened = shards.open_snapshot(keep).await.map_err(Error::from);
+        if opened.as_ref().is_err_and(|error| error.retry() != Retry::Never && !error.is(&Reason::DiskFull)) {
+            // An election must not fail the read, so it waits until each shard answers.
+            let mut all = self.of_all_rows(Vec::new()).await?;
+            all.scan.level = self.scan.level;
+            all.task.level = self.task.level;
+            coordinator::count_types(&all.shards(QueryDistribution::Dynamic)?, &all.task).await?;
+            opened = shards.open_snapshot(keep).await.map_err(Error::from);
+        }
+        opened.map_err(|error| QueryFailure::Snapshot(error).with_snapshot_advice())
+    }
+
+    /// Refuses to resume after a key if the order of the keys has changed since.
+    pub(super) fn check_resumable(&self) -> Result<(), Refused> {
+        let now_ms = self.queries.frontend.node.stamp().ms();
+        scan_plan::check_order(&self.scan, &self.resolved.table.map, &self.resolved.keyspace.row, now_ms)
+    }
+
+    pub(super) fn pool(&self) -> &Pool {
+        self.queries.runner.pool()
+    }
+
     /// How long the query waits for a shard to become available.
     pub fn replica_timeout(&self) -> Duration {
         self.queries.runner.config().replica_timeout
@@ -187,7 +305,13 @@ impl PreparedQuery {
 
     /// The rows that `task` reads of one shard.
     fn scan_of(&self, shard: ShardId, task: &Task) -> ScanRequest {
-        let scan = ScanRequest { shard: Some(shard), keys_only: false, ..self.scan.clone() };
+        let scan = ScanRequest {
+            shard: Some(shard),
+            keys_only: false,
+            per_shard: false,
+            after_keyspace: None,
+            ..self.scan.clone()
+        };
         match task.job.clone() {
             Job::Filter { limit, after, keys_only } => ScanRequest { limit, after, keys_only, ..scan },
             // Types are resolved over all rows within the bounds, so that a resumed scan uses the same ones.
@@ -343,7 +467,7 @@ impl PreparedQuery {
             sharding: keyspace.row.sharding,
             range: part.range,
             keys: (!wanted.is_unfiltered()).then(|| Arc::new(move |key: &_| wanted.matches(key)) as KeyFilter),
-            indexes: wire::indexes(&self.bindings),
+            indexes: keyspace.row.options.indexes.clone(),
             context: self.resolved.context(&part.route, part.route.row.epoch, self.replica_timeout() / 2),
         })
     }
@@ -399,6 +523,17 @@ impl PreparedQuery {
             shards: vec![(route.clone(), self.local_node(route))],
         };
         routes.into_iter().map(|route| (route.row.shard, alone(route))).collect()
+    }
+
+    /// As [`PreparedQuery::shards`], with a CP shard's leader as the replica to try first.
+    pub(super) fn leaders(&self) -> Result<RoutedShards<'_>, Refused> {
+        let mut routed = self.shards(QueryDistribution::Dynamic)?;
+        if self.resolved.keyspace.row.mode == Mode::Cp && self.task.at.is_none() {
+            for (route, node) in &mut routed.shards {
+                *node = route.leader().filter(|leader| self.queries.frontend.rank(*leader) != Rank::Dead).or(*node);
+            }
+        }
+        Ok(routed)
     }
 
     /// The shards within the bounds that can have a selected key, each with the replica to try first; at least one.

@@ -1,6 +1,9 @@
 //! Why a query has no answer.
 
-use crate::error::{Error, RETRY_LATER, Reason};
+use crate::{
+    error::{Error, RETRY_LATER, Reason},
+    services::scan::advise_per_shard,
+};
 use kvorum_analytics::query::QueryError;
 use kvorum_api::{ReadError, Refused, Retry, ShardId};
 use kvorum_client::Failure;
@@ -61,10 +64,8 @@ pub enum QueryFailure {
 
 impl QueryFailure {
     pub(super) fn memory(max: u64) -> Self {
-        let message = format!(
-            "the query needs more memory than query.memory_max ({max} bytes, shared by the queries on a node): use \
-             fewer groups or aggregates, a smaller LIMIT, or raise the limit"
-        );
+        let message =
+            format!("the query needs more memory than query.memory_max ({max} bytes, shared by the queries on a node)");
         QueryFailure::Limit { message, limit: MEMORY_LIMIT.to_owned(), max: Some(max) }
     }
 
@@ -75,10 +76,24 @@ impl QueryFailure {
         Some(QueryFailure::Split { shard, children: [child(LOW_CHILD)?, child(HIGH_CHILD)?] })
     }
 
-    /// Whether a query that needs less memory might succeed.
+    /// Adds what to do to a lack of memory.
     #[must_use]
-    pub fn is_out_of_memory(&self) -> bool {
-        matches!(self, QueryFailure::Limit { limit, .. } if limit == MEMORY_LIMIT)
+    pub fn with_memory_advice(self, advice: &str) -> Self {
+        match self {
+            QueryFailure::Limit { message, limit, max } if limit == MEMORY_LIMIT => {
+                QueryFailure::Limit { message: format!("{message}: {advice}; or raise the limit"), limit, max }
+            }
+            failure => failure,
+        }
+    }
+
+    /// For a read at a snapshot that the caller did not ask for: adds to its loss how to read without one.
+    #[must_use]
+    pub fn with_snapshot_advice(self) -> Self {
+        match self {
+            QueryFailure::Snapshot(error) => QueryFailure::Snapshot(advise_per_shard(error)),
+            failure => failure,
+        }
     }
 
     /// Whether another replica might answer.

@@ -10,13 +10,13 @@
 //! than the query. A replica that has just started cannot tell. The pass is then repeated at the present, whose
 //! receipts name exact positions.
 //!
-//! A snapshot costs log entries in every shard, so a lookup takes one only if it may show part of a transaction.
+//! A snapshot costs log entries in every shard, so a lookup, which is over sooner, first tries the present again.
 //!
-//! **Invariant.** An answer that may not be of one moment has the scope `PerShard` or `Fallback`.
+//! **Invariant.** A linearizable answer is of one moment, unless the caller has asked for each shard at its own.
 
 use super::{
     QueryFailure,
-    access_path::{AccessPath, is_lookup},
+    access_path::is_lookup,
     coordinator::{self, AggregateResult, Shards},
     shard::{ShardRunner, Task},
 };
@@ -39,7 +39,7 @@ const FIRST_KEEP: Duration = Duration::from_secs(1);
 
 /// Passes that are repeated at the present because a replica cannot tell whether it was written, or
 /// because the query is a lookup: that is cheaper than opening a snapshot.
-const PRESENT_REPEATS_MAX: u32 = 3;
+pub(super) const PRESENT_REPEATS_MAX: u32 = 2;
 
 /// A keyspace whose last write is older than this is taken to have none running.
 const QUIET_AFTER: Duration = Duration::from_secs(1);
@@ -54,24 +54,17 @@ pub enum Scope {
     Whole,
     /// Across shards, at this snapshot.
     Snapshot(SnapshotId),
-    /// For each shard, as the level or the kind of read defines it.
+    /// For each shard, as the caller or a weaker level asks.
     PerShard,
-    /// For each shard, because no snapshot could be had; the warning says why.
-    Fallback(String),
 }
 
 impl Scope {
-    /// The scope of a read whose default snapshot was refused or lost.
-    pub fn fallback(cause: impl std::fmt::Display) -> Scope {
-        Scope::Fallback(format!("each shard was read at its own moment, so a transaction may show in part: {cause}"))
-    }
-
     /// The snapshot that is read, if any.
     #[must_use]
     pub fn snapshot(&self) -> Option<&SnapshotId> {
         match self {
             Scope::Snapshot(id) => Some(id),
-            Scope::Whole | Scope::PerShard | Scope::Fallback(_) => None,
+            Scope::Whole | Scope::PerShard => None,
         }
     }
 
@@ -82,7 +75,6 @@ impl Scope {
             Scope::Whole => "whole",
             Scope::Snapshot(_) => "snapshot",
             Scope::PerShard => "per_shard",
-            Scope::Fallback(_) => "fallback",
         }
     }
 }
@@ -95,10 +87,9 @@ impl From<Scope> for proto::Scope {
                 across_shards: true,
                 snapshot: id.to_string(),
                 time_ms: id.stamp.ms(),
-                warning: String::new(),
+                ..Default::default()
             },
             Scope::PerShard => proto::Scope::default(),
-            Scope::Fallback(warning) => proto::Scope { warning, ..Default::default() },
         }
     }
 }
@@ -116,7 +107,7 @@ pub trait SnapshotSource: Sync {
 /// spares the first pass where that is likely.
 ///
 /// # Errors
-/// As [`coordinator::aggregate`]. A snapshot is the cause only if the task names it.
+/// As [`coordinator::aggregate`]. Also if it needs a snapshot, and that is refused or lost.
 pub async fn aggregate(
     runner: &Arc<ShardRunner>,
     shards: &(impl Shards + SnapshotSource),
@@ -127,18 +118,16 @@ pub async fn aggregate(
         let scope = task.at.clone().map_or(Scope::PerShard, Scope::Snapshot);
         return Ok((coordinator::aggregate(runner, shards, task).await?, scope));
     }
-    let mut raced = None;
     let mut needs_snapshot = starts_with_snapshot && shards.count() > 1 && !is_lookup(&task.plan);
+    let mut has_raced = false;
     let mut attempts = 0;
     let mut present_repeats = 0;
     loop {
-        let mut fallback = None;
+        let mut refusal = None;
         if needs_snapshot {
             let keep = if attempts == 0 { FIRST_KEEP } else { TRANSIENT_KEEP };
             let error = match shards.open_snapshot(keep).await {
                 Ok((id, _keep_alive)) => {
-                    // Its memory may be what the next pass needs.
-                    raced = None;
                     match coordinator::aggregate(runner, shards, Task { at: Some(id.clone()), ..task.clone() }).await {
                         Ok(result) => return Ok((result, Scope::Snapshot(id))),
                         Err(QueryFailure::Snapshot(error)) => error,
@@ -149,31 +138,26 @@ pub async fn aggregate(
             };
             attempts += 1;
             if attempts == SNAPSHOT_ATTEMPTS_MAX || matches!(error.reason(), Reason::Malformed | Reason::DiskFull) {
-                fallback = Some(Scope::fallback(error));
+                refusal = Some(QueryFailure::Snapshot(error).with_snapshot_advice());
             }
         }
-        let result = match raced.take().filter(|_| fallback.is_some()) {
-            Some(result) => result,
-            None => coordinator::aggregate(runner, shards, task.clone()).await?,
-        };
+        // A query that only expected a race may still find none.
+        if has_raced && let Some(refusal) = refusal {
+            return Err(refusal);
+        }
+        let result = coordinator::aggregate(runner, shards, task.clone()).await?;
         if result.race == Race::None {
             return Ok((result, Scope::Whole));
         }
-        // An index is not used while it is being built, or if the mirror is faster.
-        let was_lookup = is_lookup(&task.plan)
-            && result.shards.iter().any(|(_, stats)| matches!(stats.path, AccessPath::Key | AccessPath::Index));
-        if result.transaction_race == Race::None && was_lookup {
-            return Ok((result, Scope::PerShard));
-        }
-        let is_worth_repeating = result.race == Race::Unknown || was_lookup;
+        let is_worth_repeating = result.race == Race::Unknown || is_lookup(&task.plan);
         if is_worth_repeating && !needs_snapshot && present_repeats < PRESENT_REPEATS_MAX {
             present_repeats += 1;
             continue;
         }
-        if let Some(scope) = fallback {
-            return Ok((result, scope));
+        if let Some(refusal) = refusal {
+            return Err(refusal);
         }
-        raced = Some(result);
+        has_raced = true;
         needs_snapshot = true;
     }
 }

@@ -19,7 +19,6 @@ use super::{
 use bytes::Bytes;
 use futures::FutureExt as _;
 use kvorum_analytics::{
-    LogicalType,
     keyspace::{Plan, Table, View},
     schema::Schema,
 };
@@ -80,8 +79,6 @@ pub struct MirrorSpec {
     pub sharding: Sharding,
     /// The declared columns; `None` = every field.
     pub schema: Option<Schema>,
-    /// The field and type of each index, which declares that type.
-    pub indexes: Vec<(String, LogicalType)>,
 }
 
 /// Why a mirror cannot answer a query.
@@ -257,7 +254,7 @@ impl Mirror {
         let mut follower = Follower {
             mirror: self,
             subscription,
-            table: Some(Table::with_indexes(self.spec.schema.as_ref(), &self.spec.indexes, self.env.seed)),
+            table: Some(Table::new(self.spec.schema.as_ref(), self.env.seed)),
             // The table lacks the rows that had expired by the logged time.
             changed: ChangedKeys::new(snapshot.point.last_stamp.max(Stamp::from_ms(snapshot.point.time_ms))),
             point: snapshot.point.clone(),

@@ -2,7 +2,6 @@
 
 use super::{
     mirror::{Mirror, MirrorEnv, MirrorSpec, MirrorStatus},
-    parse::index_types,
     shard::check_merge_rule,
 };
 use crate::frontend::Frontend;
@@ -65,8 +64,7 @@ impl Mirrors {
             let (Ok(schema), Ok(())) = (parse_schema(&row.options.schema), check_merge_rule(row.merge)) else {
                 continue;
             };
-            let indexes = index_types(&row.options.indexes);
-            let spec = MirrorSpec { mode: row.mode, sharding: row.sharding, schema, indexes };
+            let spec = MirrorSpec { mode: row.mode, sharding: row.sharding, schema };
             has_columnar = true;
             for shard in keyspace.shards().iter().filter(|route| route.is_local()).map(|route| route.row.shard) {
                 let Some(replicator) = frontend.node.replicator(shard) else { continue };

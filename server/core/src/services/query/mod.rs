@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   calls ─▶ isolation ─▶ coordinator ─▶ dispatch ─┬─ local replica ─┬▶ shard ─┬─ mirror, overlay ─┬─▶ kernels
-//!   (parse)  (snapshot)   (types, merge)           └─ RunShardTask ──┘         └─ access path ─────┘
+//!   (sample) (snapshot)   (types, merge)           └─ RunShardTask ──┘         └─ access path ─────┘
 //! ```
 //!
 //! [`isolation`], [`coordinator`], [`shard`] and [`mirror`] use no network, no threads of their own and no ambient
@@ -18,20 +18,24 @@ pub mod coordinator;
 pub mod dispatch;
 mod distribution;
 mod error;
+mod filter;
 pub mod isolation;
 pub(crate) mod metrics;
 pub mod mirror;
 mod mirrors;
 pub mod overlay;
+pub mod pages;
 pub mod parse;
 mod pool;
+mod rolling_upgrade;
+mod sample;
 pub mod shard;
 mod sink;
 mod spans;
 pub mod wire;
 
 pub use budget::{Budget, Reservation};
-pub use calls::{NO_AGGREGATES, QueryCall, QueryOptions, Replies, STAR_SAMPLE, SqlRequest, need_of, select, send};
+pub use calls::{NO_AGGREGATES, QueryCall, QueryOptions, Replies, SqlRequest, need_of, select, send};
 pub use error::QueryFailure;
 pub use pool::Pool;
 
@@ -46,6 +50,7 @@ use kvorum_analytics::{
 use kvorum_consensus::Env;
 use mirror::MirrorEnv;
 use mirrors::Mirrors;
+use sample::SampleCache;
 use shard::ShardRunner;
 use std::{sync::Arc, time::Duration};
 use tokio::sync::Notify;
@@ -56,6 +61,7 @@ pub struct Queries {
     pub runner: Arc<ShardRunner>,
     pub(crate) mirrors: Mirrors,
     pub(crate) types: TypeCache,
+    samples: SampleCache,
     pub(crate) races: RaceCache,
     pub(crate) balancer: Balancer,
     /// Notified when a query finds no free slot.
@@ -80,6 +86,7 @@ impl Queries {
             runner: ShardRunner::new(config, Pool::low_priority(config.threads)?, executor),
             mirrors: Mirrors::new(MirrorEnv::new(env.blocking.background(), env.clock.clone(), budget, env.seed)),
             types: TypeCache::default(),
+            samples: SampleCache::default(),
             races: RaceCache::default(),
             balancer: Balancer::default(),
             slot_wanted: Notify::new(),

@@ -5,7 +5,7 @@
 //!
 //! **Invariant.** A request and its bindings give the same plan on every node.
 
-use super::{QueryFailure, wire};
+use super::{QueryFailure, rolling_upgrade, wire};
 use kvorum_analytics::{
     LogicalType,
     keyspace::{self, Plan, parse_schema},
@@ -40,7 +40,7 @@ pub fn target(text: &str, parameters: &[proto::QueryParameter], now: Stamp) -> R
         let problem = "FROM must name a keyspace, without a schema before it; for a file, use `kvctl query` or DuckDB";
         return Err(QueryFailure::Invalid(problem.to_owned()));
     }
-    let bindings = read_bindings(&wire::bindings(parameters.to_vec(), now, &[]))?;
+    let bindings = read_bindings(&wire::bindings(parameters.to_vec(), now))?;
     let described = described_select(text);
     let rows = Statement::parse(described.as_deref().unwrap_or(text), &[], &bindings)?.evaluate()?;
     Ok(Target::Constant(if described.is_some() { rows.description() } else { rows }))
@@ -76,15 +76,20 @@ fn schema(request: &proto::ShardQueryRequest) -> Result<Option<Schema>, QueryFai
     parse_schema(text).map_err(|error| QueryFailure::Invalid(format!("schema: {error}")))
 }
 
+/// The columns of the request's schema.
+pub(super) fn declared_names(request: &proto::ShardQueryRequest) -> Result<Vec<String>, QueryFailure> {
+    Ok(schema(request)?.iter().flat_map(Schema::fields).map(|field| field.name.clone()).collect())
+}
+
 fn plan_of(
     statement: Statement,
     request: &proto::ShardQueryRequest,
     bindings: &proto::QueryBindings,
 ) -> Result<Plan, QueryFailure> {
     let select = request.rows.as_ref().map_or(&[][..], |rows| &rows.select);
-    let indexes = index_types(&wire::indexes(bindings));
-    let plan = Plan::with_indexes(statement, select, schema(request)?.as_ref(), &indexes)?;
-    Ok(plan.approximate(request.approximate))
+    rolling_upgrade::refuse_estimates(request)?;
+    let schema = rolling_upgrade::with_index_types(schema(request)?, bindings);
+    Ok(Plan::new(statement, select, schema.as_ref())?)
 }
 
 fn statement(
@@ -144,6 +149,21 @@ mod tests {
         let request = proto::ShardQueryRequest { aggregates: "sum(n)".to_owned(), ..Default::default() };
         let refusal = plan(&request, "shop", &proto::QueryBindings::default()).unwrap_err();
         assert!(refusal.to_string().contains("below feature version 6"), "{refusal}");
-        assert!(plan(&request, "shop", &wire::bindings(Vec::new(), Stamp::default(), &[])).is_ok());
+        assert!(plan(&request, "shop", &wire::bindings(Vec::new(), Stamp::default())).is_ok());
+    }
+
+    #[test]
+    fn task_of_the_last_release_gets_its_plan_or_is_refused() {
+        let request = proto::ShardQueryRequest { aggregates: "sum(n)".to_owned(), ..Default::default() };
+        let mut bindings = wire::bindings(Vec::new(), Stamp::default());
+        bindings.indexes.push(proto::IndexedField {
+            index: 1,
+            field: "n".to_owned(),
+            r#type: "decimal(9,2)".to_owned(),
+        });
+        let types = plan(&request, "shop", &bindings).unwrap().types(&keyspace::Profile::default(), &[]);
+        assert_eq!(types[0].word(), "decimal(9,2)");
+        let estimated = proto::ShardQueryRequest { approximate: true, ..request };
+        assert!(plan(&estimated, "shop", &bindings).unwrap_err().to_string().contains("approx_count_distinct"));
     }
 }

@@ -105,7 +105,7 @@ pub struct LocalShard {
     pub range: ScanRange,
     /// Further restricts the range.
     pub keys: Option<KeyFilter>,
-    /// The indexes that the plan was made with.
+    /// The indexes of its keyspace.
     pub indexes: Vec<IndexSpec>,
     /// Session, epoch, and the time for proving the level.
     pub context: RequestContext,
@@ -291,7 +291,7 @@ impl ShardRunner {
     ) -> Result<ShardOutput, QueryFailure> {
         let paths = Paths { shard, task, barrier, pool: &self.pool, key_limit: task.plan.key_limit() };
         let output = self.run_narrowest(&paths).await?;
-        if !task.plan.needs_remaining_rows(&output.profile) {
+        if output.stats.is_mirror || !task.plan.needs_remaining_rows(&output.profile) {
             return Ok(output);
         }
         drop(output);
@@ -319,11 +319,15 @@ impl ShardRunner {
         let Paths { shard, task, barrier, .. } = *paths;
         let fold = Fold::new(self.clone(), shard, task.clone());
         let is_fetched = source.as_ref().is_some_and(|source| matches!(source.rows, Rows::Fetched(_)));
-        // A mirror does not keep its rows in scan order, so it has no first rows.
-        if is_fetched || task.plan.row_limit().is_some() || paths.key_limit.is_some() {
+        let has_index = source.as_ref().is_some_and(|source| source.path == AccessPath::Index);
+        // Storage finds the first rows at once, unless it must search for those that meet a condition.
+        let has_limit = task.plan.row_limit().is_some() || paths.key_limit.is_some();
+        let must_search =
+            !has_index && task.plan.condition_fields().next().is_some() && task.plan.row_limit() != Some(0);
+        if is_fetched || (has_limit && !must_search) {
             return self.read(paths, source, fold).await;
         }
-        let rows = match from_mirror(shard, barrier, task.plan.clone()).await {
+        let mut rows = match from_mirror(shard, barrier, task.plan.clone()).await {
             Ok(rows) => rows,
             Err(reason) => {
                 let mut output = self.read(paths, source, fold).await?;
@@ -331,9 +335,16 @@ impl ShardRunner {
                 return Ok(output);
             }
         };
-        let has_many_candidates = source.is_some_and(|source| source.path == AccessPath::Index);
+        drop(source);
+        if task.plan.row_limit().is_some() {
+            let plan = task.plan.clone();
+            let sharding = shard.sharding;
+            let scan_order = move |key: &[u8]| sharding.placement_key(&Bytes::copy_from_slice(key));
+            let view = rows.view;
+            rows.view = self.pool.run(move || view.select_first(&plan, scan_order)).await;
+        }
         let mut output = self.fold_mirror(rows, fold, task.plan.rows_per_call()).await?;
-        if has_many_candidates {
+        if has_index {
             output.stats.add_reason("it finds so many rows that the mirror is faster");
         }
         Ok(output)

@@ -92,8 +92,11 @@ impl Fold {
     /// Adds a piece of a mirror's view. It may only be queued: see [`Fold::is_call_due`].
     pub fn add_mirrored(&mut self, view: View) -> Result<(), QueryFailure> {
         if self.task.plan.selects_rows() {
-            self.stats.rows += view.rows() as u64;
-            let selected = view.select(&self.task.plan);
+            let profile = view.profile();
+            self.stats.rows += profile.rows;
+            let is_whole =
+                self.task.job == Job::Aggregate && self.task.plan.ignores_selection_of(&profile, &self.task.kinds);
+            let selected = if is_whole { view } else { view.select(&self.task.plan) };
             return self.add_with(&selected, Fold::enqueue);
         }
         self.add_with(&view, Fold::enqueue)?;
@@ -317,8 +320,7 @@ impl Sink for Page {
             let entry = &entries[index];
             let value = match &mut self.projection {
                 _ if keys_only => Bytes::new(),
-                Some(projection) if entry_kind(entry).is_summary() => projection.apply(&entry.key, &[]).into(),
-                Some(projection) => projection.apply(&entry.key, &entry.value).into(),
+                Some(projection) => projection.apply(&entry.key, entry_kind(entry).readable(&entry.value)).into(),
                 None => entry.value.clone(),
             };
             // Only a whole value is still a collection.

@@ -20,7 +20,6 @@ use kvorum_api::{
     proto::{self, query_value},
 };
 use kvorum_consensus::replicator::CommitAge;
-use kvorum_storage::index::IndexSpec;
 use prost::Message as _;
 use std::time::Duration;
 
@@ -50,25 +49,8 @@ pub fn kinds(words: &[String]) -> Result<Vec<Option<ColumnType>>, Refused> {
 }
 
 /// What a coordinator fixes for a query that starts at `now`.
-pub fn bindings(parameters: Vec<proto::QueryParameter>, now: Stamp, indexes: &[IndexSpec]) -> proto::QueryBindings {
-    let field = |index: &IndexSpec| proto::IndexedField {
-        index: index.id,
-        field: index.field.clone(),
-        r#type: index.kind.clone(),
-    };
-    proto::QueryBindings {
-        quorum_zone: None,
-        parameters,
-        now_micros: now.ms() as i64 * 1_000,
-        indexes: indexes.iter().map(field).collect(),
-        is_version_6: true,
-    }
-}
-
-/// The indexes that a query was planned with.
-pub fn indexes(bindings: &proto::QueryBindings) -> Vec<IndexSpec> {
-    let spec = |it: &proto::IndexedField| IndexSpec { id: it.index, field: it.field.clone(), kind: it.r#type.clone() };
-    bindings.indexes.iter().map(spec).collect()
+pub fn bindings(parameters: Vec<proto::QueryParameter>, now: Stamp) -> proto::QueryBindings {
+    proto::QueryBindings { parameters, now_micros: now.ms() as i64 * 1_000, is_version_6: true, ..Default::default() }
 }
 
 pub fn receipt(receipt: Receipt, keyspace: KeyspaceId) -> proto::Receipt {
@@ -95,7 +77,11 @@ pub fn summary(
     };
     let mismatches: Vec<_> = notices.mismatches.iter().map(mismatch).collect();
     // Each mismatch is among the warnings of the notices already.
-    let mut warnings = Vec::from_iter(kvorum_client::query::not_json_warning(notices.not_json));
+    let mut warnings = Vec::new();
+    if notices.not_json > 0 {
+        let message = format!("malformed objects, whose fields are null as the query asks: {}", notices.not_json);
+        warnings.push(proto::QueryWarning { message, values: notices.not_json, ..Default::default() });
+    }
     for warning in &notices.warnings {
         warnings.push(proto::QueryWarning {
             message: warning.message.clone(),
@@ -135,8 +121,7 @@ pub fn aggregate_replies(result: &AggregateResult, keyspace: KeyspaceId) -> impl
     let mut columns = answer.names().to_vec();
     let mut column_types: Vec<String> = (0..columns.len()).map(|index| answer.type_word(index)).collect();
     let mut rows = answer.rows().iter();
-    let (mut summary, mut warnings) = summary(&result.notices, &result.shards, keyspace);
-    summary.estimates.clone_from(&result.estimates);
+    let (summary, mut warnings) = summary(&result.notices, &result.shards, keyspace);
     let mut summary = Some(summary);
     std::iter::from_fn(move || {
         summary.as_ref()?;

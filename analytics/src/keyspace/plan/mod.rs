@@ -2,11 +2,13 @@
 //!
 //! **Invariant.** The same text and schema give the same columns in the same order on every node.
 
+mod checks;
+
 use super::{
-    ColumnType, IndexCondition, KEY_COLUMN, KeyLimit, Profile, Projection, STAR_COLUMN, Warning,
+    ColumnType, KEY_COLUMN, KeyLimit, Profile, Projection, STAR_COLUMN, Sample, TypeCounts, Warning,
     decode::{ColumnSpec, Decoder, NAME_BYTES_MAX},
     selection::Selector,
-    star,
+    star::{self, Expansion},
     typing::{Declaration, Evidence},
 };
 use crate::{
@@ -18,8 +20,7 @@ use crate::{
         references::{self, Reference},
     },
     result::ResultSet,
-    schema::{Schema, SchemaError},
-    text::quoted,
+    schema::{ColumnSource, Field, Schema, SchemaError},
     value::{Value, ValueType},
 };
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -45,16 +46,20 @@ pub fn parse_schema(text: &str) -> Result<Option<Schema>, SchemaError> {
     }
 }
 
-/// The columns whose types a schema or an index declares. The schema goes first.
-pub(super) fn declarations(schema: Option<&Schema>, indexes: &[(String, LogicalType)]) -> Vec<ColumnSpec> {
+/// The columns whose types a schema declares.
+pub(super) fn declarations(schema: Option<&Schema>) -> Vec<ColumnSpec> {
     let fields = schema.into_iter().flat_map(Schema::typed_fields);
-    let mut specs: Vec<_> = fields.map(|(field, logical)| ColumnSpec::Declared(field.clone(), logical)).collect();
-    for (name, logical) in indexes {
-        if name != KEY_COLUMN && specs.iter().all(|spec| spec.name() != name) {
-            specs.push(ColumnSpec::declared(name, *logical));
-        }
-    }
-    specs
+    fields.map(|(field, logical)| ColumnSpec::Declared(field.clone(), logical)).collect()
+}
+
+/// How an index finds at least the rows that a plan selects.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct IndexLookup {
+    /// The indexed field.
+    pub field: String,
+    /// As [`super::Extractor::extract`] writes them. The rows with a value of another type must be read too.
+    pub terms: Vec<Vec<u8>>,
 }
 
 #[derive(Debug)]
@@ -66,9 +71,13 @@ struct PlanColumn {
 }
 
 impl PlanColumn {
-    fn evidence<'a>(&'a self, profile: &'a Profile, index: usize) -> Evidence<'a> {
-        let declaration = self.spec.fixed_type().map_or(Declaration::Values, Declaration::Fixed);
-        Evidence { name: self.spec.name(), declaration, shapes: profile.shapes(index) }
+    fn declaration(&self) -> Declaration {
+        self.spec.fixed_type().map_or(Declaration::Values, Declaration::Fixed)
+    }
+
+    /// Whether the values decide its type.
+    fn is_inferred(&self) -> bool {
+        self.spec.fixed_type().is_none()
     }
 }
 
@@ -79,10 +88,14 @@ pub struct Plan {
     options: CompileOptions,
     columns: Vec<PlanColumn>,
     selected: Vec<usize>,
-    pub(super) declarations: Vec<ColumnSpec>,
-    /// How many of the first declarations come from the schema.
-    schema_columns: usize,
+    declarations: Vec<ColumnSpec>,
     selector: Arc<Selector>,
+    lookups: Vec<IndexLookup>,
+    /// Only on the coordinator.
+    sample: Option<Arc<Sample>>,
+    /// The profile of the sample; empty without one.
+    sampled: Profile,
+    nests_documents: bool,
     key_limit: Option<KeyLimit>,
     /// The last result of [`Plan::bind_types`]: all shards of a node usually request the same types.
     bound: Mutex<Option<Arc<BoundQuery>>>,
@@ -111,21 +124,7 @@ impl Plan {
     /// # Errors
     /// The query names too many.
     pub fn new(statement: Statement, select: &[String], declared: Option<&Schema>) -> Result<Plan, QueryError> {
-        Plan::with_indexes(statement, select, declared, &[])
-    }
-
-    /// As [`Plan::new`], for a keyspace with indexes on these fields. An index declares the type of its field unless
-    /// `declared` does.
-    ///
-    /// # Errors
-    /// The query names too many columns.
-    pub fn with_indexes(
-        statement: Statement,
-        select: &[String],
-        declared: Option<&Schema>,
-        indexes: &[(String, LogicalType)],
-    ) -> Result<Plan, QueryError> {
-        let declarations = declarations(declared, indexes);
+        let declarations = declarations(declared);
         let column = |reference: Reference, is_operand| {
             let spec = match declarations.iter().find(|spec| spec.name() == reference.name) {
                 Some(spec) => spec.clone(),
@@ -163,34 +162,107 @@ impl Plan {
             return Err(limit("the bytes of a column name", "name_bytes_max", NAME_BYTES_MAX));
         }
         columns.iter().try_for_each(check_column)?;
-        let options = CompileOptions { key_column, ..CompileOptions::default() };
-        let specs: Vec<&ColumnSpec> = columns.iter().map(|column| &column.spec).collect();
-        let selector = Arc::new(Selector::new(&statement, &specs, indexes));
-        let schema_columns = declared.map_or(0, Schema::len);
+        // A name that may be an alias is a column only if some row has it.
+        let column_named = |name: &str| {
+            let index =
+                columns.iter().position(|column| column.spec.name() == name && !column.reference.is_optional)?;
+            Some((index, &columns[index].spec))
+        };
+        let selector = Arc::new(Selector::new(&statement, column_named));
         Ok(Plan {
             statement,
-            options,
+            options: CompileOptions { key_column },
             columns,
             selected,
             declarations,
-            schema_columns,
             selector,
+            lookups: Vec::new(),
+            sample: None,
+            sampled: Profile::default(),
+            nests_documents: false,
             key_limit: None,
             bound: Mutex::default(),
         })
     }
 
-    /// Whether an index declares the type of the column, and no schema does.
-    pub(super) fn is_typed_by_index(&self, name: &str) -> bool {
-        self.declarations[self.schema_columns..].iter().any(|spec| spec.name() == name)
+    /// The same query over a keyspace that has indexes on these fields, of these types. They give it
+    /// [lookups](Plan::index_lookups), and change nothing else.
+    #[must_use]
+    pub fn with_indexes(mut self, indexes: &[(String, LogicalType)]) -> Plan {
+        for condition in &self.selector.conditions {
+            let Some((field, kind)) = indexes.iter().find(|(field, _)| field == condition.spec.name()) else {
+                continue;
+            };
+            if let Some(terms) = condition.index_terms(*kind) {
+                self.lookups.push(IndexLookup { field: field.clone(), terms });
+            }
+        }
+        self
     }
 
-    /// The same query, in which the columns of `select` get types and warnings as if the query listed them.
+    /// Whether its columns or their types would depend on which rows match, unless it gets a sample.
+    #[must_use]
+    pub fn needs_sample(&self) -> bool {
+        let lists_documents = self.nests_documents && self.statement.selects_rows;
+        let has_inferred = self.columns.iter().any(PlanColumn::is_inferred);
+        self.has_star() || lists_documents || (self.selects_rows() && has_inferred)
+    }
+
+    /// Makes the lists and structs of [the result's Arrow form](ResultSet::nested_batch) hold those of the sample too.
+    pub fn nest_documents(&mut self) {
+        self.nests_documents = true;
+    }
+
+    fn has_star(&self) -> bool {
+        self.specs().any(|spec| *spec == ColumnSpec::Row)
+    }
+
+    /// Makes the rows of `sample` count towards its columns and types. Decodes them unless an earlier plan has.
+    pub fn set_sample(&mut self, sample: Arc<Sample>) {
+        self.sampled = sample.profile(&self.specs().collect::<Vec<_>>());
+        self.sample = Some(sample);
+    }
+
+    /// What [`Plan::set_sample`] has set.
+    #[must_use]
+    pub fn sample(&self) -> Option<&Arc<Sample>> {
+        self.sample.as_ref()
+    }
+
+    /// How many rows of `profile` and of the sample have each class of value in a column.
+    #[must_use]
+    pub fn counts(&self, profile: &Profile, index: usize) -> TypeCounts {
+        let mut counts = profile.column(index);
+        counts.add(self.sampled.column(index));
+        counts
+    }
+
+    /// The types that the sample alone gives, as hints for [`Plan::types`]; `None` without a sample.
+    #[must_use]
+    pub fn sampled_types(&self) -> Option<Vec<Option<ColumnType>>> {
+        self.sample.as_ref()?;
+        let types = self.types(&Profile::default(), &[]).into_iter();
+        Some(types.map(|kind| Some(kind).filter(|kind| !kind.readings.is_untyped)).collect())
+    }
+
+    /// The same query, in which the columns of `select` are typed and checked as if the query listed them.
     #[must_use]
     pub fn with_typed_selection(mut self) -> Plan {
         for index in &self.selected {
             self.columns[*index].is_operand = true;
             self.columns[*index].reference.is_only_computed = false;
+            self.columns[*index].reference.is_only_tried = false;
+        }
+        Plan { bound: Mutex::default(), ..self }
+    }
+
+    /// The same query, in which these columns of `select` are read as text, with documents as they are stored.
+    #[must_use]
+    pub fn with_text_columns(mut self, names: &[String]) -> Plan {
+        for column in self.columns.iter_mut().filter(|column| names.contains(&column.reference.name)) {
+            let field =
+                Field { name: column.reference.name.clone(), kind: ValueType::Text, origin: ColumnSource::Field };
+            column.spec = ColumnSpec::Declared(field, LogicalType::Text);
         }
         Plan { bound: Mutex::default(), ..self }
     }
@@ -206,22 +278,10 @@ impl Plan {
         self
     }
 
-    /// The same query with sketches in place of exact quantiles and distinct counts, if `is_approximate`.
+    /// What makes it need less memory.
     #[must_use]
-    pub fn approximate(self, is_approximate: bool) -> Plan {
-        Plan { options: CompileOptions { is_approximate, ..self.options }, bound: Mutex::default(), ..self }
-    }
-
-    /// Whether it was made [`Plan::approximate`].
-    #[must_use]
-    pub fn is_approximate(&self) -> bool {
-        self.options.is_approximate
-    }
-
-    /// Whether [`Plan::approximate`] would change it.
-    #[must_use]
-    pub fn is_approximable(&self) -> bool {
-        !self.options.is_approximate && self.statement.is_approximable()
+    pub fn memory_advice(&self) -> &'static str {
+        self.statement.memory_advice()
     }
 
     fn last_bound(&self) -> MutexGuard<'_, Option<Arc<BoundQuery>>> {
@@ -251,12 +311,6 @@ impl Plan {
         self.columns.iter().map(|column| (column.spec.name(), column.reference.usage))
     }
 
-    /// Whether a column comes from parsing the value as JSON.
-    #[must_use]
-    pub fn reads_json(&self) -> bool {
-        self.specs().any(ColumnSpec::reads_json)
-    }
-
     /// Whether the text is longer than [`Plan::LONG_BYTES`].
     #[must_use]
     pub fn is_long(&self) -> bool {
@@ -276,10 +330,15 @@ impl Plan {
         key_ranges::of_statement(&self.statement)
     }
 
-    /// The conditions on indexed fields that every selected row passes.
+    /// One for each condition that an index can serve.
     #[must_use]
-    pub fn index_conditions(&self) -> &[IndexCondition] {
-        &self.selector.conditions
+    pub fn index_lookups(&self) -> &[IndexLookup] {
+        &self.lookups
+    }
+
+    /// The fields that it selects rows by, with `=` or `IN`.
+    pub fn condition_fields(&self) -> impl Iterator<Item = &str> {
+        self.selector.conditions.iter().map(|condition| condition.spec.name())
     }
 
     /// How many selected rows of each shard the query reads, in the order of a scan; `None` = all.
@@ -299,24 +358,36 @@ impl Plan {
     #[must_use]
     pub fn needs_remaining_rows(&self, profile: &Profile) -> bool {
         let is_open = |(index, column): (usize, &PlanColumn)| {
-            let logical = column.evidence(profile, index).column_type(false).logical;
-            column.spec.fixed_type().is_none() && logical != LogicalType::Text
+            let logical = Evidence::new(column.declaration(), profile.shapes(index)).column_type(false).logical;
+            let name = column.spec.name();
+            let only_selects = self.condition_fields().any(|field| field == name) && !self.statement.lists(name);
+            column.is_inferred() && logical != LogicalType::Text && !only_selects
         };
         let is_cut_short = self.key_limit().is_some_and(|limit| profile.rows >= limit.remaining);
         is_cut_short && self.columns.iter().enumerate().any(is_open)
     }
 
-    /// Whether it reads only some rows, which then decide the types alone.
+    /// Whether only some rows count towards its types, besides those of the sample.
     #[must_use]
     pub fn selects_rows(&self) -> bool {
         self.selector.has_conditions() || self.row_limit().is_some()
     }
 
-    /// Whether a row is within the [key ranges](Plan::key_ranges) and passes the [conditions on indexed
-    /// fields](Plan::index_conditions).
+    /// Whether the rows of a mirror's `profile` may be left to the filter, without [selecting](super::View::select)
+    /// them first. That spares a pass on the CPU, and holds if no row could change a type of `hints` or fail the query.
     #[must_use]
-    pub fn selects(&self, key: &[u8], value: &[u8]) -> bool {
-        self.selector.selects(key, value, &mut Vec::new())
+    pub fn ignores_selection_of(&self, profile: &Profile, hints: &[Option<ColumnType>]) -> bool {
+        let is_absorbed = |(index, column): (usize, &PlanColumn)| match hints.get(index).copied().flatten() {
+            _ if !column.is_inferred() => true,
+            Some(hint) => hint.absorbs(profile.shapes(index)),
+            None => false,
+        };
+        if self.selector.has_ranges() || !self.columns.iter().enumerate().all(is_absorbed) {
+            return false;
+        }
+        let types = self.types(profile, hints);
+        self.bind_types(&types).is_ok_and(|bound| !bound.program.filter_can_fail())
+            && self.check(profile, &types).is_ok()
     }
 
     /// Whether no column needs the value of a row.
@@ -328,123 +399,60 @@ impl Plan {
     /// Whether further rows cannot change the outcome of [`Plan::resolve_types`].
     #[must_use]
     pub fn is_resolved_by(&self, profile: &Profile) -> bool {
-        self.columns.iter().enumerate().all(|(index, column)| {
-            column.spec.fixed_type().is_some() || (!column.is_operand && profile.column(index).total() > 0)
-        })
+        self.columns
+            .iter()
+            .enumerate()
+            .all(|(index, column)| !column.is_inferred() || (!column.is_operand && self.is_present(profile, index)))
     }
 
-    /// The type of each column according to `profile`. Where `hints` has an entry, that is used instead.
+    /// Whether a row of `profile` or of the sample has the column.
+    fn is_present(&self, profile: &Profile, index: usize) -> bool {
+        self.counts(profile, index).total() > 0
+    }
+
+    /// The type of each column according to `profile` and the sample. Where `hints` has an entry, that is used instead.
     #[must_use]
     pub fn types(&self, profile: &Profile, hints: &[Option<ColumnType>]) -> Vec<ColumnType> {
         let column_type = |(index, column): (usize, &PlanColumn)| match hints.get(index).copied().flatten() {
-            _ if !column.is_operand && column.spec.fixed_type().is_none() => ColumnType::untyped(false),
-            Some(hint) if column.spec.fixed_type().is_none() => hint,
-            _ if self.selector.has_conditions() => {
-                column.evidence(profile, index).selected_type(column.reference.is_only_computed)
+            _ if !column.is_operand && column.is_inferred() => ColumnType::untyped(false),
+            Some(hint) if column.is_inferred() => hint,
+            _ => {
+                let sampled = self.sampled.shapes(index);
+                let mut shapes = sampled.clone();
+                shapes.add(profile.shapes(index));
+                let evidence = Evidence::new(column.declaration(), &shapes).with_sample(sampled);
+                evidence.column_type(column.reference.is_only_computed)
             }
-            _ => column.evidence(profile, index).column_type(column.reference.is_only_computed),
         };
         self.columns.iter().enumerate().map(column_type).collect()
     }
 
-    /// As [`Plan::types`], given the profile of all rows.
+    /// Replaces the columns of [`super::star_columns`] in a result of `bound` by fields, with the warnings of
+    /// [`Plan::check`] about those.
     ///
     /// # Errors
-    /// The query reads every row, there are some, and an undeclared column occurs in none of them, unless the query
-    /// tests it for null.
-    pub fn resolve_types(&self, profile: &Profile) -> Result<Vec<ColumnType>, QueryError> {
-        match self.unknown_column(profile) {
-            Some(error) if !self.selects_rows() => Err(error),
-            _ => Ok(self.types(profile, &[])),
-        }
-    }
-
-    /// The columns that the query needs and that no row has.
-    fn absent_columns(&self, profile: &Profile) -> Vec<&Reference> {
-        let has_values = profile.rows > profile.summary_rows();
-        let is_absent = |index: usize| {
-            self.columns[index].spec.fixed_type().is_none() && has_values && profile.column(index).total() == 0
+    /// The rows have more fields than a query may name, or a value would be changed or dropped.
+    pub fn complete(&self, bound: &BoundQuery, result: ResultSet) -> Result<(ResultSet, Vec<Warning>), QueryError> {
+        let sample = self.sample.clone().unwrap_or_default();
+        let Expansion { mut result, sources, warnings } = if self.has_star() {
+            star::expand(&result, &sample, &self.declarations)?
+        } else {
+            Expansion { sources: (0..result.names().len()).map(Some).collect(), result, warnings: Vec::new() }
         };
-        let is_name_absent = |name: &str| self.names().position(|other| other == name).is_some_and(is_absent);
-        let absent = (0..self.columns.len()).filter(|index| is_absent(*index));
-        let references = absent.map(|index| &self.columns[index].reference);
-        references.filter(|reference| !reference.is_optional && reference.is_needed(is_name_absent)).collect()
-    }
-
-    fn unknown_column(&self, profile: &Profile) -> Option<QueryError> {
-        let unknown = self.absent_columns(profile);
-        let first = unknown.into_iter().find(|it| !it.expects_null)?;
-        Some(self.unknown_column_error(first, profile))
-    }
-
-    fn unknown_column_error(&self, first: &Reference, profile: &Profile) -> QueryError {
-        let absent = self.names().enumerate().filter(|(index, _)| profile.column(*index).total() == 0);
-        let unknown: Vec<&str> = absent.map(|(_, name)| name).collect();
-        // The decoder also lists the names that it looked for, and their parents.
-        let was_sought = |name: &str| {
-            unknown.iter().any(|it| it.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('.')))
-        };
-        let known = profile.names.iter().map(String::as_str).filter(|name| !was_sought(name));
-        let mut error =
-            references::unknown_column(&first.name, &known.chain([KEY_COLUMN]).collect::<Vec<_>>(), &first.place);
-        if let (QueryError::UnknownColumn { hint, .. }, 1..) = (&mut error, profile.not_json) {
-            hint.push_str(&format!(" ({} of {} values are not JSON)", profile.not_json, profile.rows));
-        }
-        if let (QueryError::UnknownColumn { hint, .. }, Some(warning)) = (&mut error, summary_warning(profile)) {
-            hint.push_str(&format!(" ({warning})"));
-        }
-        if let QueryError::UnknownColumn { hint, .. } = &mut error {
-            hint.push_str(" (if the field is optional, declare it in a schema)");
-        }
-        error
-    }
-
-    /// What the query changes or drops among the rows of `profile`.
-    #[must_use]
-    pub fn warnings(&self, profile: &Profile, types: &[ColumnType]) -> Vec<Warning> {
-        let mut warnings = Vec::new();
-        let bound = self.bind_types(types).ok();
-        let conversions = bound.as_ref().map_or(&[][..], |bound| bound.program.conversions());
-        let is_absent = |name: &str| self.names().zip(types).any(|(other, it)| other == name && it.readings.is_absent);
-        for (index, (column, column_type)) in self.columns.iter().zip(types).enumerate() {
-            if column.is_operand && column.reference.is_needed(is_absent) {
-                let targets: Vec<LogicalType> = conversions.iter().filter(|it| it.0 == index).map(|it| it.1).collect();
-                warnings.extend(column.evidence(profile, index).warnings(*column_type, &targets));
-                if self.is_typed_by_index(column.spec.name()) {
-                    let is_ordered = column.reference.is_sort_key || column.reference.usage >= Usage::Order;
-                    warnings.extend(column.evidence(profile, index).index_warning(is_ordered));
-                }
+        let columns: Vec<Option<usize>> = bound.program.sources().collect();
+        for (index, source) in sources.into_iter().enumerate() {
+            if !self.nests_documents || result.types()[index] != Some(LogicalType::Json) {
+                continue;
+            }
+            let name = match source {
+                Some(output) => columns[output].map(|column| self.columns[column].spec.name()),
+                None => Some(result.names()[index].as_str()),
+            };
+            if let Some(kind) = name.map(|name| sample.document_type(name)) {
+                result.set_document_type(index, kind);
             }
         }
-        warnings.extend(bound.iter().flat_map(|bound| bound.program.warnings()).cloned().map(Warning::of_statement));
-        if self.reads_json() {
-            warnings.extend(summary_warning(profile));
-        }
-        // A profile may be that of a few rows, which need not have a column that other rows gave a type.
-        let is_typed =
-            |name: &str| self.columns.iter().any(|it| it.is_operand && it.spec.name() == name) && !is_absent(name);
-        let absent = self.absent_columns(profile).into_iter().filter(|it| self.selects_rows() || it.expects_null);
-        for reference in absent.filter(|it| !is_typed(&it.name)) {
-            let column = reference.name.clone();
-            let message = format!(
-                "{}: no row that the query read has this column, so it is null; check the name, or declare it in a \
-                 schema",
-                quoted(&column)
-            );
-            warnings.push(Warning { column, count: profile.rows, example: String::new(), message, dropped_as: None });
-        }
-        warnings
-    }
-
-    /// Replaces the columns of [`super::star_columns`] in the result by the fields of its rows.
-    ///
-    /// # Errors
-    /// The rows have more fields than a query may name.
-    pub fn expand_star(&self, result: ResultSet) -> Result<(ResultSet, Vec<Warning>), QueryError> {
-        if self.specs().all(|spec| *spec != ColumnSpec::Row) {
-            return Ok((result, Vec::new()));
-        }
-        star::expand(&result, self)
+        Ok((result, warnings))
     }
 
     /// Type-checks the query against the types of [`Plan::types`].
@@ -463,8 +471,7 @@ impl Plan {
         let schema = Schema::of_logical(columns.iter().map(|(name, column)| (*name, column.logical)));
         let schema = schema.expect("names are distinct and bounded in number");
         let readings: Vec<_> = columns.iter().map(|(_, column)| column.readings).collect();
-        let program = self.statement.compile_with(&schema, &readings, self.options);
-        let program = program.map_err(|error| self.with_index_hint(error))?;
+        let program = self.statement.compile_with(&schema, &readings, self.options)?;
         if program.query().aggregates.len() > AGGREGATES_MAX {
             return Err(limit("the aggregates of a query", "aggregates_max", AGGREGATES_MAX));
         }
@@ -474,35 +481,12 @@ impl Plan {
         Ok(bound)
     }
 
-    /// Names the index that makes text of a column which the refused query computes with.
-    fn with_index_hint(&self, mut error: QueryError) -> QueryError {
-        let QueryError::Mismatch { message, .. } = &mut error else { return error };
-        for PlanColumn { spec, .. } in &self.columns {
-            let name = quoted(spec.name());
-            if self.is_typed_by_index(spec.name()) && message.contains(&format!("{name} is text")) {
-                message.push_str(&format!("; the index on {name} declares that: cast it, or index it as another type"));
-            }
-        }
-        error
-    }
-
     /// Builds the output of a filtered scan; `None` if no columns are selected.
     #[must_use]
     pub fn projection(&self) -> Option<Projection> {
         let specs = self.selected.iter().map(|index| (self.columns[*index].spec.clone(), false));
         (!self.selected.is_empty()).then(|| Projection(Decoder::new(specs)))
     }
-}
-
-fn summary_warning(profile: &Profile) -> Option<Warning> {
-    let example = profile.summaries.example(|_| true)?.to_owned();
-    let count = profile.summary_rows();
-    let message = format!(
-        "large collections: {count} {} left out, such as that of the key {}; read them with Redis commands",
-        if count == 1 { "value" } else { "values" },
-        quoted(&example)
-    );
-    Some(Warning { column: String::new(), count, example, message, dropped_as: None })
 }
 
 fn check_column(column: &PlanColumn) -> Result<(), QueryError> {
