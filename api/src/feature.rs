@@ -55,6 +55,7 @@ features! {
     LockQueues = 7, "locks that keep their queue and their tokens in the lease table";
     LockReleases = 7, "leases that remember the locks which they have released";
     PartialAcks = 7, "the acknowledgement of a part of a batch";
+    RedisDatabases = 7, "Redis database numbers in the cluster map";
     SafeEviction = 7, "a policy `safe` that evicts no row without a time to live";
     SchemaWithoutMirror = 7, "a schema of a keyspace that is not columnar";
     SinkTables = 7, "runs that name their PostgreSQL table";

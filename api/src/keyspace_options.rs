@@ -3,7 +3,9 @@
 //!
 //! A new option needs a field in [`KeyspaceOptions`] and a row in [`OPTIONS`].
 
-use crate::{AdminError, Feature, MergeRule, Mode, RowCachePolicy, WriteOrder, proto};
+use crate::{
+    AdminError, Feature, MergeRule, Mode, RedisNumbers, RowCachePolicy, WriteOrder, limits::REDIS_DATABASES_MAX, proto,
+};
 
 /// The type of an option. Its `Display` prints what `from_text` parses.
 trait Value: Sized {
@@ -39,7 +41,7 @@ impl Value for String {
     }
 }
 
-/// Implements [`Value`] for enums that the protocol carries as words.
+/// Implements [`Value`] for types that the protocol carries as text.
 macro_rules! words {
     ($($type:ty),*) => {$(
         impl Value for $type {
@@ -50,13 +52,13 @@ macro_rules! words {
             }
 
             fn into_wire(self) -> String {
-                self.as_str().to_owned()
+                self.to_string()
             }
         }
     )*};
 }
 
-words!(RowCachePolicy, WriteOrder);
+words!(RedisNumbers, RowCachePolicy, WriteOrder);
 
 /// Declares [`KeyspaceOptions`] with its builders, its access by name, and its conversions from and to the protocol.
 macro_rules! keyspace_options {
@@ -132,6 +134,8 @@ keyspace_options! {
     strict_regions: bool,
     /// Whether it has one replica only until the cluster has three nodes. In a request, `true` sets the count aside.
     default_replicas: bool,
+    /// Its numbers as a Redis database. They belong to its name, and so outlast a drop.
+    redis_db: RedisNumbers,
 }
 
 /// The options that users set by name, in the order of `kvctl`'s help. `zone_replicas` and `default_replicas` have no
@@ -199,6 +203,16 @@ pub const OPTIONS: &[KeyspaceOption] = &[
         help: "Refuse leases and locks that would store a pinned key outside its region",
         configuration: None,
     },
+    KeyspaceOption {
+        name: "redis_db",
+        flag: "redis-db",
+        kind: OptionKind::RedisNumbers,
+        value_name: "NUMBER",
+        default: "off",
+        modes: Modes::All,
+        help: "The number by which Redis clients SELECT the keyspace, or off",
+        configuration: Some("the number by which Redis clients `SELECT` the keyspace"),
+    },
 ];
 
 /// One row of [`OPTIONS`].
@@ -230,6 +244,8 @@ pub enum OptionKind {
     Text,
     /// One of these words.
     Word(&'static [&'static str]),
+    /// The text of [`RedisNumbers`].
+    RedisNumbers,
 }
 
 /// The keyspaces that have an option.
@@ -277,6 +293,7 @@ impl KeyspaceOption {
         match self.kind {
             OptionKind::Boolean => "true or false".to_owned(),
             OptionKind::Text => "any text".to_owned(),
+            OptionKind::RedisNumbers => format!("a number from 0 to {}, or off", REDIS_DATABASES_MAX - 1),
             OptionKind::Word(words) => match words.split_last() {
                 Some((last, others)) if !others.is_empty() => format!("{} or {last}", others.join(", ")),
                 _ => words.concat(),
@@ -327,6 +344,9 @@ impl KeyspaceOptions {
     #[doc(hidden)]
     #[must_use]
     pub fn required_feature(&self) -> Option<Feature> {
+        if self.redis_db.is_some() {
+            return Some(Feature::RedisDatabases);
+        }
         (self.default_replicas == Some(true)).then_some(Feature::DefaultReplicas)
     }
 }
@@ -354,6 +374,7 @@ mod tests {
                 OptionKind::Boolean => &["true", "false"],
                 OptionKind::Text => &["", "text"],
                 OptionKind::Word(words) => words,
+                OptionKind::RedisNumbers => &["off", "0", "1,2"],
             };
             assert!(values.contains(&option.default), "{option:?}");
             for value in values {

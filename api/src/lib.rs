@@ -34,6 +34,7 @@ mod permission;
 pub mod placement;
 mod placement_modes;
 pub mod receipt;
+mod redis_numbers;
 mod row_cache;
 pub mod snapshot;
 #[doc(hidden)]
@@ -63,6 +64,7 @@ pub use permission::Permission;
 pub use placement::{PlacementRange, Sharding, prefix_end};
 pub use placement_modes::{LeaderMode, SplitMode};
 pub use receipt::Receipt;
+pub use redis_numbers::RedisNumbers;
 pub use row_cache::RowCachePolicy;
 pub use snapshot::{ReadAt, SnapshotId};
 pub use token::{SessionToken, ShardPosition};

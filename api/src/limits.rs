@@ -12,6 +12,9 @@ pub const VALUE_BYTES_DEFAULT: usize = 1 << 20;
 /// Maximum siblings per key. Beyond this, a write must replace some of them.
 pub const SIBLINGS_MAX: usize = 64;
 
+/// Redis databases in a cluster. Their numbers start at 0.
+pub const REDIS_DATABASES_MAX: u32 = 1_024;
+
 /// Age of a request id beyond which it is refused, milliseconds.
 pub const REQUEST_ID_AGE_MS_MAX: u64 = 10 * 60 * 1_000;
 

@@ -192,6 +192,7 @@ class Client(Resource[_native.Client]):
         regions: Mapping[str, Sequence[str]] | Mapping[bytes, Sequence[str]] | None = None,
         leader_zone: str | None = None,
         leaders: Literal["together", "spread", "auto"] | None = None,
+        redis_db: int | None = None,
     ) -> Op[None]:
         """Creates a keyspace. With `shards` it is sharded by hash; `kvctl keyspace create` has the other settings.
 
@@ -208,6 +209,8 @@ class Client(Resource[_native.Client]):
         only while the load needs it.
 
         An AP keyspace takes `replicas` for each zone, such as `{"eu": 3, "us": 3}`.
+
+        `redis_db` is the number by which Redis clients select the keyspace.
         """
         by_zone = None
         if isinstance(replicas, Mapping):
@@ -220,7 +223,8 @@ class Client(Resource[_native.Client]):
         splits = {"split": split, "split_size": split_size, "keep_together": keep_together}
         zones = {"regions": list(regions.items()) if regions else [], "leader_zone": leader_zone, "leaders": leaders}
         levels = {"read_level": read_level or "", "write_ack": write_ack or ""}
-        options = {"zone_replicas": by_zone, "options": {"write_order": write_order}}
+        named = {"write_order": write_order, "redis_db": None if redis_db is None else str(redis_db)}
+        options = {"zone_replicas": by_zone, "options": named}
         arguments: dict[str, object] = {**spec, **more, **splits, **zones, **levels, **options}
         return self._native.create_keyspace(name, arguments)
 

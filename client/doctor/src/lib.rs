@@ -6,9 +6,11 @@
 
 mod conversion;
 mod state;
+mod targets;
 
 pub use conversion::{ConversionFacts, RunningConversion, check_conversions};
 pub use state::{LoadState, ShardHealth};
+pub use targets::redis_list;
 
 use kvorum_api::{
     consumer::{BacklogPolicy, ConsumerState, ConsumerStatus},
@@ -129,6 +131,8 @@ pub fn check(facts: &Facts, thresholds: Thresholds) -> Vec<Finding> {
     found.replicas(sample);
     found.moves(sample);
     found.settings(sample);
+    found.redis_databases(facts);
+    found.sink_targets(&sample.nodes);
     found.backups(facts, thresholds);
     found.restores(sample);
     found.upgrade(facts);
@@ -674,7 +678,11 @@ impl Findings {
             self.warn("config_drift", format!("{key} is {}", each.join(", but ")), fix);
         }
         for (text, nodes) in drift {
-            let fix = "`kvctl keyspace alter`, or correct [[keyspaces]], which counts only at the first start";
+            let fix = if text.starts_with("redis.databases") {
+                "`kvctl keyspace alter NAME --redis-db N`, or correct or remove the list, which seeds each number once"
+            } else {
+                "`kvctl keyspace alter`, or correct [[keyspaces]], which counts only at the first start"
+            };
             self.warn("config_drift", format!("{}: {text}", named("node", &nodes)), fix);
         }
         if !insecure.is_empty() {

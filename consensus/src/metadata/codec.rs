@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   key     n │ node (8)      k │ keyspace (4)      s │ shard (8)      o │ operator (8)      m      b      i
-//!           r │ stamp (8) │ node (8)      a │ id (16)      p │ parent shard (8)      c │ consumer (8)
+//!           r │ stamp (8) │ node (8)      a │ id (16)      p │ parent shard (8)      c │ consumer (8)      d
 //!   node     │ 2 │ client │ peer │ zone │ directory (16) │ state │ version (4) │ build       format 1: up to directory
 //!   keyspace │ 1 │ name │ mode │ sharding │ replicas (4) │ level (1), ms (8) │ limits (4 × 8) │ images │ flags
 //!            │ created (8)                       CP; AP is format 2, with the acknowledgement (1) behind,
@@ -34,6 +34,7 @@
 //!            │                                                    format 2 adds the torn transactions
 //!   (shard)  │ id (8) │ flags: 1 source │ source (8), node (8)? │ successor (8) │ term (8), index (8) │ committed (8)
 //!            │ written ms (8) │ voters (4) │ lost (4)
+//!   redis    │ 1 │ count (4) │ (number (4) │ keyspace name?) …
 //!   access   │ 1 │ byte string
 //!   consumer │ 1 │ name │ keyspace (4) │ prefix │ start │ (sink, kind)? │ dead letter? │ when full │ paused │ run (8)
 //!            │ cause │ created (8)      │ 2 │ … │ table
@@ -98,6 +99,7 @@ tagged!(RowKey {
     b'a' => Access { 0: id },
     b'p' => Split { 0: id },
     b'c' => Consumer { 0: id },
+    b'd' => RedisDatabases {},
     b'm' => Metadata {},
     b'i' => Counters {},
     b'b' => ClusterVersion {},
@@ -222,6 +224,7 @@ impl Row {
             }
             Row::Metadata(replicas) => replicas.put(&mut writer),
             Row::Operator(row) => row.put(&mut writer),
+            Row::RedisDatabases(databases) => databases.put(&mut writer),
             Row::ClusterVersion(version) => version.put(&mut writer),
             Row::Recovery(row) => put_recovery(&mut writer, row),
             Row::Access(_, value) => value.put(&mut writer),
@@ -258,6 +261,7 @@ impl Row {
             Row::Consumer(row) if row.table.is_some() => 2,
             Row::Split(_) | Row::Consumer(_) => 1,
             Row::Keyspace(_) | Row::Operator(_) | Row::ClusterVersion(_) | Row::Recovery(_) | Row::Access(..) => 1,
+            Row::RedisDatabases(_) => 1,
             Row::Node(_) | Row::Shard(_) | Row::Metadata(_) | Row::Counters(_) => 2,
         }
     }
@@ -303,6 +307,7 @@ impl Row {
             RowKey::Metadata => Row::Metadata(Field::get(reader)?),
             RowKey::Operator(id) => Row::Operator(OperatorRow { id, ..Field::get(reader)? }),
             RowKey::ClusterVersion => Row::ClusterVersion(Field::get(reader)?),
+            RowKey::RedisDatabases => Row::RedisDatabases(Field::get(reader)?),
             RowKey::Recovery(id) => Row::Recovery(recovery(reader, id, format >= 2)?),
             RowKey::Access(id) => Row::Access(id, unshared(&reader.bytes()?)),
             RowKey::Counters => {

@@ -27,6 +27,7 @@ pub use model::layout::{LayoutOptions, LayoutSpec, MisplacedReplica, Region, SPL
 pub use model::leaders::LeaderCommand;
 pub use model::operator::{OperatorResult, OperatorRow, OperatorState, Origin, Task};
 pub use model::recovery::{RecoveredShard, RecoveryId, RecoveryRow, TornTransaction, TornTransactions};
+pub use model::redis::{DEFAULT_REDIS_KEYSPACE, RedisDatabases};
 pub use model::split::{LostSplit, SplitCommand, SplitRequest, SplitRow};
 pub use model::zones::ZoneOptions;
 pub use model::{
@@ -224,6 +225,8 @@ pub enum MetadataCommand {
     },
     /// Unsafe recovery: continues shards that lost their majority from their survivors.
     Recover(Box<Recovery>),
+    /// Gives these keyspace names the Redis database numbers that the map has never had. Needs feature version 7.
+    SeedRedisDatabases(BTreeMap<u32, String>),
     /// Changes users, roles, tokens or quotas.
     ChangeAccess(AccessChange),
     /// Notes up to when keyspaces are backed up, in Unix milliseconds.

@@ -2,11 +2,11 @@
 //! layout, the write order, zones and conversions.
 
 use super::{
-    BoundOptions, ConvertState, DropState, KeyspaceSpec, LayoutOptions, LayoutSpec, ZoneOptions, codec::Meta,
-    plan::keyspace_spec::invalid,
+    BoundOptions, ClusterMap, ConvertState, DropState, KeyspaceRow, KeyspaceSpec, LayoutOptions, LayoutSpec,
+    ZoneOptions, codec::Meta, plan::keyspace_spec::invalid,
 };
 use kvorum_api::{
-    AdminError, Feature, MergeRule, Mode, RowCachePolicy, ShardId, WriteOrder,
+    AdminError, Feature, MergeRule, Mode, RedisNumbers, RowCachePolicy, ShardId, WriteOrder,
     keyspace_options::OPTIONS,
     limits::SCHEMA_BYTES_MAX,
     limits::{HISTORY_BYTES_MIN, HISTORY_KEEP_DAYS_MAX},
@@ -28,6 +28,8 @@ const DAY_MS: u64 = 86_400_000;
 
 const HAS_CHANGELOG: u8 = 1;
 const IS_COLUMNAR: u8 = 2;
+/// Only in a request, which has no use for [`IS_COLUMNAR`].
+const HAS_REDIS_DB: u8 = 2;
 const IS_RESTORING: u8 = 4;
 const HAS_BACKUP: u8 = 8;
 const HAS_LAYOUT: u8 = 16;
@@ -169,6 +171,8 @@ pub struct OptionsSpec {
     pub reads_locally: Option<bool>,
     /// See [`ZoneOptions::is_resident`].
     pub is_resident: Option<bool>,
+    /// See [`ClusterMap::redis_numbers`]. Needs feature version 7.
+    pub redis_db: Option<RedisNumbers>,
 }
 
 impl OptionsSpec {
@@ -180,6 +184,7 @@ impl OptionsSpec {
         self.write_order = named.write_order;
         self.is_resident = named.strict_regions;
         self.schema = named.schema;
+        self.redis_db = named.redis_db;
     }
 
     /// The reverse of [`OptionsSpec::set_named`].
@@ -191,6 +196,7 @@ impl OptionsSpec {
         named.write_order = self.write_order;
         named.strict_regions = self.is_resident;
         named.schema.clone_from(&self.schema);
+        named.redis_db.clone_from(&self.redis_db);
         named
     }
 
@@ -199,10 +205,18 @@ impl OptionsSpec {
     }
 }
 
-impl KeyspaceOptions {
-    /// The value of each row of [`OPTIONS`].
+impl ClusterMap {
+    /// A keyspace's value of each row of [`OPTIONS`] that the cluster's feature version has.
     #[must_use]
-    pub fn named(&self) -> kvorum_api::KeyspaceOptions {
+    pub fn named_options(&self, row: &KeyspaceRow) -> kvorum_api::KeyspaceOptions {
+        let named = row.options.named();
+        if self.has(Feature::RedisDatabases) { named.redis_db(self.redis_numbers(&row.name)) } else { named }
+    }
+}
+
+impl KeyspaceOptions {
+    /// The value of each row of [`OPTIONS`] that a keyspace's row holds.
+    fn named(&self) -> kvorum_api::KeyspaceOptions {
         kvorum_api::KeyspaceOptions::default()
             .columnar(self.columnar)
             .schema(self.schema.as_str())
@@ -310,6 +324,7 @@ impl Field for OptionsSpec {
         let flags = flag(HAS_CHANGELOG, self.drop_changelog) | flag(IS_RESTORING, self.is_restoring);
         let order = flag(CLOCK_ORDER, self.write_order == Some(WriteOrder::Clock))
             | flag(QUORUM_ORDER, self.write_order == Some(WriteOrder::Quorum));
+        let flags = flags | flag(HAS_REDIS_DB, self.redis_db.is_some());
         writer.u8(flags | flag(HAS_LAYOUT, has_layout) | order | flag(HAS_ZONES, self.has_zones()));
         self.columnar.put(writer);
         self.row_cache.put(writer);
@@ -322,11 +337,15 @@ impl Field for OptionsSpec {
             self.reads_locally.put(writer);
             self.is_resident.put(writer);
         }
+        if let Some(numbers) = &self.redis_db {
+            numbers.0.put(writer);
+        }
     }
 
     fn get(reader: &mut Reader) -> DecodeResult<Self> {
-        let flags = reader.flags(HAS_CHANGELOG | IS_RESTORING | HAS_LAYOUT | CLOCK_ORDER | QUORUM_ORDER | HAS_ZONES)?;
-        let write_order = match flags & (CLOCK_ORDER | QUORUM_ORDER) {
+        let orders = CLOCK_ORDER | QUORUM_ORDER;
+        let flags = reader.flags(HAS_CHANGELOG | HAS_REDIS_DB | IS_RESTORING | HAS_LAYOUT | orders | HAS_ZONES)?;
+        let write_order = match flags & orders {
             0 => None,
             CLOCK_ORDER => Some(WriteOrder::Clock),
             QUORUM_ORDER => Some(WriteOrder::Quorum),
@@ -343,6 +362,7 @@ impl Field for OptionsSpec {
             zone_replicas: if flags & HAS_ZONES != 0 { Field::get(reader)? } else { None },
             reads_locally: if flags & HAS_ZONES != 0 { Field::get(reader)? } else { None },
             is_resident: if flags & HAS_ZONES != 0 { Field::get(reader)? } else { None },
+            redis_db: if flags & HAS_REDIS_DB != 0 { Some(RedisNumbers(Field::get(reader)?)) } else { None },
         };
         if flags & HAS_ZONES != 0 && !spec.has_zones() {
             return Err(reader.format_error("empty zone options"));
@@ -376,7 +396,8 @@ mod tests {
     #[test]
     fn every_named_option_reaches_a_request_and_is_read_from_a_row() {
         for option in OPTIONS {
-            assert_eq!(option.get(&KeyspaceOptions::default().named()).as_deref(), Some(option.default));
+            let of_row = option.get(&KeyspaceOptions::default().named());
+            assert_eq!(of_row.as_deref(), Some(option.default).filter(|_| option.name != "redis_db"));
             let mut named = kvorum_api::KeyspaceOptions::default();
             option.set(&mut named, option.default).unwrap();
             let mut spec = OptionsSpec::default();

@@ -227,6 +227,7 @@ tagged!(MetadataCommand {
     35 => HandedOver { shard, replica, epoch },
     36 => RaiseReplicas { keyspace },
     37 => RecordContinuousBackup { 0: times },
+    38 => SeedRedisDatabases { 0: listed },
 } put(writer) {
     Self::CreateKeyspace { name, spec } => put_keyspace_command(writer, &CREATE, name, spec),
     Self::AlterKeyspace { name, spec } => put_keyspace_command(writer, &ALTER, name, spec),

@@ -4,6 +4,7 @@
 //!
 //! A stopping node finishes the commands that have arrived, and closes the connection. It sends no error about the
 //! stop, because clients hand errors to the application but reconnect by themselves. A blocked client gets no reply.
+//! A connection ends in the same way when the number of a database that it uses changes.
 //!
 //! **Invariant.** A connection holds at most its own limits, and what exceeds its free allowance is charged to the
 //! node's client memory.
@@ -91,9 +92,9 @@ struct Peer {
 }
 
 pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mut stop: watch::Receiver<bool>) {
-    let _registration = server.clients.register(&socket.info);
-    let client = Client::new(server.clone(), socket.info.clone());
-    let presence = client.presence.clone();
+    let presence = Arc::new(Presence::new(poll_fn(|context| Poll::Ready(context.waker().clone())).await));
+    let _registration = server.clients.register(&socket.info, presence.clone());
+    let client = Client::new(server.clone(), socket.info.clone(), presence.clone());
     let share = Share::new(server.clone(), presence.clone());
     if matches!(client.store.caller.credential, Credential::Certificate(_))
         && let Ok(authorizer) = client.store.caller.authorizer()
@@ -113,6 +114,11 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
     let mut is_at_end = false;
     let mut is_stopping = false;
     while !peer.client.is_closing {
+        let generation = server.databases.generation();
+        if generation != peer.client.store.numbering.generation && !peer.client.follow_numbering() {
+            metrics::counter!("kv_server_redis_closed_total", "reason" => "renumbered").increment(1);
+            break;
+        }
         if peer.can_run() {
             let buffered = peer.input.len();
             let arrived = watch_departure(pin!(peer.run_commands()), &mut reader, &presence, buffered).await;
@@ -175,6 +181,7 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
                 peer.add_input(&arrived);
             }
             () = yield_now(), if can_run => {}
+            () = renumbered(&server, generation) => {}
             () = &mut drained, if is_stopping || is_blocked => break,
             () = async { sleep_until(Instant::now() + STALL_MAX).await }, if may_stall => {
                 let why = "no progress for 60 seconds: finish each command, and read the replies";
@@ -195,7 +202,14 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
     drop(timeout(LINGER_MAX, linger(reader, writer, &peer.client.output.buffer, limit)).await);
 }
 
-/// Runs `work`, and meanwhile notices the end of the input of a client that pops. Returns the input that it has read.
+/// Completes once the numbering is no longer that of `generation`. A change wakes all connections, so this registers no
+/// waker.
+fn renumbered(server: &Server, generation: u64) -> impl Future<Output = ()> {
+    poll_fn(move |_| if server.databases.generation() == generation { Poll::Pending } else { Poll::Ready(()) })
+}
+
+/// Runs `work`, and meanwhile notices the end of the input of a client that is watched. Returns the input that it has
+/// read.
 async fn watch_departure(
     mut work: Pin<&mut impl Future<Output = ()>>,
     reader: &mut (impl AsyncRead + Unpin),

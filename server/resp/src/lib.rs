@@ -11,7 +11,7 @@
 //!   store        one connection's reads and writes, through the services
 //!     contention   the keys that have lately lost a conflict
 //!   view         the rows that commands see, and the writes that they buffer
-//!   parse        the syntax of requests; beside it `cursors`, `key_counts`, `publication` and `statistics`
+//!   parse        the syntax of requests; beside it `cursors`, `databases`, `key_counts`, `publication`, `statistics`
 //!   reply        replies and errors; beside it `glob`
 //! ```
 //!
@@ -25,6 +25,7 @@ mod commands;
 mod connection;
 mod contention;
 mod cursors;
+mod databases;
 mod engine;
 mod glob;
 mod key_counts;
@@ -39,18 +40,20 @@ mod view;
 
 use bytes::Bytes;
 use cursors::Cursors;
+use databases::Databases;
 use engine::{blocking, client_list, forward, group_commit, scripts, tracking};
 use futures::{Stream, StreamExt as _};
 use key_counts::KeyCounts;
 use kvorum_api::{EvictionPolicy, Mode, NodeId, limits::TXN_OPERATIONS_MAX};
 use kvorum_server_core::{
     access::Caller,
+    config::{self, Config},
     connection::Connection,
     frontend::{
         Frontend,
         router::{RoutingTable, ShardRoute},
     },
-    services::{ServerContext, pages::PageCache, readiness::Readiness, session::RequestIds},
+    services::{ServerContext, pages::PageCache, readiness::Readiness, redis_databases, session::RequestIds},
     tls::ClientConnection,
 };
 use parking_lot::Mutex;
@@ -76,8 +79,7 @@ use tokio::{
 struct Server {
     frontend: Arc<Frontend>,
     readiness: Arc<Readiness>,
-    /// Keyspace names, by database number.
-    databases: Vec<String>,
+    databases: Arc<Databases>,
     started: Instant,
     connections: AtomicUsize,
     clients: client_list::ClientList,
@@ -178,13 +180,41 @@ impl Server {
     }
 }
 
+/// Keeps the numbering current, and logs where the cluster contradicts this node's list.
+async fn follow_databases(server: &Server, config: &Config, source: &redis_databases::Databases) {
+    let update = || {
+        if server.databases.update(|| source.current()) {
+            server.clients.wake_all();
+        }
+    };
+    let following = async {
+        let mut maps = server.frontend.node.watch_map();
+        let mut logged = Vec::new();
+        maps.mark_changed();
+        while maps.changed().await.is_ok() {
+            update();
+            let map = maps.borrow().clone();
+            let mut differences = config::redis_differences(config, &map);
+            differences.retain(|number, _| map.redis_databases.contains_key(number));
+            let differences: Vec<String> = differences.into_values().collect();
+            for why in differences.iter().filter(|why| !logged.contains(*why)) {
+                tracing::warn!(%why, "redis.databases differs from the cluster map and is ignored");
+            }
+            logged = differences;
+        }
+    };
+    tokio::join!(source.seed(update), following);
+}
+
 /// Serves connections until `incoming` ends. Once `stop` is set, each finishes the commands that have arrived.
 pub async fn serve(
     incoming: impl Stream<Item = Connection<ClientConnection>> + Send + 'static,
     context: Arc<ServerContext>,
-    databases: Vec<String>,
     stop: watch::Receiver<bool>,
 ) {
+    let source = Box::pin(redis_databases::Databases::open(context.clone())).await;
+    let databases = Arc::new(Databases::new());
+    databases.update(|| source.current());
     let broker = pubsub::Broker::serve(&context, databases.clone());
     let mut background = JoinSet::new();
     background.spawn(broker.clone().watch_isolation());
@@ -193,7 +223,7 @@ pub async fn serve(
     let server = Arc::new(Server {
         frontend: context.frontend.clone(),
         readiness: context.readiness.clone(),
-        forwarding: forward::Forwarding::new(&context, &databases),
+        forwarding: forward::Forwarding::new(&context),
         databases,
         started: context.started,
         connections: AtomicUsize::new(0),
@@ -216,6 +246,8 @@ pub async fn serve(
     });
     forward::serve(&server);
     background.spawn(blocking::close_idle_feeds(server.clone()));
+    let follower = server.clone();
+    background.spawn(async move { follow_databases(&follower, &context.config, &source).await });
     let mut connections = JoinSet::new();
     let mut incoming = pin!(incoming);
     loop {

@@ -37,7 +37,7 @@ const SLICE_TIME_MAX: Duration = Duration::from_millis(5);
 
 const TOO_SLOW: Error = Error::fixed("the commands took over 60 seconds, and wrote nothing: split their work");
 const TOO_LARGE: Error = Error::fixed(
-    "this reads more than 128 MiB of collections, counting 48 bytes for each element: use ranges, or a scan",
+    "this reads more than 128 MiB of collections, counting 48 bytes for each element: use ranges, COUNT or a scan",
 );
 const CHANGED: Error = Error::coded(Code::TryAgain, "the collection changed while it was read: send the command again");
 const BUSY: Error = Error::coded(Code::TryAgain, "other reads of large collections took too long: send it again");

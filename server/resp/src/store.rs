@@ -1,7 +1,8 @@
-//! One connection's reads and writes: maps database numbers to keyspaces, and chooses the call that serves a command.
+//! One connection's reads and writes: finds the keyspaces of databases, and chooses the call that serves a command.
 
 use super::{
     Server,
+    databases::{Databases, Numbering, check_assigned},
     reply::{Code, Error, NOT_AN_INTEGER, OVERFLOW, REPLY_BYTES_MAX, REPLY_TOO_LARGE, Result},
     view::Key,
 };
@@ -24,6 +25,7 @@ use kvorum_server_core::{
         zone::is_zonal,
     },
     services::{
+        outcome::OutcomeWait,
         session::Session,
         txn::{CollectionWrite, Step, TxnCall, TxnOperation, TxnRequest},
     },
@@ -64,12 +66,12 @@ pub struct WriteResult {
 /// Writes to CP keyspaces that are applied together or not at all.
 #[derive(Debug, Default)]
 pub struct Commit {
-    /// The writes, each with its database number.
+    /// The writes, each with its database.
     pub writes: Vec<(usize, Operation)>,
     pub collections: Vec<(usize, CollectionWrite)>,
     /// Conditions on keys, which are checked before any of the writes is applied.
     pub checks: Vec<(Key, Condition)>,
-    /// [`Step::CheckRange`]s, with their database numbers.
+    /// [`Step::CheckRange`]s, with their databases.
     pub range_checks: Vec<(usize, Step)>,
     /// Absent keys that must not have been written since [`Store::watch_absent`].
     pub watches: Vec<(Key, Version)>,
@@ -81,6 +83,56 @@ pub struct Commit {
     /// Whether the commit serves blocking pops. If it meets the pause of a conversion, it then fails as a conflict
     /// instead of running afterwards, because the clients of the pops may have left meanwhile.
     pub has_pops: bool,
+}
+
+impl Commit {
+    /// The index of the first write among the operations of [`Commit::to_request`].
+    fn first_write(&self) -> usize {
+        self.watches.len() + self.range_checks.len() + self.checks.len()
+    }
+
+    /// The same for the first note.
+    fn first_note(&self) -> usize {
+        self.first_write() + self.writes.len() + self.collections.len() + self.discarded.len()
+    }
+
+    fn to_request(&self, databases: &Databases) -> TxnRequest {
+        let mut operations = Vec::with_capacity(self.first_note() + self.notes.len());
+        let mut add = |db: &usize, step: Step| operations.push(operation_in(databases, *db, step));
+        // The watches and checks come first, because a step sees the writes of those before it.
+        for ((db, key), marker) in &self.watches {
+            add(db, Step::CheckWatch { key: key.clone(), marker: *marker });
+        }
+        for (db, check) in &self.range_checks {
+            add(db, check.clone());
+        }
+        for ((db, key), condition) in &self.checks {
+            add(db, Step::Check { key: key.clone(), condition: condition.clone() });
+        }
+        for (db, operation) in &self.writes {
+            add(db, Step::Write { operation: operation.clone(), lease: None });
+        }
+        for (db, write) in &self.collections {
+            add(db, Step::PutCollection(Box::new(write.clone())));
+        }
+        for (db, key) in &self.discarded {
+            add(db, Step::BreakWatches(key.clone()));
+        }
+        for (db, note) in &self.notes {
+            add(db, Step::Note(note.clone()));
+        }
+        TxnRequest {
+            operations,
+            reservation: self.reservation.clone(),
+            omits_deleted_values: true,
+            conflicts_with_pause: self.has_pops,
+            ..TxnRequest::default()
+        }
+    }
+}
+
+fn operation_in(databases: &Databases, db: usize, step: Step) -> TxnOperation {
+    TxnOperation { keyspace: databases[db].clone(), step }
 }
 
 pub enum Outcome {
@@ -107,6 +159,8 @@ pub struct Store {
     pub link: ClientConnection,
     pub caller: Caller,
     pub session: Session,
+    /// What the numbers in its commands select. It changes only between two turns of the connection.
+    pub numbering: Arc<Numbering>,
     /// Whether reads are linearizable whatever their keyspace's default.
     pub is_tracking: bool,
     /// Whether `CLIENT NO-TOUCH` is on.
@@ -161,10 +215,10 @@ async fn let_others_deliver(targets: &[Target]) {
 }
 
 impl Store {
-    pub fn new(server: Arc<Server>, link: ClientConnection) -> Self {
+    pub fn new(server: Arc<Server>, link: ClientConnection, numbering: Arc<Numbering>) -> Self {
         let caller = server.caller(&link);
         let session = Session::new(server.frontend.clone(), server.request_ids.clone());
-        Store { server, link, caller, session, is_tracking: false, is_no_touch: false, own_versions: None }
+        Store { server, link, caller, session, numbering, is_tracking: false, is_no_touch: false, own_versions: None }
     }
 
     /// A caller with the present credential, which can hold grants of its own and is not replaced by `AUTH`.
@@ -195,13 +249,14 @@ impl Store {
 
     /// The keyspace of a database.
     pub async fn keyspace(&self, db: usize) -> Result<Arc<Keyspace>> {
+        check_assigned(db)?;
         let name = &self.server.databases[db];
         self.caller.authorizer()?.require_visible(name)?;
         let keyspace = self.server.frontend.keyspace(name).await?;
         match keyspace.row.merge {
             MergeRule::Lww | MergeRule::Counter => Ok(keyspace),
             rule => Err(Error::new(format!(
-                "keyspace {name} merges by {rule}, so a key has several values: list another one in redis.databases"
+                "keyspace {name} merges by {rule}, so a key has several values: give its --redis-db to another one"
             ))),
         }
     }
@@ -332,8 +387,9 @@ impl Store {
         Ok(self.session.transact(&self.caller, TxnRequest { operations, ..TxnRequest::default() }).await?)
     }
 
-    /// Applies the writes as a batch if they fit into one, and else as a transaction.
-    pub async fn commit(&mut self, commit: Commit) -> Result<Outcome> {
+    /// Applies the writes as a batch if they fit into one, and else as a transaction. Without `wait`, a commit that is
+    /// in doubt at its timeout ends in `UNKNOWN`.
+    pub async fn commit(&mut self, commit: Commit, wait: Option<OutcomeWait<'_>>) -> Result<Outcome> {
         let is_plain = commit.checks.is_empty() && commit.watches.is_empty() && commit.discarded.is_empty();
         if is_plain
             && commit.collections.is_empty()
@@ -348,10 +404,10 @@ impl Store {
             let shard = only_shard(&keyspace, commit.writes.iter().map(|(_, write)| write.key()));
             let may_be_held = commit.has_pops && keyspace.row.is_converting();
             if !may_be_held && let Some(shard) = shard {
-                return self.commit_batch(&keyspace, shard, commit.writes).await;
+                return self.commit_batch(&keyspace, shard, commit.writes, wait).await;
             }
         }
-        Box::pin(self.commit_transaction(commit)).await
+        Box::pin(self.commit_transaction(commit, wait)).await
     }
 
     async fn commit_batch(
@@ -359,6 +415,7 @@ impl Store {
         keyspace: &Keyspace,
         shard: ShardId,
         writes: Vec<(usize, Operation)>,
+        wait: Option<OutcomeWait<'_>>,
     ) -> Result<Outcome> {
         let targets = self.targets(&writes);
         let mut operations = Vec::with_capacity(writes.len());
@@ -370,7 +427,7 @@ impl Store {
             }
             operations.push(operation);
         }
-        let reply = self.session.write_batch(&self.caller, keyspace, shard, operations).await;
+        let reply = self.session.write_batch(&self.caller, keyspace, shard, operations, wait).await;
         let reply = reply.inspect_err(|error| self.announce_if_unknown(&targets, error))?;
         let mut changes = Vec::new();
         for (target, result) in targets.iter().zip(&reply.results) {
@@ -383,55 +440,30 @@ impl Store {
         self.outcome_of(reply)
     }
 
-    async fn commit_transaction(&mut self, commit: Commit) -> Result<Outcome> {
+    async fn commit_transaction(&mut self, commit: Commit, wait: Option<OutcomeWait<'_>>) -> Result<Outcome> {
         yield_if_large(commit.writes.len() + commit.collections.len() + commit.checks.len()).await;
         let mut targets = self.targets(&commit.writes);
-        // The watches and checks come first, because a step sees the writes of those before it.
-        let watch_count = commit.watches.len();
-        let mut operations = Vec::new();
-        for ((db, key), marker) in commit.watches {
-            operations.push(self.operation(db, Step::CheckWatch { key, marker }));
-        }
-        for (db, check) in commit.range_checks {
-            operations.push(self.operation(db, check));
-        }
-        for ((db, key), condition) in commit.checks {
-            operations.push(self.operation(db, Step::Check { key, condition }));
-        }
-        let first_write = operations.len();
-        for (db, operation) in commit.writes {
-            operations.push(self.operation(db, Step::Write { operation, lease: None }));
-        }
         for (db, write) in &commit.collections {
             if self.server.feeds.follows(*db) {
                 targets.push(Target { db: *db, key: write.operation.key().clone(), is_counted_delete: false });
             }
-            operations.push(self.operation(*db, Step::PutCollection(Box::new(write.clone()))));
         }
-        for (db, key) in commit.discarded {
-            operations.push(self.operation(db, Step::BreakWatches(key)));
-        }
-        let first_note = operations.len();
-        for (db, note) in commit.notes {
-            operations.push(self.operation(db, Step::Note(note)));
-        }
-        let reservation = commit.reservation;
-        let request = TxnRequest {
-            operations,
-            reservation,
-            omits_deleted_values: true,
-            conflicts_with_pause: commit.has_pops,
-            ..TxnRequest::default()
+        let request = || commit.to_request(&self.server.databases);
+        let reply = match wait {
+            Some(wait) => self.session.commit(&self.caller, request, wait).await,
+            None => self.session.transact(&self.caller, request()).await,
         };
-        let reply = match self.session.transact(&self.caller, request).await {
-            Err(error) if error.is(&Reason::TxnConflict) => return Ok(Outcome::Conflict),
+        let reply = match reply {
+            Err(error) if error.is(&Reason::TxnConflict) && error.effect() == Effect::None => {
+                return Ok(Outcome::Conflict);
+            }
             reply => reply.inspect_err(|error| self.announce_if_unknown(&targets, error))?,
         };
         if let Some(failure) = reply.failure {
-            if (failure.operation as usize) < watch_count {
+            if (failure.operation as usize) < commit.watches.len() {
                 return Ok(Outcome::WatchBroken);
             }
-            if let Some(index) = (failure.operation as usize).checked_sub(first_note) {
+            if let Some(index) = (failure.operation as usize).checked_sub(commit.first_note()) {
                 return Ok(Outcome::NoteRefused(index));
             }
             return outcome_of_failure(failure.status());
@@ -440,7 +472,7 @@ impl Store {
         self.note_own(version);
         self.cache_pages(&commit.collections);
         let mut results = Vec::with_capacity(reply.results.len());
-        for result in reply.results.iter().skip(first_write) {
+        for result in reply.results.iter().skip(commit.first_write()) {
             results.push(WriteResult {
                 number: result.number.unwrap_or(0),
                 has_removed: result.entry.is_some(),
@@ -525,7 +557,7 @@ impl Store {
     }
 
     pub fn operation(&self, db: usize, step: Step) -> TxnOperation {
-        TxnOperation { keyspace: self.server.databases[db].clone(), step }
+        operation_in(&self.server.databases, db, step)
     }
 
     /// The written keys that must be announced; empty unless this node follows one of their databases.

@@ -213,8 +213,7 @@ pub async fn serve_redis(listener: TcpListener, with: ListenerContext) {
     let memory = context.frontend.memory.clone();
     let handshake = move |socket| tls::accept_adapter(tls.client.clone(), memory.clone(), socket, TLS_REQUIRED);
     let incoming = acceptor.handshakes_until(wait_for_stop(stop.clone()), handshake);
-    let databases = context.config.redis_databases.clone();
-    resp::serve(incoming, context, databases, stop).await;
+    resp::serve(incoming, context, stop).await;
 }
 
 /// Serves the peer port until `stop` is set.

@@ -63,6 +63,19 @@ async fn doctor_and_top_name_risks_and_failures() {
 }
 
 #[tokio::test]
+async fn sink_with_another_target_on_one_node_is_an_error() {
+    let files = tempfile::tempdir().unwrap();
+    let cluster = Cluster::start_with(3, |node| {
+        let path = files.path().join(node.min(2).to_string());
+        std::fs::create_dir_all(&path).unwrap();
+        format!("[sinks.lake]\nkind = \"files\"\npath = {path:?}\n")
+    })
+    .await;
+    diagnosis(&cluster, 4, &["error config_drift: [sinks.lake] has one target on node 1, and another on nodes 2, 3"])
+        .await;
+}
+
+#[tokio::test]
 async fn bundle_has_no_secret_and_no_user_data_and_needs_the_cluster_grant() {
     let ca = TestCa::new();
     let files = tempfile::tempdir().unwrap();

@@ -76,7 +76,7 @@ const RESP: [&[&str]; 7] = [
     &["commands", "pages", "pubsub"],
     &["contention", "store"],
     &["view"],
-    &["cursors", "key_counts", "parse", "publication", "statistics"],
+    &["cursors", "databases", "key_counts", "parse", "publication", "statistics"],
     &["glob", "reply"],
 ];
 

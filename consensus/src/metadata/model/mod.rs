@@ -11,6 +11,7 @@ pub mod layout;
 pub mod leaders;
 pub mod operator;
 pub mod recovery;
+pub mod redis;
 pub mod split;
 pub mod zones;
 
@@ -28,6 +29,7 @@ use kvorum_storage::{
 };
 use operator::OperatorRow;
 use recovery::{RecoveryId, RecoveryRow};
+use redis::RedisDatabases;
 use split::SplitRow;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -56,6 +58,8 @@ pub struct ClusterMap {
     pub recoveries: BTreeMap<RecoveryId, RecoveryRow>,
     /// Users, roles, tokens and quotas, as rows that only the server interprets.
     pub access: BTreeMap<u128, Bytes>,
+    /// Empty before feature version 7.
+    pub redis_databases: RedisDatabases,
     /// The feature version that all shards should apply. Every node supports it.
     pub feature_version: ClusterVersion,
     /// The next ids, and how many changes were made.
@@ -128,6 +132,8 @@ pub enum Row {
     Split(SplitRow),
     /// A consumer.
     Consumer(ConsumerRow),
+    /// The Redis database numbers.
+    RedisDatabases(RedisDatabases),
 }
 
 /// The key of one row.
@@ -155,6 +161,8 @@ pub enum RowKey {
     Split(ShardId),
     /// A consumer.
     Consumer(ConsumerId),
+    /// The Redis database numbers.
+    RedisDatabases,
 }
 
 /// A change to one row.
@@ -182,6 +190,7 @@ impl Row {
             Row::Access(id, _) => RowKey::Access(*id),
             Row::Split(row) => RowKey::Split(row.shard),
             Row::Consumer(row) => RowKey::Consumer(row.id),
+            Row::RedisDatabases(_) => RowKey::RedisDatabases,
         }
     }
 }
@@ -405,6 +414,8 @@ impl ClusterMap {
             RowEdit::Put(Row::Access(id, value)) => drop(self.access.insert(id, value)),
             RowEdit::Put(Row::Split(row)) => drop(self.splits.insert(row.shard, row)),
             RowEdit::Put(Row::Consumer(row)) => drop(self.consumers.insert(row.id, row)),
+            RowEdit::Put(Row::RedisDatabases(databases)) => self.redis_databases = databases,
+            RowEdit::Remove(RowKey::RedisDatabases) => self.redis_databases.clear(),
             RowEdit::Remove(RowKey::Consumer(id)) => drop(self.consumers.remove(&id)),
             RowEdit::Remove(RowKey::Split(shard)) => drop(self.splits.remove(&shard)),
             RowEdit::Remove(RowKey::Access(id)) => drop(self.access.remove(&id)),
@@ -428,6 +439,7 @@ impl ClusterMap {
         let operators = self.operators.values().cloned().map(Row::Operator);
         let recoveries = self.recoveries.values().cloned().map(Row::Recovery);
         let access = self.access.iter().map(|(id, value)| Row::Access(*id, value.clone()));
+        let redis = Some(&self.redis_databases).filter(|databases| !databases.is_empty());
         let last = [Row::ClusterVersion(self.feature_version), Row::Counters(self.counters)];
         nodes
             .chain(keyspaces)
@@ -438,6 +450,7 @@ impl ClusterMap {
             .chain(access)
             .chain(self.splits.values().cloned().map(Row::Split))
             .chain(self.consumers.values().cloned().map(Row::Consumer))
+            .chain(redis.cloned().map(Row::RedisDatabases))
             .chain(last)
     }
 

@@ -32,6 +32,7 @@ mod leaders;
 pub(crate) mod node;
 mod operator;
 pub mod recovery;
+mod redis;
 mod shares;
 pub(super) mod split;
 #[cfg(test)]
@@ -140,6 +141,7 @@ pub fn plan(
         MetadataCommand::RaiseFeatureVersion { feature_version } => {
             builder.raise_feature_version(*feature_version, lost)?
         }
+        MetadataCommand::SeedRedisDatabases(listed) => builder.seed_redis_databases(listed)?,
         MetadataCommand::Recover(recovery) => builder.recover(recovery, now_ms, lost)?,
         MetadataCommand::ChangeAccess(change) => builder.change_access(change)?,
         MetadataCommand::RecordBackup(times) => builder.record_backup(times, false),
@@ -288,6 +290,9 @@ impl<'a> PlanBuilder<'a> {
         let purged = self.make_room(keyspace.ranges.len(), now_ms)?;
         self.take_name(name, keyspace.row.id, &purged);
         self.place_keyspace(keyspace, 1, lost);
+        if let Some(numbers) = &spec.options.redis_db {
+            self.set_redis_numbers(name, numbers)?;
+        }
         Ok(())
     }
 
@@ -451,6 +456,9 @@ impl<'a> PlanBuilder<'a> {
         self.keyspace = Some(row.id);
         if altered != *row {
             self.put(Row::Keyspace(altered));
+        }
+        if let Some(numbers) = &spec.options.redis_db {
+            self.set_redis_numbers(name, numbers)?;
         }
         Ok(())
     }

@@ -542,6 +542,7 @@ fn is_idempotent(command: &MetadataCommand) -> bool {
         | MetadataCommand::SetNodeState { .. }
         | MetadataCommand::RaiseFeatureVersion { .. }
         | MetadataCommand::Recover(_)
+        | MetadataCommand::SeedRedisDatabases(_)
         | MetadataCommand::Drop(_)
         | MetadataCommand::ConfigureHistory { .. }
         | MetadataCommand::ConfigureBound { .. }

@@ -207,6 +207,7 @@ impl Settings {
             "split-at" | "keep-together" => self.spec.shard_by == "range",
             "split-size" => self.placement.split == Some(SplitMode::Auto),
             "replicas" => self.options.default_replicas != Some(true),
+            "redis-db" => self.options.redis_db.is_some(),
             "shards" => false,
             _ => mode_problem(name, &self.spec.mode, &self.spec.merge).is_none(),
         }

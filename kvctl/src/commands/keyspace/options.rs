@@ -47,7 +47,7 @@ impl FromArgMatches for OptionFlags {
         for option in OPTIONS {
             let given = match option.kind {
                 OptionKind::Boolean => matches.get_one::<bool>(option.name).map(ToString::to_string),
-                OptionKind::Text | OptionKind::Word(_) => matches.get_one::<String>(option.name).cloned(),
+                _ => matches.get_one::<String>(option.name).cloned(),
             };
             if let Some(text) = given {
                 option.set(&mut self.0, &text).map_err(|error| clap::Error::raw(ErrorKind::InvalidValue, error))?;

@@ -201,6 +201,7 @@ fn options(entry: &Value) -> OptionsSpec {
         let text = match entry.get(option.name) {
             Some(Value::String(text)) => text.clone(),
             Some(Value::Boolean(is_on)) => is_on.to_string(),
+            Some(Value::Integer(number)) => number.to_string(),
             _ => continue,
         };
         option.set(&mut named, &text).expect("checked: the field has the option's kind");

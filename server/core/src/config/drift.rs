@@ -5,14 +5,33 @@
 
 use super::{Config, Keyspace};
 use crate::text::images_name;
-use kvorum_api::{PlacementRange, Sharding, keyspace_options::OPTIONS};
+use kvorum_api::{Feature, PlacementRange, Sharding, keyspace_options::OPTIONS};
 use kvorum_consensus::metadata::{ClusterMap, KeyspaceRow};
+use std::collections::BTreeMap;
 
 /// Returns one message for each configured keyspace that is missing from the map or differs from it.
 #[must_use]
 pub fn differences(config: &Config, map: &ClusterMap) -> Vec<String> {
     let listed = config.keyspaces.iter().filter(|_| config.lists_keyspaces);
     listed.filter_map(|keyspace| difference(keyspace, map)).collect()
+}
+
+/// Returns one message for each entry of `redis.databases` that the map does not have, by its number.
+#[must_use]
+pub fn redis_differences(config: &Config, map: &ClusterMap) -> BTreeMap<u32, String> {
+    let mut messages = BTreeMap::new();
+    if config.node.listen_redis.is_none() || !map.has(Feature::RedisDatabases) {
+        return messages;
+    }
+    for (number, listed) in (0..).zip(&config.redis_databases) {
+        let actual = map.redis_keyspace(number);
+        if actual != Some(listed) {
+            let actual = actual.unwrap_or("no keyspace");
+            let message = format!("redis.databases lists {listed} as database {number}, and the cluster has {actual}");
+            messages.insert(number, message);
+        }
+    }
+    messages
 }
 
 fn difference(keyspace: &Keyspace, map: &ClusterMap) -> Option<String> {
@@ -58,7 +77,7 @@ fn fields(keyspace: &Keyspace, row: &KeyspaceRow, map: &ClusterMap) -> Vec<Strin
     let changes = |images| images_name(images).to_owned();
     compare("changes", spec.images.map(changes), if has_changelog { changes(row.images) } else { "off".to_owned() });
     let listed = spec.options.named();
-    let actual = row.options.named();
+    let actual = map.named_options(row);
     for option in OPTIONS {
         compare(option.name, option.get(&listed), option.get_or_default(&actual));
     }

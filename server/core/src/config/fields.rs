@@ -6,7 +6,7 @@
 use super::units;
 use kvorum_api::{
     keyspace_options::{OPTIONS, OptionKind},
-    limits::CONSUMER_BATCH_EVENTS_MAX,
+    limits::{CONSUMER_BATCH_EVENTS_MAX, REDIS_DATABASES_MAX},
 };
 use std::sync::LazyLock;
 
@@ -80,6 +80,7 @@ fn option_fields() -> impl Iterator<Item = Field> {
             OptionKind::Boolean => Kind::Flag,
             OptionKind::Text => Kind::Text,
             OptionKind::Word(words) => Kind::Word(words),
+            OptionKind::RedisNumbers => Kind::Number(0, u64::from(REDIS_DATABASES_MAX - 1)),
         };
         Some(field("keyspaces", option.name, kind, None, option.configuration?))
     })
@@ -174,8 +175,8 @@ const OWN_FIELDS: &[Field] = &[
         "how long a connection may take to send the head of its next request; keep it above a proxy's idle timeout"),
     field("http", "session_bytes_max", Kind::Size, Some("3KiB"),
         "how long `Kvorum-Session` may get before it is shortened, so that it passes a proxy; `0B` never shortens it"),
-    field("redis", "databases", Kind::Texts, Some("[\"default\"]"),
-        "the keyspaces of the Redis databases 0, 1, and so on"),
+    field("redis", "databases", Kind::Texts, Some("[]"),
+        "the keyspaces of the Redis databases 0, 1, and so on; seeds the numbers that the cluster has never had"),
     field("redis", "scripts", Kind::Flag, Some("true"),
         "whether the Redis port runs Lua scripts"),
     field("redis", "script_time_max", Kind::Duration, Some("5s"),

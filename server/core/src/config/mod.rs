@@ -18,9 +18,10 @@ mod sizing;
 pub mod units;
 
 pub use cluster::{FIRST_NODE, KEYSPACE_NAME_BYTES_MAX, Keyspace, Member};
-pub use drift::differences;
+pub use drift::{differences, redis_differences};
 pub use layers::{ConfigError, ENVIRONMENT_PREFIX};
 pub use security::{Audit, Auth, CertificateFiles, PeerCertificates, StorageKeySource, Tls};
+pub use sinks::sink_checksums;
 
 use crate::limits::REQUEST_BYTES_MAX;
 use kvorum_api::{
@@ -65,7 +66,7 @@ pub struct Config {
     pub http_idle_timeout: Duration,
     /// 0 is no limit.
     pub http_session_bytes_max: u64,
-    /// Keyspace names, by Redis database number; never empty.
+    /// Keyspace names, by Redis database number. The cluster map goes before them.
     pub redis_databases: Vec<String>,
     pub redis_scripts: bool,
     pub redis_script_time_max: Duration,
@@ -461,9 +462,13 @@ impl Config {
     }
 
     fn check_protocols(&self) -> Result<(), ConfigError> {
-        if self.redis_databases.is_empty() || !self.redis_databases.iter().all(|name| cluster::is_keyspace_name(name)) {
+        if !self.redis_databases.iter().all(|name| cluster::is_keyspace_name(name)) {
             let problem = "must list keyspace names, each 1 to 64 characters of a-z 0-9 -, such as [\"default\"]";
             return Err(ConfigError::invalid("redis.databases", problem));
+        }
+        let count_max = kvorum_api::limits::REDIS_DATABASES_MAX as usize;
+        if self.redis_databases.len() > count_max {
+            return Err(ConfigError::invalid("redis.databases", format!("must list at most {count_max} names")));
         }
         if !(Duration::from_millis(100)..=Duration::from_secs(60)).contains(&self.redis_script_time_max) {
             return Err(ConfigError::invalid("redis.script_time_max", "must be from 100ms to 60s"));

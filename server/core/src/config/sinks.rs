@@ -23,6 +23,9 @@ pub(super) const SECTION: &str = "sinks";
 /// A URL may hold a password or a token.
 const SECRET_FIELDS: [&str; 2] = ["url", "secret"];
 
+/// The fields that decide where a sink's events arrive, besides `url`.
+const TARGET_FIELDS: [&str; 7] = ["kind", "path", "endpoint", "topic", "exchange", "routing_key", "table"];
+
 /// What is printed in place of a secret.
 const HIDDEN: &str = "(not shown)";
 
@@ -84,6 +87,20 @@ pub(super) fn hide_secrets(effective: &mut Table) {
             }
         }
     }
+}
+
+/// A checksum of each sink's target, by which `doctor` compares the nodes. It leaves out a URL's user, password and
+/// query, which could otherwise be guessed from it.
+#[must_use]
+pub fn sink_checksums(effective: &Table) -> BTreeMap<&str, u32> {
+    let mut checksums = BTreeMap::new();
+    for (name, keys) in effective.get(SECTION).and_then(Value::as_table).into_iter().flatten() {
+        let text = |field: &str| keys.get(field).and_then(Value::as_str).unwrap_or_default();
+        let address = text("url").split('?').next().and_then(|url| url.rsplit('@').next()).unwrap_or_default();
+        let target = format!("{address} {:?}", TARGET_FIELDS.map(text));
+        checksums.insert(name.as_str(), crc32fast::hash(target.as_bytes()));
+    }
+    checksums
 }
 
 pub(super) fn parse(effective: &Table) -> Result<BTreeMap<String, SinkConfig>, ConfigError> {

@@ -17,7 +17,7 @@
 use super::keyspace_stats::KeyspaceStats;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use kvorum_api::{KeyspaceId, NodeId, Refused, ShardId};
+use kvorum_api::{KeyspaceId, Mode, NodeId, ReadLevel, Refused, ShardId};
 use kvorum_consensus::{
     Replicator,
     metadata::{ClusterMap, KeyspaceRow, METADATA_KEYSPACE, ShardRow, ShardStage},
@@ -56,7 +56,33 @@ pub struct Keyspace {
     pub row: KeyspaceRow,
     /// Shared with the tables of other revisions.
     pub stats: Arc<KeyspaceStats>,
+    /// Set while the default read level is `session`, if this node has seen a stronger one before.
+    pub former_level: Option<FormerLevel>,
     shards: Vec<Arc<ShardRoute>>,
+}
+
+/// The read level that a session from before `until_revision` of the map needs in order to see what it has seen. Its
+/// token does not cover that: either none was kept at that level, or it names the shards from before a conversion.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FormerLevel {
+    pub level: ReadLevel,
+    pub until_revision: u64,
+}
+
+impl FormerLevel {
+    /// The former level of `row` at `revision`, given the keyspace of its name in the table before.
+    fn of(row: &KeyspaceRow, before: &Keyspace, revision: u64) -> Option<Self> {
+        let is_same = before.row.id == row.id;
+        let level = match (row.mode, before.row.read_level) {
+            _ if row.read_level != ReadLevel::Session => return None,
+            (_, ReadLevel::Session) if is_same => return before.former_level,
+            (Mode::Cp, _) => ReadLevel::Linearizable,
+            // A conversion to AP has copied every row to all replicas.
+            (Mode::Ap, level @ (ReadLevel::Quorum | ReadLevel::All)) if is_same => level,
+            (Mode::Ap, _) => return None,
+        };
+        Some(FormerLevel { level, until_revision: revision })
+    }
 }
 
 /// Immutable routes of all keyspaces at one revision of the cluster map.
@@ -183,9 +209,12 @@ impl RoutingTable {
             shards.sort_by(|left, right| left.row.range.start.cmp(&right.row.range.start));
             // A keyspace without its first shard is being created or dropped; do not route to it.
             if shards.first().is_some_and(|first| first.row.range.start.is_empty()) {
-                let known = previous.keyspaces.get(&row.name).filter(|known| known.row.id == row.id);
+                let before = previous.keyspaces.get(&row.name);
+                let former_level = before.and_then(|before| FormerLevel::of(row, before, map.revision));
+                let known = before.filter(|known| known.row.id == row.id);
                 let stats = known.map(|known| known.stats.clone()).unwrap_or_default();
-                keyspaces.insert(row.name.clone(), Arc::new(Keyspace { row: row.clone(), stats, shards }));
+                keyspaces
+                    .insert(row.name.clone(), Arc::new(Keyspace { row: row.clone(), stats, former_level, shards }));
             }
         }
         let converting = keyspaces.values().filter(|keyspace| keyspace.row.is_converting()).cloned().collect();

@@ -2,18 +2,22 @@
 //!
 //! **Invariant.** A CP write is applied at most once, and an AP write is never repeated.
 
-use super::txn::{TxnCall, TxnRequest};
+use super::{
+    outcome::OutcomeWait,
+    txn::{TxnCall, TxnRequest, cost_bytes},
+};
 use crate::{
     access::Caller,
     error::{Error, Reason},
     frontend::{
-        Frontend, Locality, MultiGetRequest, RequestHeader, RequestId, Throttling, WriteReply, WriteRequest,
-        router::Keyspace,
+        Frontend, Locality, MultiGetReply, MultiGetRequest, RequestHeader, RequestId, Throttling, WriteReply,
+        WriteRequest,
+        router::{FormerLevel, Keyspace},
     },
 };
 use bytes::Bytes;
 use kvorum_api::{
-    ReadLevel, SessionToken, ShardId, Stamp, WriteAck, WriteOrder,
+    Mode, ReadLevel, SessionToken, ShardId, Stamp, WriteAck, WriteOrder,
     frame::{Entry, Operation, WireReceipt},
     proto,
 };
@@ -47,12 +51,23 @@ impl RequestIds {
     }
 }
 
+/// How far a session's token covers what it saw in a keyspace before that was read at `session`.
+struct CatchUp {
+    former: FormerLevel,
+    /// The CP shards that it has read at the former level since. No single read covers an AP shard.
+    shards: BTreeSet<ShardId>,
+}
+
 /// One client's calls, one after the other. Every method fails with the error of the call that it makes.
 pub struct Session {
     frontend: Arc<Frontend>,
     ids: Arc<RequestIds>,
     /// By name, for keyspaces whose default read level is `session`.
     tokens: BTreeMap<String, Arc<SessionToken>>,
+    /// The revision of the map when the session began.
+    first_revision: u64,
+    /// By keyspace name.
+    catch_ups: BTreeMap<String, CatchUp>,
     /// The shards whose last write another node served.
     remote_shards: BTreeSet<ShardId>,
     /// The highest stamp of its receipts and tokens.
@@ -65,9 +80,11 @@ impl Session {
     #[must_use]
     pub fn new(frontend: Arc<Frontend>, ids: Arc<RequestIds>) -> Self {
         Session {
+            first_revision: frontend.router.table().map.revision,
             frontend,
             ids,
             tokens: BTreeMap::new(),
+            catch_ups: BTreeMap::new(),
             remote_shards: BTreeSet::new(),
             stamp: Stamp::default(),
             is_inspecting: false,
@@ -95,6 +112,12 @@ impl Session {
         RequestHeader { session, locality: locality(keyspace), ..RequestHeader::of(&row.name) }
     }
 
+    /// The level that replaces a keyspace's default, if the session is older than that default.
+    #[must_use]
+    pub fn former_level(&self, keyspace: &Keyspace) -> Option<FormerLevel> {
+        keyspace.former_level.filter(|former| former.until_revision > self.first_revision)
+    }
+
     /// Reads each key on its own, at `level` or else at the keyspace's default level.
     pub async fn get_many(
         &mut self,
@@ -103,6 +126,66 @@ impl Session {
         keys: &[Bytes],
         level: Option<ReadLevel>,
     ) -> Result<Vec<Option<Entry>>, Error> {
+        // The first catch-up is found only after a read at `session`, so that other levels pay nothing for it.
+        if level.is_none()
+            && self.catch_ups.contains_key(keyspace)
+            && let Some(routed) = self.keyspace_to_catch_up(keyspace, keys)
+        {
+            return Box::pin(self.read_at_former_level(caller, &routed, keys)).await;
+        }
+        let reply = self.read(caller, keyspace, keys, level).await?;
+        if level.is_none()
+            && !reply.seen.is_empty()
+            && let Some(routed) = self.keyspace_to_catch_up(keyspace, keys)
+        {
+            return Box::pin(self.read_at_former_level(caller, &routed, keys)).await;
+        }
+        Ok(self.entries_of(keyspace, reply))
+    }
+
+    /// The keyspace, if a read of `keys` at `session` could return less than the session has seen.
+    fn keyspace_to_catch_up(&self, name: &str, keys: &[Bytes]) -> Option<Arc<Keyspace>> {
+        let table = self.frontend.router.table();
+        let keyspace = table.keyspace(name).ok()?;
+        let former = self.former_level(keyspace)?;
+        let done = self.catch_ups.get(name).filter(|catch_up| catch_up.former == former);
+        let is_covered =
+            done.is_some_and(|done| keys.iter().all(|it| done.shards.contains(&keyspace.shard_of_key(it))));
+        if is_covered { None } else { Some(keyspace.clone()) }
+    }
+
+    async fn read_at_former_level(
+        &mut self,
+        caller: &Caller,
+        keyspace: &Keyspace,
+        keys: &[Bytes],
+    ) -> Result<Vec<Option<Entry>>, Error> {
+        let name = &keyspace.row.name;
+        let former = keyspace.former_level.expect("only a keyspace with a former level needs a catch-up");
+        let reply = self.read(caller, name, keys, Some(former.level)).await?;
+        let earlier = self.catch_ups.remove(name).filter(|catch_up| catch_up.former == former);
+        let mut shards = earlier.map(|catch_up| catch_up.shards).unwrap_or_default();
+        if keyspace.row.mode == Mode::Cp {
+            shards.extend(reply.seen.iter().flat_map(SessionToken::shard_ids));
+        }
+        self.catch_ups.insert(name.clone(), CatchUp { former, shards });
+        Ok(self.entries_of(name, reply))
+    }
+
+    fn entries_of(&mut self, keyspace: &str, reply: MultiGetReply) -> Vec<Option<Entry>> {
+        for token in reply.seen {
+            self.extend(keyspace, token);
+        }
+        reply.entries
+    }
+
+    async fn read(
+        &mut self,
+        caller: &Caller,
+        keyspace: &str,
+        keys: &[Bytes],
+        level: Option<ReadLevel>,
+    ) -> Result<MultiGetReply, Error> {
         let mut header = RequestHeader { session: self.tokens.get(keyspace).cloned(), ..RequestHeader::of(keyspace) };
         header.is_inspection = self.is_inspecting;
         if level == Some(ReadLevel::Quorum)
@@ -112,32 +195,37 @@ impl Session {
         }
         let reply = self.frontend.get_many(caller, MultiGetRequest { header, keys, level }).await;
         if reply.as_ref().is_err_and(|error| error.is(&Reason::SessionNotMet)) {
-            // What the session saw may be on a node that never returns.
-            self.tokens.remove(keyspace);
+            // What the session saw in AP may be on a node that never returns. In CP a majority has it.
+            self.tokens.retain(|name, token| name != keyspace || token.vectors.is_empty());
         }
-        let reply = reply?;
-        for token in reply.seen {
-            self.extend(keyspace, token);
-        }
-        Ok(reply.entries)
+        reply
     }
 
-    /// Applies operations to one CP shard as a batch, across leader changes.
+    /// Applies operations to one CP shard as a batch, across leader changes. With `wait`, it goes on beyond its timeout
+    /// while its outcome is unknown.
     pub async fn write_batch(
         &mut self,
         caller: &Caller,
         keyspace: &Keyspace,
         shard: ShardId,
         operations: Vec<Operation>,
+        wait: Option<OutcomeWait<'_>>,
     ) -> Result<WriteReply, Error> {
         let id = self.ids.take(&self.frontend)?;
         let mut request = WriteRequest::new(RequestHeader::of(&keyspace.row.name), operations);
         // Without an id, the forwarder adds its own and can batch the write with those of other sessions. But it
         // would also apply the write to a keyspace that has become AP, whose results mean something else.
-        if !self.remote_shards.remove(&shard) || keyspace.row.is_converting() {
+        if !self.remote_shards.remove(&shard) || keyspace.row.is_converting() || wait.is_some() {
             request.id = Some(id);
         }
-        let reply = self.frontend.write_with_retries(caller, request, Throttling::Fail).await;
+        let frontend = &self.frontend;
+        let reply = match wait {
+            Some(wait) => {
+                let attempt = |_| frontend.write_with_retries(caller, request.clone(), Throttling::Fail);
+                Box::pin(wait.repeat(frontend, caller, || request.bytes(), attempt)).await
+            }
+            None => frontend.write_with_retries(caller, request, Throttling::Fail).await,
+        };
         self.ids.give_back(id);
         let reply = reply?;
         if reply.delivered.receipt.node != self.frontend.id {
@@ -174,13 +262,41 @@ impl Session {
     pub async fn transact(&mut self, caller: &Caller, request: TxnRequest) -> Result<proto::TransactReply, Error> {
         let request = TxnRequest { is_inspection: self.is_inspecting, ..request };
         let reply = TxnCall::new(&self.frontend, caller).transact(request).await?;
+        Ok(self.observe_transaction(reply))
+    }
+
+    /// As [`Session::transact`] for one that writes, but goes on beyond its timeout while its outcome is unknown.
+    /// `request` makes the same request for each attempt.
+    pub async fn commit(
+        &mut self,
+        caller: &Caller,
+        request: impl Fn() -> TxnRequest + Sync,
+        wait: OutcomeWait<'_>,
+    ) -> Result<proto::TransactReply, Error> {
+        let frontend = &self.frontend;
+        let id = self.ids.take(frontend)?;
+        let attempt = |is_in_doubt| {
+            let mut request = TxnRequest { id: Some(id), ..request() };
+            if is_in_doubt {
+                // The first attempt has released the reservation, and a conflict would say nothing of its outcome.
+                request.reservation = None;
+                request.conflicts_with_pause = false;
+            }
+            async move { TxnCall { is_in_doubt, ..TxnCall::new(frontend, caller) }.transact(request).await }
+        };
+        let reply = wait.repeat(frontend, caller, || cost_bytes(&request().operations), attempt).await;
+        self.ids.give_back(id);
+        Ok(self.observe_transaction(reply?))
+    }
+
+    fn observe_transaction(&mut self, reply: proto::TransactReply) -> proto::TransactReply {
         let table = self.frontend.router.table();
         for (name, token) in &reply.session_tokens {
             if let Ok(keyspace) = table.keyspace(name) {
                 self.note_token(keyspace, token);
             }
         }
-        Ok(reply)
+        reply
     }
 
     /// Adds what a reply has shown. A caller of [`Session::header`] passes every receipt that it gets.

@@ -11,14 +11,14 @@ use kvorum_collections::Kind;
 pub const NO_SUCH_KEY: Error = Error::fixed("no such key");
 const SAME_KEY: Error = Error::fixed("source and destination objects are the same");
 
-/// Parses the number of one of `count` databases.
-pub fn database(number: &Bytes, count: usize) -> Result<usize> {
-    let db = usize::try_from(integer(number)?).ok().filter(|db| *db < count);
+/// The database that a number selects.
+fn database(view: &View<'_>, number: &Bytes) -> Result<usize> {
+    let db = usize::try_from(integer(number)?).ok().and_then(|number| view.numbering.select(number));
     db.ok_or(Error::fixed("DB index is out of range"))
 }
 
 pub fn select(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    view.db = database(&args[1], view.databases)?;
+    view.db = database(view, &args[1])?;
     Ok(OK)
 }
 
@@ -76,7 +76,7 @@ pub fn copy(view: &mut View<'_>, args: &[Bytes]) -> Result {
     while let Some(option) = options.next() {
         match keyword(option).as_str() {
             "replace" => replaces = true,
-            "db" => db = database(options.next().ok_or(SYNTAX)?, view.databases)?,
+            "db" => db = database(view, options.next().ok_or(SYNTAX)?)?,
             _ => return Err(SYNTAX),
         }
     }
@@ -84,7 +84,7 @@ pub fn copy(view: &mut View<'_>, args: &[Bytes]) -> Result {
 }
 
 pub fn move_to(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let db = database(&args[2], view.databases)?;
+    let db = database(view, &args[2])?;
     let is_copied = copy_to(view, &args[1], db, &args[1], false)?;
     if is_copied {
         view.remove(&args[1]);

@@ -94,12 +94,13 @@ enum Step {
 }
 
 impl Client {
-    pub fn new(server: Arc<Server>, link: ClientConnection) -> Self {
+    pub fn new(server: Arc<Server>, link: ClientConnection, presence: Arc<Presence>) -> Self {
         let limit = server.frontend.memory.limit().cloned();
+        let numbering = server.databases.numbering();
         Client {
-            store: Store::new(server, link),
+            db: numbering.first(),
+            store: Store::new(server, link, numbering),
             output: Output { limit, ..Output::default() },
-            db: 0,
             queue: None,
             watches: Watches::new(),
             watched_bytes: 0,
@@ -110,7 +111,7 @@ impl Client {
             library: Library::default(),
             is_closing: false,
             blocked: None,
-            presence: Arc::default(),
+            presence,
             pipelined: Pipelined::default(),
             run: Run::default(),
             next_step: None,
@@ -124,11 +125,29 @@ impl Client {
         let first_outage = self.output.first_outage;
         let first_gap = self.output.first_gap;
         let library = std::mem::take(&mut self.library);
-        let presence = self.presence.clone();
-        *self = Client { library, presence, ..Client::new(self.store.server.clone(), self.store.link.clone()) };
+        let new = Client::new(self.store.server.clone(), self.store.link.clone(), self.presence.clone());
+        *self = Client { library, ..new };
         self.output.buffer = buffer;
         self.output.first_outage = first_outage;
         self.output.first_gap = first_gap;
+    }
+
+    /// Takes the node's present numbering. Returns false if the connection must end, because a number no longer selects
+    /// a keyspace that it uses. Its client then connects again, and selects the new one.
+    #[cold]
+    pub fn follow_numbering(&mut self) -> bool {
+        let numbering = self.store.server.databases.numbering();
+        let lost = self.store.numbering.lost_in(&numbering);
+        let watched = self.watches.keys().map(|(db, _)| *db);
+        let tracked = self.tracking.iter().flat_map(Tracking::databases);
+        let mut used = watched.chain(tracked).chain(self.subscriptions.databases()).chain([self.db]);
+        // The commands of a `MULTI` may name any number.
+        let is_affected = used.any(|db| lost.contains(&db)) || (self.queue.is_some() && !lost.is_empty());
+        drop(used);
+        if !is_affected {
+            self.store.numbering = numbering;
+        }
+        !is_affected
     }
 
     /// The memory that the connection holds for its client.
@@ -341,7 +360,7 @@ impl Client {
                     return Step::Done(Err(error));
                 }
                 let nothing = Entries::new();
-                let mut view = View::new(self.db, self.store.server.databases.len(), self.store.now_ms(), &nothing);
+                let mut view = View::new(self.db, &self.store.numbering, self.store.now_ms(), &nothing);
                 let result = run(&mut view, &args);
                 if !view.reads.is_empty() {
                     return Step::Shared(Command { spec, args });

@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** Only an administrator sees the connections of another user, or of a token with another scope.
 
-use super::client::Client;
+use super::{blocking::Presence, client::Client};
 use crate::reply::{Error, Reply, Result};
 use bytes::Bytes;
 use kvorum_api::Permission;
@@ -11,7 +11,7 @@ use kvorum_server_core::{
     tls::ClientConnection,
 };
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 use tokio::time::Instant;
 
 /// What Redis calls the user of a connection that names none.
@@ -24,6 +24,7 @@ struct ListedClient {
     user: Option<String>,
     /// The id space of the connection's user; 0 without a valid credential.
     id_space: u128,
+    presence: Arc<Presence>,
 }
 
 /// The open connections, by connection id.
@@ -37,11 +38,19 @@ pub struct Registration<'a> {
 }
 
 impl ClientList {
-    pub fn register(&self, link: &ClientConnection) -> Registration<'_> {
+    pub fn register(&self, link: &ClientConnection, presence: Arc<Presence>) -> Registration<'_> {
         let address = link.remote.map(|remote| remote.to_string()).unwrap_or_default();
-        let listed = ListedClient { address, opened: Instant::now(), name: String::new(), user: None, id_space: 0 };
+        let listed =
+            ListedClient { address, opened: Instant::now(), name: String::new(), user: None, id_space: 0, presence };
         self.0.lock().insert(link.id, listed);
         Registration { list: self, id: link.id }
+    }
+
+    /// Has every connection check its state again.
+    pub fn wake_all(&self) {
+        for listed in self.0.lock().values() {
+            listed.presence.wake();
+        }
     }
 }
 
@@ -77,7 +86,7 @@ pub fn list(client: &mut Client, args: &[Bytes]) -> Result {
     let sees_all = authorizer.allows(Need::cluster(Permission::Admin));
     let clients = client.store.server.clients.0.lock();
     let mut lines = Vec::new();
-    for (id, ListedClient { address, opened, name, user, id_space }) in &*clients {
+    for (id, ListedClient { address, opened, name, user, id_space, .. }) in &*clients {
         if sees_all || *id_space == authorizer.id_space() {
             let age = opened.elapsed().as_secs();
             let user = user.as_deref().unwrap_or(DEFAULT_USER).escape_debug();

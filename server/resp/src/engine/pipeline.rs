@@ -194,7 +194,7 @@ pub async fn write(store: &mut Store, db: usize, writes: &[Write]) -> Result<Vec
     }
     check_numbers(store, db, &operations).await?;
     let commit = Commit { writes: operations.into_iter().map(|write| (db, write)).collect(), ..Commit::default() };
-    let Outcome::Committed(results) = store.commit(commit).await? else {
+    let Outcome::Committed(results) = store.commit(commit, None).await? else {
         unreachable!("a run has no condition and no reservation")
     };
     let mut rest = &results[..];

@@ -4,13 +4,14 @@
 
 use super::client::Client;
 use crate::{
+    databases::check_assigned,
     glob,
     publication::Kind,
     pubsub::{
         Broker, INVALIDATION_CHANNEL, check_name,
         inbound::Interest,
         mailbox::{End, Mailbox},
-        registry::Subscriber,
+        registry::{Subscriber, visible_prefix},
     },
     reply::{Code, Error, Reply, Result},
     store::Store,
@@ -33,6 +34,7 @@ const CHANNELS_MAX: usize = 100_000;
 const PATTERNS_MAX: usize = 1_000;
 /// Messages stay in the mailbox, where subscribers share them, while a connection has this much to send.
 pub const OUTPUT_BYTES_MAX: usize = 64 << 10;
+const NOTIFICATION_PREFIXES: [&[u8]; 2] = [b"__keyspace@", b"__keyevent@"];
 const KINDS: [Kind; 3] = [Kind::Channel, Kind::Pattern, Kind::Shard];
 
 /// A connection's place in the registry, which ends when it is dropped.
@@ -71,6 +73,11 @@ impl Subscriptions {
     pub fn count(&self, kind: Kind) -> usize {
         let registered = self.registration.as_ref().map_or(0, |it| it.names[kind as usize].len());
         registered + usize::from(kind == Kind::Channel && self.has_invalidations)
+    }
+
+    /// The database of each subscription.
+    pub fn databases(&self) -> impl Iterator<Item = usize> {
+        self.registration.iter().flat_map(|it| &it.names).flat_map(BTreeMap::values).copied()
     }
 
     /// Completes when [`deliver`] has something to do. Without `has_room`, that is only to close. Cancel-safe.
@@ -151,6 +158,17 @@ fn is_invalidations(kind: Kind, name: &Bytes) -> bool {
     kind == Kind::Channel && name == INVALIDATION_CHANNEL
 }
 
+/// Refuses a subscription to keyspace notifications, which would be confirmed and then get no message.
+fn check_not_notifications(kind: Kind, name: &Bytes) -> Result<()> {
+    let literal = visible_prefix(kind, name);
+    let is_cut_by_wildcard = literal.len() < name.len() && literal.starts_with(b"__key");
+    let is_of = |prefix: &&[u8]| literal.starts_with(prefix) || (is_cut_by_wildcard && prefix.starts_with(&literal));
+    if kind != Kind::Shard && NOTIFICATION_PREFIXES.iter().any(is_of) {
+        return Err(Error::fixed("Kvorum does not send keyspace notifications: use a watch, or CLIENT TRACKING"));
+    }
+    Ok(())
+}
+
 fn confirmation(command: &str, name: Option<&Bytes>, count: usize) -> Reply {
     Reply::Push(vec![Reply::text(command), name.cloned().into(), count.into()])
 }
@@ -170,6 +188,7 @@ pub async fn subscribe(client: &mut Client, args: &[Bytes], kind: Kind) -> Resul
     let mut new = BTreeSet::new();
     for name in &args[1..] {
         check_name(name)?;
+        check_not_notifications(kind, name)?;
         if is_invalidations(kind, name) {
             client.open_inbox()?;
         } else if !client.subscriptions.contains(kind, name) {
@@ -197,6 +216,7 @@ pub async fn subscribe(client: &mut Client, args: &[Bytes], kind: Kind) -> Resul
 async fn register(client: &mut Client, kind: Kind, names: &BTreeSet<Bytes>) -> Result<()> {
     let broker = client.store.server.broker.clone();
     let db = client.db;
+    check_assigned(db)?;
     let count_max = if kind == Kind::Pattern { PATTERNS_MAX } else { CHANNELS_MAX };
     if client.subscriptions.count(kind) + names.len() > count_max {
         return Err(Error::fixed(

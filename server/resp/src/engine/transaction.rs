@@ -1,5 +1,8 @@
 //! Runs commands as one attempt at an optimistic transaction: read, evaluate, and commit if nothing read has changed.
 //!
+//! The replies exist only here, and may hold what the commit removes. So a commit in doubt waits for its outcome as long
+//! as one of its clients does.
+//!
 //! **Invariant.** Replies come from one consistent state: the commit checks every read, and commands that write nothing
 //! are evaluated on a snapshot.
 
@@ -29,9 +32,12 @@ use kvorum_consensus::txn::{Note, yield_if_large};
 use kvorum_server_core::{
     access::Caller,
     frontend::KeyRange,
-    services::txn::{
-        Step, TxnCall, TxnOperation, check_count,
-        optimistic::{self, Attempt, Optimistic},
+    services::{
+        outcome::OutcomeWait,
+        txn::{
+            Step, TxnCall, TxnOperation, check_count,
+            optimistic::{self, Attempt, Optimistic},
+        },
     },
 };
 use std::{
@@ -237,7 +243,11 @@ impl Transaction<'_> {
         if self.batches.iter().any(|batch| batch.is_withdrawn()) {
             return Err(WITHDRAWN);
         }
-        match self.store.commit(commit).await? {
+        let batches = self.batches;
+        let is_awaited = || batches.iter().filter(|batch| batch.watch_clients()).count() > 0;
+        // A commit that only checks watches has no outcome that a client could lose.
+        let wait = if evaluation.has_writes() { Some(OutcomeWait::new(&is_awaited)) } else { None };
+        match self.store.commit(commit, wait).await? {
             Outcome::Committed(results) => {
                 // The commit has released the reservation.
                 *reservation = None;
@@ -423,9 +433,11 @@ impl Transaction<'_> {
             commands.iter().any(|command| needs_time(command, has_expiry))
         })?;
         let server = &self.store.server;
-        let mut view = View::new(self.db, server.databases.len(), self.store.now_ms(), stored);
+        let numbering = self.store.numbering.clone();
+        let mut view = View::new(self.db, &numbering, self.store.now_ms(), stored);
         if commands.iter().any(|command| command.spec.name == "config|get") {
-            view.bounds = (0..view.databases).map(|db| (server.max_bytes(db), server.eviction_policy(db))).collect();
+            view.bounds =
+                numbering.all().map(|(_, db)| (db, (server.max_bytes(db), server.eviction_policy(db)))).collect();
         }
         view.seed = server.random();
         view.add_pages(pages.fetched.clone());

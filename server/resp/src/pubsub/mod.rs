@@ -17,7 +17,10 @@ pub mod wire;
 
 pub use publish::{authorize, publish, send};
 
-use super::reply::{Error, Result};
+use super::{
+    databases::Databases,
+    reply::{Error, Result},
+};
 use bytes::Bytes;
 use inbound::Inbound;
 use kvorum_api::NodeId;
@@ -61,8 +64,8 @@ pub struct Broker {
 }
 
 impl Broker {
-    /// Starts to answer the requests of other nodes. `databases` are keyspace names, by database number.
-    pub fn serve(context: &ServerContext, databases: Vec<String>) -> Arc<Self> {
+    /// Starts to answer the requests of other nodes.
+    pub fn serve(context: &ServerContext, databases: Arc<Databases>) -> Arc<Self> {
         let frontend = &context.frontend;
         let broker = Arc::new(Broker {
             frontend: frontend.clone(),
@@ -109,7 +112,7 @@ impl Broker {
         }
     }
 
-    /// Whether this node has had no majority for so long that it takes no subscribers.
+    /// Whether this node has had no majority for so long that it takes no subscribers and no messages.
     pub fn is_cut_off(&self) -> bool {
         self.was_cut_off.load(Ordering::Relaxed) && self.frontend.node.cut_off_reason().is_some()
     }

@@ -3,8 +3,9 @@
 
 use super::{INVALIDATION_CHANNEL, PEER_TIMEOUT, TURN_MAX, check_name};
 use crate::{
+    databases::check_assigned,
     publication::{Kind, MESSAGE_OVERHEAD_BYTES, Message, Publication},
-    reply::{ELEMENT_BYTES, Error, Reply, Result},
+    reply::{Code, ELEMENT_BYTES, Error, Reply, Result},
     store::Store,
     view::View,
 };
@@ -28,6 +29,7 @@ const PAYLOAD_BYTES_MAX: usize = 1 << 20;
 pub fn publish(view: &mut View<'_>, args: &[Bytes], kind: Kind) -> Result {
     let channel = &args[1];
     let payload = &args[2];
+    check_assigned(view.db)?;
     check_name(channel)?;
     if channel == INVALIDATION_CHANNEL {
         return Err(Error::fixed("only the server publishes to __redis__:invalidate: use another channel"));
@@ -35,7 +37,7 @@ pub fn publish(view: &mut View<'_>, args: &[Bytes], kind: Kind) -> Result {
     if payload.len() > PAYLOAD_BYTES_MAX {
         return Err(Error::fixed("a message has at most 1 MiB: store it under a key, and publish the key"));
     }
-    view.charge(MESSAGE_OVERHEAD_BYTES + view.databases * ELEMENT_BYTES + channel.len() + payload.len())?;
+    view.charge(MESSAGE_OVERHEAD_BYTES + view.numbering.count() * ELEMENT_BYTES + channel.len() + payload.len())?;
     // The channel and payload are copied, so that the message does not keep the connection's input buffer alive.
     let channel = Bytes::copy_from_slice(channel);
     let payload = Bytes::copy_from_slice(payload);
@@ -63,9 +65,13 @@ pub fn authorize(store: &Store, publications: &mut [Publication]) -> Result<()> 
     }
     let cost = Cost::Requests { count: intents.len() as u64, bytes };
     server.frontend.admit(&authorizer, intents.iter().copied(), cost)?;
+    // The subscribers of other nodes would miss the message, and never learn of that if this node stopped.
+    if server.broker.is_cut_off() {
+        return Err(Error::coded(Code::TryAgain, "this node is cut off from its cluster: publish through another"));
+    }
     for Publication { db, message, .. } in publications {
         message.keyspace.clone_from(&server.databases[*db]);
-        let keyspaces = server.databases.iter();
+        let keyspaces = store.numbering.assigned().map(|(_, db)| &server.databases[db]);
         let writable = keyspaces.filter(|keyspace| authorizer.allows(need_to_write(keyspace, &message.channel)));
         message.audience = writable.cloned().collect();
     }

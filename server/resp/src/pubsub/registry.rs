@@ -8,6 +8,7 @@ use super::{
     wire::{Listing, Query, Row, Selection},
 };
 use crate::{
+    databases::Databases,
     glob,
     publication::{Kind, Message},
     reply::{ELEMENT_BYTES, Error, Result},
@@ -62,8 +63,7 @@ struct State {
 }
 
 pub struct Registry {
-    /// Keyspace names, by database number.
-    databases: Vec<String>,
+    databases: Arc<Databases>,
     state: RwLock<State>,
     /// The memory limit of the subscriptions. The messages in all mailboxes have a separate limit of the same size.
     budget_bytes: usize,
@@ -88,7 +88,7 @@ pub fn visible_prefix(kind: Kind, name: &Bytes) -> Bytes {
 }
 
 impl Registry {
-    pub fn new(databases: Vec<String>, memory_bytes_max: Option<usize>) -> Self {
+    pub fn new(databases: Arc<Databases>, memory_bytes_max: Option<usize>) -> Self {
         Registry {
             databases,
             state: RwLock::default(),

@@ -11,6 +11,7 @@ pub use fetched::{Entries, Fetch, Fetched, Key, Listing, MissingPages, PageMap};
 pub use item::{Content, Head, Item, Typed, Value};
 
 use super::{
+    databases::Numbering,
     publication::Publication,
     reply::{Error, Reply, Result, WRONG_TYPE},
     statistics::Lookups,
@@ -66,13 +67,13 @@ enum Found<'a> {
 pub struct View<'a> {
     /// The selected database.
     pub db: usize,
-    pub databases: usize,
+    pub numbering: &'a Numbering,
     /// Unix milliseconds.
     pub now_ms: i64,
     /// The state of [`View::random`].
     pub seed: u64,
     /// The `max_bytes` and the eviction policy of each database, if a command needs them.
-    pub bounds: Vec<(u64, &'static str)>,
+    pub bounds: BTreeMap<usize, (u64, &'static str)>,
     /// The size of the running command's longest argument, if it may become an element of a collection.
     pub argument_bytes: usize,
     /// The keys whose stored state was used.
@@ -113,13 +114,13 @@ fn added_count(collection: &Collection) -> u64 {
 }
 
 impl<'a> View<'a> {
-    pub fn new(db: usize, databases: usize, now_ms: i64, stored: &'a Entries) -> Self {
+    pub fn new(db: usize, numbering: &'a Numbering, now_ms: i64, stored: &'a Entries) -> Self {
         View {
             db,
-            databases,
+            numbering,
             now_ms,
             seed: 0,
-            bounds: Vec::new(),
+            bounds: BTreeMap::new(),
             argument_bytes: 0,
             reads: BTreeSet::new(),
             tested: BTreeSet::new(),
@@ -155,7 +156,7 @@ impl<'a> View<'a> {
 
     /// The bound of the selected database in bytes, which is 0 if it has none, and its eviction policy.
     pub fn bound(&self) -> (u64, &'static str) {
-        self.bounds.get(self.db).copied().unwrap_or((0, "noeviction"))
+        self.bounds.get(&self.db).copied().unwrap_or((0, "noeviction"))
     }
 
     pub fn random(&mut self) -> u64 {
@@ -502,7 +503,7 @@ impl<'a> View<'a> {
     pub fn charge(&mut self, bytes: usize) -> Result<()> {
         self.work_bytes = self.work_bytes.saturating_add(bytes);
         if self.work_bytes > WORK_BYTES_MAX {
-            return Err(Error::fixed("this needs more than 64 MiB of working memory: use shorter values"));
+            return Err(Error::fixed("this needs more than 64 MiB of working memory: use shorter values, or a COUNT"));
         }
         Ok(())
     }

@@ -33,21 +33,21 @@ fn forwarded(node: &Kvd, outcome: &str) -> u64 {
 }
 
 /// The leader, and then its followers.
-async fn by_role(cluster: &Cluster) -> [&Kvd; 3] {
+pub async fn by_role(cluster: &Cluster) -> [&Kvd; 3] {
     Redis::connect(&cluster.nodes[0], 0).expect("RPUSH awake x", ":");
     let leader = cluster.leader().await as usize - 1;
     [0, 1, 2].map(|offset| &cluster.nodes[(leader + offset) % 3])
 }
 
 /// Returns once the signal has taken effect.
-async fn pause(node: &Kvd) {
+pub async fn pause(node: &Kvd) {
     node.signal(Signal::STOP);
     let is_stopped = || std::fs::read_to_string(format!("/proc/{}/stat", node.pid())).unwrap().contains(") T ");
     wait_until("the pause", || async { is_stopped().then_some(()) }).await;
 }
 
 /// A connection to a follower, once that forwards.
-fn connect_forwarding(node: &Kvd) -> Redis {
+pub fn connect_forwarding(node: &Kvd) -> Redis {
     let mut redis = Redis::connect(node, 0);
     let before = forwarded(node, "answered");
     redis.wait_until("RPUSH awake x", |_| forwarded(node, "answered") > before);
@@ -293,17 +293,12 @@ async fn session_has_its_forwarded_writes_and_leader_needs_no_redis_port() {
 }
 
 #[tokio::test]
-async fn leader_with_other_databases_leaves_commands_to_their_node() {
-    let settings = |id: u64| {
-        let databases = if id == 1 { r#"["other", "default"]"# } else { r#"["default"]"# };
-        format!("{TIMEOUTS}databases = {databases}\n[[keyspaces]]\nname = \"other\"\n")
-    };
-    let cluster = Cluster::start_with(3, settings).await;
-    let mut clients = [Redis::connect(&cluster.nodes[0], 1), Redis::connect(&cluster.nodes[1], 0)];
+async fn leader_with_other_settings_leaves_commands_to_their_node() {
+    let cluster = Cluster::start_with(3, |id| format!("{TIMEOUTS}scripts = {}\n", id == 1)).await;
+    let mut clients = [Redis::connect(&cluster.nodes[0], 0), Redis::connect(&cluster.nodes[1], 0)];
     for length in 1..=10 {
         clients[length % 2].expect("RPUSH list x", &format!(":{length}"));
     }
-    Redis::connect(&cluster.nodes[0], 0).expect("EXISTS list", ":0");
     assert!(cluster.nodes.iter().any(|node| forwarded(node, "declined") > 0));
 }
 

@@ -49,8 +49,7 @@ async fn blocked_clients_are_served_in_order_from_any_node() {
     cluster.node(leader).kill();
     let mut pusher = Redis::connect(cluster.node(survivors[1]), 0);
     pusher.wait_for("RPUSH after x", ":");
-    let reply = waiters[0].read();
-    assert!(reply == "*2 $5 after $1 x" || reply.starts_with("-UNKNOWN"), "{reply}");
+    assert_eq!(waiters[0].read(), "*2 $5 after $1 x");
 
     assert!(cluster.node(survivors[0]).stop().await.success());
     assert_eq!(waiters[1].read(), "");

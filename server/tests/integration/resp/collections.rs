@@ -199,8 +199,6 @@ fn large_reads_of_busy_lists_are_one_state(cluster: &Cluster, db: usize) {
 struct Ledger {
     pushed: Vec<String>,
     popped: Vec<String>,
-    /// Pops that may have taken an element.
-    unknown_pops: usize,
 }
 
 fn push_and_pop(mut redis: Redis, first: usize, rounds: &AtomicU64, is_over: &AtomicBool) -> Ledger {
@@ -212,13 +210,11 @@ fn push_and_pop(mut redis: Redis, first: usize, rounds: &AtomicU64, is_over: &At
         if push.starts_with(':') {
             ledger.pushed.push(element(number));
         } else {
-            assert!(push.starts_with("-UNKNOWN") || push.starts_with("-TRYAGAIN"), "{push}");
+            assert!(push.starts_with("-TRYAGAIN"), "{push}");
         }
         let pop = redis.call("BLPOP jobs 1");
         if let Some(popped) = pop.strip_prefix("*2 $4 jobs $20 ") {
             ledger.popped.push(popped.to_owned());
-        } else if pop.starts_with("-UNKNOWN") {
-            ledger.unknown_pops += 1;
         } else {
             assert!(pop.starts_with("-TRYAGAIN"), "{pop}");
         }
@@ -278,7 +274,7 @@ async fn queue_survives_a_leader_kill_a_restart_and_a_move() {
     let backlog = elements(0..3_000);
     let pushed = backlog.iter().chain(ledgers.iter().flat_map(|ledger| &ledger.pushed));
     let lost: Vec<&String> = pushed.filter(|element| !seen.contains(element)).collect();
-    assert!(lost.len() <= ledgers.iter().map(|ledger| ledger.unknown_pops).sum::<usize>(), "{lost:?} are lost");
+    assert!(lost.is_empty(), "{lost:?} are lost");
 
     // A node without a replica reads the pages from the leader, and a new replica gets them with the rows.
     assert_eq!(cluster.join().await, 4);

@@ -189,6 +189,10 @@ fn limits_are_named(cluster: &Cluster) {
     redis.expect("FCALL x 0", "-ERR unknown command 'FCALL': Kvorum does not support functions");
     assert!(redis.pipeline(&["MULTI", "SET one 1", "KEYS *", "EXEC"])[3].starts_with("-EXECABORT"));
     assert_eq!(redis.pipeline(&["FLUSHDB", "DBSIZE", "RANDOMKEY", "WAIT 1 0"]), ["+OK", ":0", "$-1", ":1"]);
+    assert_eq!(redis.pipeline(&["WAIT 2 100", "WAITAOF 1 1 0"]), [":1", "*2 :1 :1"]);
+    for command in ["WAIT 2 0", "WAITAOF 1 2 0"] {
+        redis.expect(command, "-ERR a write to sharded is acknowledged with fewer copies");
+    }
 }
 
 fn ap_keyspaces_refuse_what_needs_consensus(cluster: &Cluster) {
@@ -267,11 +271,12 @@ async fn node_with_a_fast_clock_keeps_times_to_live() {
 #[tokio::test]
 async fn lone_replica_refuses_only_commands_that_need_the_time() {
     let mut cluster = super::start(3).await;
-    kvctl(&cluster, &["keyspace", "create", "lone", "--mode", "ap", "--read-level", "one"]).await.ok();
+    kvctl(&cluster, &["keyspace", "create", "lone", "--mode", "ap", "--read-level", "one", "--redis-db", "6"])
+        .await
+        .ok();
     kvctl(&cluster, &["-k", "lone", "put", "old", "1", "--ttl", "1h", "--ack", "all"]).await.ok();
-    let databases = super::DATABASES.replace(r#""single"]"#, r#""lone"]"#);
-    crate::clocks::reboot_alone(&mut cluster, "2h", &databases).await;
-    let mut redis = Redis::connect(&cluster.nodes[2], 5);
+    crate::clocks::reboot_alone(&mut cluster, "2h", DATABASES).await;
+    let mut redis = Redis::connect(&cluster.nodes[2], 6);
     redis.expect("MGET old", "*1 $1 1");
     redis.expect("EXISTS old", ":1");
     redis.expect("TTL old", "-TRYAGAIN clock_suspect");

@@ -235,12 +235,25 @@ async fn publishers_outlast_faults_and_subscribers_learn_of_a_gap() {
 }
 
 #[tokio::test]
-async fn node_without_a_majority_closes_and_refuses_subscribers() {
+async fn node_without_a_majority_closes_subscribers_and_refuses_messages() {
     let mut cluster = start(2).await;
     let mut isolated = subscriber(&cluster.nodes[0], "SUBSCRIBE c");
     cluster.nodes[1].kill();
     assert_eq!(isolated.read(), "");
     Redis::over(tcp(&cluster.nodes[0])).expect("SUBSCRIBE c", "-LOADING this node is cut off");
+    Redis::over(tcp(&cluster.nodes[0])).expect("PUBLISH c lost", "-TRYAGAIN this node is cut off");
+}
+
+#[tokio::test]
+async fn subscription_to_keyspace_notifications_is_refused() {
+    let cluster = start(1).await;
+    let mut redis = Redis::connect(&cluster.nodes[0], 0);
+    for command in ["SUBSCRIBE c __keyevent@0__:expired", "PSUBSCRIBE __keyspace@0__:routes/*", "PSUBSCRIBE __key*__:*"]
+    {
+        redis.expect(command, "-ERR Kvorum does not send keyspace notifications");
+    }
+    redis.expect("SUBSCRIBE __key", "*3 $9 subscribe $5 __key :1");
+    redis.expect("PSUBSCRIBE *", "*3 $10 psubscribe");
 }
 
 #[tokio::test]

@@ -377,8 +377,9 @@ async fn limits_and_outages_are_reported() {
     cluster.node(1).kill();
     cluster.node(2).kill();
     redis.wait_for("EVAL return(redis.pcall('get','k')) 0", "-LOADING");
-    let reply = redis.call("EVAL redis.call('set','k',1) 0");
-    assert!(reply.starts_with("-LOADING") || reply.is_empty(), "{reply}");
+    // Until the node has lost the others, it may send them a commit, and then waits for its outcome.
+    redis.wait_for("PUBLISH c m", "-TRYAGAIN this node is cut off");
+    redis.expect("EVAL redis.call('set','k',1) 0", "-LOADING");
 }
 
 #[tokio::test]

@@ -22,7 +22,7 @@ async fn stream_readers_wake_through_any_node() {
     consumers_share_the_entries(&cluster);
     changes_of_a_group_end_its_waits(&cluster);
     idle_polls_write_nothing(&cluster);
-    backlog_comes_in_parts_and_is_trimmed(&cluster);
+    backlog_is_read_whole_delivered_in_parts_and_trimmed(&cluster);
     one_command_reads_the_pages_of_many_streams(&cluster);
     let mut ap = Redis::connect(&cluster.nodes[0], 2);
     ap.expect("XADD s * f v", "-ERR XADD needs consensus");
@@ -146,12 +146,14 @@ fn idle_polls_write_nothing(cluster: &Cluster) {
     assert_eq!(watcher.exec(&["XLEN idle"]), "*1 :1");
 }
 
-fn backlog_comes_in_parts_and_is_trimmed(cluster: &Cluster) {
+fn backlog_is_read_whole_delivered_in_parts_and_trimmed(cluster: &Cluster) {
     let mut redis = Redis::connect(&cluster.nodes[0], 0);
-    let added = redis.exec(&vec!["XADD log * f v"; 10_010]);
-    let ids = strings(&added);
-    redis.expect("XREAD STREAMS log 0", "*1 *2 $3 log *10000 ");
-    redis.expect(&format!("XREAD STREAMS log {}", ids[9_999]), "*1 *2 $3 log *10 ");
+    redis.exec(&vec!["XADD log * f v"; 10_010]);
+    redis.expect("XREAD STREAMS log 0", "*1 *2 $3 log *10010 ");
+    redis.expect("XGROUP CREATE log g 0", "+OK");
+    for (id, count) in [(">", 10_000), (">", 10), ("0", 10_010)] {
+        redis.expect(&format!("XREADGROUP GROUP g c STREAMS log {id}"), &format!("*1 *2 $3 log *{count} "));
+    }
     redis.expect("XTRIM log MAXLEN ~ 1000 LIMIT 1", ":0");
     redis.expect("XADD log MAXLEN ~ 1000 * f v", "$");
     let length: u64 = redis.call("XLEN log")[1..].parse().unwrap();
@@ -162,7 +164,8 @@ fn backlog_comes_in_parts_and_is_trimmed(cluster: &Cluster) {
     for _ in 0..5 {
         redis.expect(&format!("XADD wide * f {}", "v".repeat(1_000_000)), "$");
     }
-    redis.expect("XREAD STREAMS wide 0", "*1 *2 $4 wide *4 ");
+    redis.expect("XREAD STREAMS wide 0", "*1 *2 $4 wide *5 ");
     let repeated = format!("XREAD STREAMS{}{}", " wide".repeat(100), " 0".repeat(100));
-    redis.expect(&repeated, "-ERR this needs more than 64 MiB");
+    let refusal = redis.call(&repeated);
+    assert!(refusal.starts_with("-ERR this needs more than 64 MiB") && refusal.contains("COUNT"), "{refusal:.300}");
 }

@@ -47,7 +47,9 @@ pub async fn options(
     spec: &mut proto::KeyspaceSpec,
 ) -> anyhow::Result<proto::KeyspaceOptions> {
     let mut options = proto::BackupSettings::decode(backup.settings.0.clone())?.options.unwrap_or_default();
-    let named = parsed(backup)?;
+    let mut named = parsed(backup)?;
+    // Redis clients must not find the keyspace before it has its rows and its name.
+    named.redis_db = None;
     if let Some(feature) = named.required_feature() {
         Box::pin(cluster.client.admin().require(feature)).await?;
     }

@@ -7,6 +7,7 @@ mod access;
 mod consumers;
 mod indexes;
 mod keyspaces;
+mod redis;
 mod rules;
 #[cfg(test)]
 mod tests;
@@ -42,6 +43,7 @@ impl Plan {
         let mut plan = Plan::default();
         indexes::drop_changed(input, &mut plan);
         keyspaces::create_and_alter(input, &mut plan);
+        redis::release_moved_numbers(input, &mut plan);
         indexes::create_and_prune(input, &mut plan);
         consumers::plan(input, &mut plan);
         access::plan(input, &mut plan);

@@ -40,7 +40,11 @@ pub async fn convert(call: &AdminCall, request: proto::ConvertRequest) -> Result
         let problem = "a conversion keeps it: alter the keyspace before or afterwards".to_owned();
         return Err(AdminError::Invalid { field: "read_only", problem }.into());
     }
-    let spec = keyspaces::parsed_for(call, &request.name, request.spec.clone(), request.options.clone())?;
+    let mut spec = keyspaces::parsed_for(call, &request.name, request.spec.clone(), request.options.clone())?;
+    if spec.options.redis_db.take().is_some_and(|numbers| numbers != map.redis_numbers(&request.name)) {
+        let problem = "a conversion keeps it: alter the keyspace before or afterwards".to_owned();
+        return Err(AdminError::Invalid { field: "redis_db", problem }.into());
+    }
     let proto::ConvertRequest { rate, pause_ms_max, dry_run, .. } = request;
     let ConversionPreview { target, shards, purged } = {
         let map = map.clone();

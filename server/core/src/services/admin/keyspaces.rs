@@ -2,11 +2,12 @@
 
 use super::{AdminCall, bounds, drops::PROPAGATION_WAIT, keyspace_spec, splits};
 use crate::{
+    access::Need,
     error::{Error, Reason},
     services::{describe, query::shard::check_merge_rule, row_cache, snapshot::moment::refresh_map},
 };
 use kvorum_analytics::keyspace::parse_schema;
-use kvorum_api::{AdminError, Feature, KeyspaceOptions, MergeRule, placement::zone_counts, proto};
+use kvorum_api::{AdminError, Feature, KeyspaceOptions, MergeRule, RedisNumbers, placement::zone_counts, proto};
 use kvorum_consensus::metadata::{ClusterMap, ConvertCommand, DropCommand, KeyspaceRow, KeyspaceSpec, MetadataCommand};
 
 pub async fn list(call: &AdminCall, request: proto::ListKeyspacesRequest) -> Result<proto::ListKeyspacesReply, Error> {
@@ -81,7 +82,20 @@ async fn authorized_spec(
     call.authorize(request, &request.name).await?;
     let mut spec = parsed_for(call, &request.name, request.spec.clone(), request.options.clone())?;
     spec.options.layout = splits::layout_spec(request.placement.clone().unwrap_or_default())?;
+    if let Some(numbers) = &spec.options.redis_db {
+        check_redis_numbers(call, &request.name, numbers)?;
+    }
     Ok(spec)
+}
+
+/// All keyspaces share the numbers, so changing one needs the right to administer the cluster.
+fn check_redis_numbers(call: &AdminCall, name: &str, numbers: &RedisNumbers) -> Result<(), Error> {
+    let map = call.frontend().node.map();
+    Feature::RedisDatabases.require(map.feature_version.0).map_err(|refusal| refusal.invalid("redis_db"))?;
+    if map.redis_numbers(name) != *numbers {
+        call.caller.authorizer()?.require(Need::cluster(kvorum_api::Permission::Admin))?;
+    }
+    Ok(())
 }
 
 /// The settings that have metadata commands of their own, each with the name under which a Rego policy judges it.
@@ -121,7 +135,9 @@ async fn change(
     request: &proto::ChangeKeyspaceRequest,
 ) -> Result<proto::KeyspaceDescription, Error> {
     let further = further_commands(request)?;
+    let has_redis_db = request.options.as_ref().is_some_and(|options| options.redis_db.is_some());
     if further.is_empty()
+        && !has_redis_db
         && let Some(command) = first
     {
         return call.change_keyspace(command).await;
@@ -141,7 +157,9 @@ async fn change(
     if read_only(request).is_some() {
         let fenced = Box::pin(frontend.node.conversions().wait_for_fence(keyspace.row.id, deadline.time_left())).await;
         fenced.map_err(|error| Error::from(error).with_unknown_effect())?;
-        // An AP replica also refuses writes by its map.
+    }
+    // An AP replica also refuses writes by its map, and each node's Redis port takes its numbers from there.
+    if read_only(request).is_some() || has_redis_db {
         frontend.node.metadata().nodes_behind(table.map.revision, PROPAGATION_WAIT.min(deadline.time_left())).await;
     }
     Ok(describe::description(&table, keyspace))
@@ -192,8 +210,9 @@ pub fn parsed(
 
 /// The options of a keyspace. They can be passed back.
 #[must_use]
-pub fn options(map: &ClusterMap, KeyspaceRow { options, mode, merge, .. }: &KeyspaceRow) -> proto::KeyspaceOptions {
-    let mut named = options.named();
+pub fn options(map: &ClusterMap, row: &KeyspaceRow) -> proto::KeyspaceOptions {
+    let KeyspaceRow { options, mode, merge, .. } = row;
+    let mut named = map.named_options(row);
     named.retain_valid(*mode, *merge);
     named.read_only.take_if(|is_on| !*is_on);
     named.strict_regions.take_if(|is_on| !*is_on);

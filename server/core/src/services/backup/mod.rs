@@ -251,6 +251,8 @@ pub async fn begin_placed_restore(
     check_name(&request.name)?;
     let mut spec = keyspaces::parsed(settings.spec, settings.options, None)?;
     spec.options.is_restoring = true;
+    // Numbers belong to a name, and this one is temporary.
+    spec.options.redis_db = None;
     if let Some(placement) = placement {
         spec.options.layout = splits::layout_spec(placement)?;
     }

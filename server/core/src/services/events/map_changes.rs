@@ -167,6 +167,7 @@ fn node_changes(before: &ClusterMap, after: &ClusterMap) -> Vec<EventRecord> {
 
 fn keyspace_changes(before: &ClusterMap, after: &ClusterMap) -> Vec<EventRecord> {
     let mut records = Vec::new();
+    let has_same_numbers = before.redis_databases == after.redis_databases;
     for (id, old) in before.keyspaces.iter().filter(|(_, row)| has_events(row)) {
         let new = after.keyspaces.get(id);
         let name = &new.unwrap_or(old).name;
@@ -180,7 +181,7 @@ fn keyspace_changes(before: &ClusterMap, after: &ClusterMap) -> Vec<EventRecord>
             }
             None if old.is_dropped() => add("removed", "keyspace_purged", "was purged"),
             None => add("removed", "keyspace_dropped", "was dropped permanently"),
-            Some(new) if new == old || is_replaced(new) => {}
+            Some(new) if is_replaced(new) || (new == old && has_same_numbers) => {}
             Some(new) => {
                 if old.is_dropped() && !new.is_dropped() {
                     add("undropped", "keyspace_undropped", "was undropped");
@@ -202,7 +203,7 @@ fn keyspace_changes(before: &ClusterMap, after: &ClusterMap) -> Vec<EventRecord>
                     let what = format!("got the index {}:{}", index.field.escape_debug(), index.kind);
                     add(&format!("index created {}", index.id), "index_created", &what);
                 }
-                for (was, is) in settings(old).into_iter().zip(settings(new)) {
+                for (was, is) in settings(before, old).into_iter().zip(settings(after, new)) {
                     if was != is {
                         add(&is, "keyspace_altered", &format!("was altered: {is}"));
                     }
@@ -214,7 +215,7 @@ fn keyspace_changes(before: &ClusterMap, after: &ClusterMap) -> Vec<EventRecord>
 }
 
 /// What can be altered, by the flags of `kvctl keyspace alter`.
-fn settings(row: &KeyspaceRow) -> Vec<String> {
+fn settings(map: &ClusterMap, row: &KeyspaceRow) -> Vec<String> {
     let state = |is_on: bool| if is_on { "on" } else { "off" };
     let options = &row.options;
     let layout = &options.layout;
@@ -244,13 +245,13 @@ fn settings(row: &KeyspaceRow) -> Vec<String> {
         format!("leader-zone {}", or_off(layout.leader_zone.clone())),
         format!("leaders {}{}", layout.leaders, if layout.is_spread_by_load { " (spread by load)" } else { "" }),
     ];
-    let values = options.named();
+    let values = map.named_options(row);
     for option in OPTIONS {
         let value = option.get_or_default(&values);
         settings.push(match option.kind {
             OptionKind::Boolean => format!("{} {}", option.flag, state(value == "true")),
             OptionKind::Text => format!("{} with checksum {:08x}", option.flag, crc32fast::hash(value.as_bytes())),
-            OptionKind::Word(_) => format!("{} {value}", option.flag),
+            OptionKind::Word(_) | OptionKind::RedisNumbers => format!("{} {value}", option.flag),
         });
     }
     settings

@@ -19,8 +19,8 @@ use bytes::Bytes;
 use kvorum_collections::{End, Pages, Stream, StreamId};
 use std::time::Duration;
 
-/// The entries of each stream in a reply without `COUNT`. A reader that is far behind gets its backlog in parts, since
-/// the whole might never fit into a reply.
+/// The new entries of each stream that a consumer gets without `COUNT`. The others stay undelivered, as if they were left
+/// to another consumer, so a group that is far behind gets its backlog in parts. Any other read is whole, or fails.
 const COUNT_DEFAULT: u64 = 10_000;
 /// The size of such a part, if the entries are of the stream's average size.
 const PART_BYTES: u64 = 4 << 20;
@@ -102,7 +102,7 @@ impl<'a> StreamRead<'a> {
         Ok(StreamRead { keys, ids, ..read })
     }
 
-    fn count_in(&self, stream: &Stream) -> u64 {
+    fn new_entries_max(&self, stream: &Stream) -> u64 {
         self.count.unwrap_or_else(|| {
             let entry_bytes = (stream.bytes() - stream.group_bytes()) / stream.len().max(1);
             (PART_BYTES / entry_bytes.max(1)).clamp(1, COUNT_DEFAULT)
@@ -164,7 +164,7 @@ pub fn xread(view: &mut View<'_>, args: &[Bytes]) -> Result {
         let entries = try_key(view, key, |view| {
             view.read(key, |stream: &Stream, pages| {
                 let after = position_in(stream, id)?;
-                Ok(stream.range(pages, ids::after(after), End::Front, read.count_in(stream))?)
+                Ok(stream.range(pages, ids::after(after), End::Front, read.count.unwrap_or(u64::MAX))?)
             })
         })?;
         if let Some(entries) = entries
@@ -235,7 +235,7 @@ fn deliver_new(
     read: &StreamRead<'_>,
 ) -> Result<Vec<Reply>> {
     let mut group = stream.group(pages, recipient.group)?.expect("the group was checked");
-    let entries = stream.range(pages, ids::after(group.last_delivered_id), End::Front, read.count_in(stream))?;
+    let entries = stream.range(pages, ids::after(group.last_delivered_id), End::Front, read.new_entries_max(stream))?;
     if entries.is_empty() {
         recipient.record(stream, pages, Activity::Idle)?;
         return Ok(Vec::new());
@@ -263,8 +263,8 @@ fn deliver_again(
     read: &StreamRead<'_>,
 ) -> Result<Vec<Reply>> {
     let owner = Some(&recipient.consumer[..]);
-    let pending =
-        stream.pending(pages, recipient.group, owner, ids::after(after), End::Front, read.count_in(stream))?;
+    let count = read.count.unwrap_or(u64::MAX);
+    let pending = stream.pending(pages, recipient.group, owner, ids::after(after), End::Front, count)?;
     let wanted: Vec<StreamId> = pending.iter().map(|old| old.id).collect();
     let mut replies = Vec::new();
     let mut delivered = Vec::new();

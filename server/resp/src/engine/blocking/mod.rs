@@ -15,7 +15,7 @@ pub use wait_queues::WaitQueues;
 use super::{
     client::Client,
     evaluation::run_pure,
-    group_commit::{self, Batch, Group, Retries},
+    group_commit::{self, Batch, Group, Retries, during_turn},
     table::Command,
     tracking::feed::Feed,
 };
@@ -130,7 +130,7 @@ pub async fn start(client: &mut Client, command: Command) -> Result<Option<Reply
         reply
     } else {
         // The command runs on an empty view, which only checks its arguments.
-        run_pure(&mut View::new(client.db, server.databases.len(), client.store.now_ms(), &Entries::new()), &command)
+        run_pure(&mut View::new(client.db, &client.store.numbering, client.store.now_ms(), &Entries::new()), &command)
     };
     if !is_empty(&reply) {
         return Ok(Some(reply));
@@ -235,7 +235,7 @@ pub async fn wait(blocked: &mut Option<Blocked>) -> Wake {
 /// Acts on the result of [`wait`]. If the wait is over, it adds the reply to the output.
 pub async fn resume(client: &mut Client, wake: Wake) {
     let denial = match wake {
-        Wake::Turn(_permit) => return lead_round(client).await,
+        Wake::Turn(permit) => return during_turn(permit, Box::pin(lead_round(client))).await,
         Wake::End => None,
         Wake::Revoked(denial) => Some(denial),
     };
@@ -308,7 +308,8 @@ async fn lead_round(client: &mut Client) {
 async fn run_round(store: &mut Store, db: usize, commands: &[Command], pops: &[PendingPop]) -> Result<Vec<Reply>> {
     let deadline = Instant::now() + store.timeout();
     for (count, is_exclusive) in [(commands.len(), false), (1, true)] {
-        let batch = Batch { is_exclusive, pops: pops[..count].to_vec(), ..Batch::new(db, commands[..count].to_vec()) };
+        let commands = commands[..count].to_vec();
+        let batch = Batch { db, commands, is_exclusive, pops: pops[..count].to_vec(), ..Batch::default() };
         let outcome = Box::pin(group_commit::attempt(store, &Arc::new(batch), deadline)).await?;
         if let group_commit::Outcome::Replies { replies, .. } = outcome {
             return Ok(replies);

@@ -1,17 +1,22 @@
-//! Tracks whether the client of a blocking pop still waits, because an element that is popped for a client that has
-//! left is lost.
+//! Tracks whether a client still waits for its reply. An element that is popped for a client that has left is lost, and
+//! such a client needs no outcome.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::Waker,
 };
 use tokio::time::Instant;
 
-/// What a connection shares with the transactions that pop for it.
-#[derive(Default)]
+/// What a connection shares with the transactions that run its commands.
 pub struct Presence {
-    has_popped: AtomicBool,
+    /// Set by its first blocking pop, or its first commit in doubt. Other connections are spared the cost of watching.
+    needs_watch: AtomicBool,
     has_left: AtomicBool,
+    /// Wakes the connection's task.
+    waker: Waker,
 }
 
 /// A blocking pop that is not proposed yet.
@@ -23,15 +28,31 @@ pub struct PendingPop {
 }
 
 impl Presence {
+    pub fn new(waker: Waker) -> Self {
+        Presence { needs_watch: AtomicBool::new(false), has_left: AtomicBool::new(false), waker }
+    }
+
+    pub fn wake(&self) {
+        self.waker.wake_by_ref();
+    }
+
+    /// Has the connection notice from now on when its client leaves. Returns whether the client is still there.
+    pub fn watch(&self) -> bool {
+        if !self.needs_watch.swap(true, Ordering::Relaxed) {
+            self.wake();
+        }
+        !self.has_left()
+    }
+
     /// Starts a pop whose timeout ends at `deadline`.
     pub fn start_pop(self: &Arc<Self>, deadline: Option<Instant>) -> PendingPop {
-        self.has_popped.store(true, Ordering::Relaxed);
+        self.needs_watch.store(true, Ordering::Relaxed);
         PendingPop { presence: Some(self.clone()), deadline }
     }
 
     /// Whether the connection must look for the end of its input while commands run.
     pub fn is_watched(&self) -> bool {
-        self.has_popped.load(Ordering::Relaxed) && !self.has_left()
+        self.needs_watch.load(Ordering::Relaxed) && !self.has_left()
     }
 
     pub fn has_left(&self) -> bool {

@@ -32,7 +32,7 @@ pub async fn resolve_ids(store: &mut Store, db: usize, blocking: Blocking<'_>, a
             break result?;
         }
     };
-    let mut view = View::new(db, store.server.databases.len(), store.now_ms(), &stored);
+    let mut view = View::new(db, &store.numbering, store.now_ms(), &stored);
     let first_id = args.len() - ids.len();
     for (key, id) in blocking.keys.iter().zip(&mut args[first_id..]) {
         let after = position(&mut view, key, id)?;

@@ -3,11 +3,12 @@
 //! **Invariant.** A commit that has the writes of a forwarded batch also has its note.
 
 use super::{
-    is_forwardable,
+    is_forwardable, settings_digest,
     wire::{Answer, Decline, ForwardedBatch, Request, Results},
 };
 use crate::{
     Server,
+    databases::Numbering,
     engine::{
         blocking::PendingPop,
         evaluation::Evaluation,
@@ -72,9 +73,14 @@ async fn answer(server: Arc<Server>, body: Bytes) -> Bytes {
 }
 
 async fn run(server: &Arc<Server>, request: &ForwardedBatch) -> std::result::Result<Answer, Decline> {
-    check_serves(server, request)?;
-    let mut store = store_of(server, request).ok_or(Decline::Other)?;
-    let batch = Arc::new(batch_of(server, request).ok_or(Decline::Other)?);
+    let numbering = server.databases.numbering();
+    if request.settings != settings_digest(server, &numbering) {
+        return Err(Decline::Settings);
+    }
+    let db = numbering.select(request.db as usize).ok_or(Decline::Settings)?;
+    check_serves(server, request, db)?;
+    let mut store = store_of(server, request, numbering).ok_or(Decline::Other)?;
+    let batch = Arc::new(batch_of(server, request, db).ok_or(Decline::Other)?);
     let deadline = Instant::now() + store.timeout();
     Ok(match Box::pin(group_commit::attempt_here(&mut store, &batch, deadline)).await {
         Ok(Outcome::Encoded(body, written)) => {
@@ -91,18 +97,15 @@ async fn run(server: &Arc<Server>, request: &ForwardedBatch) -> std::result::Res
         }
         Err(error) => {
             if error.code == Code::TryAgain {
-                check_serves(server, request)?;
+                check_serves(server, request, db)?;
             }
             Answer::Failed(error)
         }
     })
 }
 
-fn check_serves(server: &Server, request: &ForwardedBatch) -> std::result::Result<(), Decline> {
+fn check_serves(server: &Server, request: &ForwardedBatch, db: usize) -> std::result::Result<(), Decline> {
     let frontend = &server.frontend;
-    if request.settings != server.forwarding.settings || request.db as usize >= server.databases.len() {
-        return Err(Decline::Settings);
-    }
     // An older map could lack a grant, or a revocation, that the client has seen in effect.
     if frontend.node.map().revision < request.revision || frontend.is_draining() || frontend.check_time().is_err() {
         return Err(Decline::Other);
@@ -110,7 +113,7 @@ fn check_serves(server: &Server, request: &ForwardedBatch) -> std::result::Resul
     // The clock advances to the id's stamp, so that the floor of a later conversion covers the id. Otherwise a sender
     // that settles the batch after the swap would not look for the note in this shard.
     frontend.advance_clock(request.note.request.first_sent).map_err(|_| Decline::Other)?;
-    let route = server.route_of(request.db as usize, &request.note.key).ok_or(Decline::Other)?;
+    let route = server.route_of(db, &request.note.key).ok_or(Decline::Other)?;
     match server.leader_of(&route) {
         Some(leader) if leader == frontend.id => Ok(()),
         other => Err(Decline::NotLeader(other)),
@@ -118,22 +121,21 @@ fn check_serves(server: &Server, request: &ForwardedBatch) -> std::result::Resul
 }
 
 /// `None` if the credential is not valid here.
-fn store_of(server: &Arc<Server>, request: &ForwardedBatch) -> Option<Store> {
+fn store_of(server: &Arc<Server>, request: &ForwardedBatch, numbering: Arc<Numbering>) -> Option<Store> {
     let link = ClientConnection {
         id: server.random() | FORWARDED_ID_BIT,
         remote: request.remote.parse().ok(),
         identity: TlsIdentity::None,
         account: server.forwarding.account.clone(),
     };
-    let mut store = Store::new(server.clone(), link);
+    let mut store = Store::new(server.clone(), link, numbering);
     store.caller.credential = request.credential.clone().into_credential()?;
     store.caller.authorizer().ok()?;
     Some(store)
 }
 
 /// `None` if this build cannot run one of the commands.
-fn batch_of(server: &Server, request: &ForwardedBatch) -> Option<Batch> {
-    let db = request.db as usize;
+fn batch_of(server: &Server, request: &ForwardedBatch, db: usize) -> Option<Batch> {
     let mut batch = Batch { db, is_exclusive: request.is_exclusive, ..Batch::default() };
     for args in &request.commands {
         if args.is_empty() {

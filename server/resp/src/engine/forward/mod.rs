@@ -26,7 +26,9 @@ use super::{
     transaction::Watches,
 };
 use crate::{
-    Server, pubsub,
+    Server,
+    databases::Numbering,
+    pubsub,
     reply::{Code, Error, Result},
     store::{Change, Store, only_shard},
 };
@@ -40,6 +42,7 @@ use kvorum_server_core::{
     memory::Account,
     services::{
         ServerContext,
+        outcome::OutcomeWait,
         session::RequestIds,
         txn::{Step, TxnRequest},
     },
@@ -88,8 +91,8 @@ enum Unforwardable {
 
 /// What the forwarded batches of a node share.
 pub struct Forwarding {
-    /// A digest of the settings that change what commands do.
-    settings: u64,
+    /// The settings that change what scripts do.
+    script_settings: String,
     script_time_max: Duration,
     /// Charged for the reads of other nodes' batches.
     account: Arc<Account>,
@@ -103,6 +106,8 @@ pub struct Forwarding {
 pub struct Destination {
     node: NodeId,
     route: Arc<ShardRoute>,
+    /// The number of the batch's database.
+    number: u32,
     key: Bytes,
     credential: ForwardedCredential,
 }
@@ -112,14 +117,13 @@ fn counter(outcome: &'static str) -> metrics::Counter {
 }
 
 impl Forwarding {
-    pub fn new(context: &ServerContext, databases: &[String]) -> Self {
+    pub fn new(context: &ServerContext) -> Self {
         let config = &context.config;
         let script_time_max = config.redis_script_time_max;
-        let scripts =
+        let script_settings =
             format!("{} {} {}", config.redis_scripts, script_time_max.as_millis(), config.redis_script_memory_max);
-        let digest = Sha256::digest(format!("{scripts} {}", databases.join(" ")));
         Forwarding {
-            settings: u64::from_be_bytes(*digest.first_chunk().expect("a SHA-256 has 32 bytes")),
+            script_settings,
             script_time_max,
             account: context.frontend.memory.open_internal_account(),
             ids: RequestIds::default(),
@@ -142,6 +146,15 @@ impl Forwarding {
         let is_recent = |what: Unforwardable| declines.get(&what).is_some_and(|time| time.elapsed() < DECLINE_MEMORY);
         !declines.is_empty() && (is_recent(Unforwardable::Node(node)) || first_script(batch).is_some_and(is_recent))
     }
+}
+
+/// A digest of the settings and database numbers that change what commands do.
+fn settings_digest(server: &Server, numbering: &Numbering) -> u64 {
+    *numbering.digest.get_or_init(|| {
+        let names: Vec<&str> = numbering.all().map(|(_, db)| server.databases[db].as_str()).collect();
+        let digest = Sha256::digest(format!("{} {}", server.forwarding.script_settings, names.join(" ")));
+        u64::from_be_bytes(*digest.first_chunk().expect("a SHA-256 has 32 bytes"))
+    })
 }
 
 fn first_script(batch: &Batch) -> Option<Unforwardable> {
@@ -181,7 +194,8 @@ pub fn destination(store: &Store, batch: &Batch, key: &Bytes) -> Option<Destinat
     let watched = batch.watches.iter().flat_map(Watches::keys).map(|watched| &watched.1);
     only_shard(table.keyspace(&server.databases[batch.db]).ok()?, batch.keys().chain(watched))?;
     let credential = ForwardedCredential::of(&store.caller.authorizer().ok()?)?;
-    Some(Destination { node, route, key: key.clone(), credential })
+    let number = store.numbering.number_of(batch.db)? as u32;
+    Some(Destination { node, route, number, key: key.clone(), credential })
 }
 
 /// Runs a batch at its leader. `None` if that has had no effect and never will, so that the batch must run here.
@@ -233,12 +247,12 @@ fn request_of(store: &Store, batch: &Batch, to: &Destination, note: Note) -> For
     let server = &store.server;
     let listed = |watches: &Watches| Vec::from_iter(watches.iter().map(|(key, watch)| (key.1.clone(), *watch)));
     ForwardedBatch {
-        settings: server.forwarding.settings,
+        settings: settings_digest(server, &store.numbering),
         revision: server.frontend.node.map().revision,
         credential: to.credential.clone(),
         remote: store.link.remote.map(|address| address.to_string()).unwrap_or_default(),
         note,
-        db: batch.db as u32,
+        db: to.number,
         commands: batch.commands.iter().map(|command| command.args.clone()).collect(),
         is_exclusive: batch.is_exclusive,
         watches: batch.watches.as_ref().map(listed),
@@ -278,7 +292,7 @@ async fn call(store: &Store, batch: &Batch, to: &Destination, request: Bytes) ->
 
 /// Finds out whether a batch in doubt was committed, and cancels it if it was not. Returns as [`send`] does.
 async fn settle(store: &mut Store, batch: &Batch, note: Note) -> Result<Option<Outcome>> {
-    let body = first_note(store, batch.db, Arc::new(note)).await;
+    let body = first_note(store, batch, Arc::new(note)).await;
     if body.as_ref().is_some_and(Bytes::is_empty) {
         counter("cancelled").increment(1);
         return Ok(None);
@@ -289,13 +303,17 @@ async fn settle(store: &mut Store, batch: &Batch, note: Note) -> Result<Option<O
     finish(store, batch, body).await.map(Some)
 }
 
-/// Commits an empty note, and returns the body that the shard then has. `None` if the shard does not tell.
-async fn first_note(store: &mut Store, db: usize, empty: Arc<Note>) -> Option<Bytes> {
+/// Commits an empty note, and returns the body that the shard then has. `None` if the shard does not tell while a
+/// client waits, or within the timeout if all have left.
+async fn first_note(store: &mut Store, batch: &Batch, empty: Arc<Note>) -> Option<Bytes> {
+    let db = batch.db;
     // The note is committed with the node's credential, so that the user's rate limit or a grant that was revoked
     // meanwhile cannot leave the batch in doubt.
     let mut node = store.server.caller(&store.link);
     node.credential = Credential::Node(None);
     let mut retries = Retries::new(store);
+    let is_awaited = || batch.watch_clients();
+    let mut wait = OutcomeWait::new(&is_awaited);
     loop {
         // After a conversion to AP no note can be committed, but the closed shard may have one.
         if let Some(keyspace) = leaderless_keyspace(&store.server, db) {
@@ -303,16 +321,20 @@ async fn first_note(store: &mut Store, db: usize, empty: Arc<Note>) -> Option<By
             return store.server.frontend.node.transactions().recall_note(keyspace, &empty, timeout).await;
         }
         let operations = vec![store.operation(db, Step::Note(empty.clone()))];
-        if let Ok(reply) = store.session.transact(&node, TxnRequest { operations, ..TxnRequest::default() }).await {
-            let Some(failure) = reply.failure else { return Some(Bytes::new()) };
-            // If this transaction was itself retried, its stored outcome may omit a large value. The loop then asks
-            // again.
-            if !failure.value_forgotten {
-                return failure.current.map(|entry| entry.value);
+        match store.session.transact(&node, TxnRequest { operations, ..TxnRequest::default() }).await {
+            Ok(reply) => {
+                let Some(failure) = reply.failure else { return Some(Bytes::new()) };
+                // If this transaction was itself retried, its stored outcome may omit a large value. The loop then asks
+                // again, under a new request id.
+                if !failure.value_forgotten {
+                    return failure.current.map(|entry| entry.value);
+                }
             }
-        }
-        if !retries.wait(store).await {
-            return None;
+            Err(error) => {
+                if !retries.wait(store).await && !wait.pause_after(&store.server.frontend, &error).await {
+                    return None;
+                }
+            }
         }
     }
 }

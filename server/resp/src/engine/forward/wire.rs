@@ -37,6 +37,7 @@ pub struct ForwardedBatch {
     pub remote: String,
     /// The batch's note, still without a body.
     pub note: Note,
+    /// The number of the database.
     pub db: u32,
     pub commands: Vec<Vec<Bytes>>,
     pub is_exclusive: bool,

@@ -2,7 +2,8 @@
 
 use crate::{
     engine::{
-        blocking::PendingPop,
+        blocking::{PendingPop, Presence},
+        client::Client,
         forward::Origin,
         table::Command,
         transaction::{Watches, Written},
@@ -30,6 +31,8 @@ pub struct Batch {
     /// Set for an exclusive `MULTI`.
     pub watches: Option<Watches>,
     pub pops: Vec<PendingPop>,
+    /// The connection that has sent it, unless that is on another node or the batch is a round of blocked clients.
+    pub sender: Option<Arc<Presence>>,
     /// Set if another node has forwarded it.
     pub origin: Option<Origin>,
     /// How long its scripts have waited for admission behind a backlog. That counts against their timeout.
@@ -61,8 +64,15 @@ pub fn weight(command: &Command) -> usize {
 }
 
 impl Batch {
-    pub fn new(db: usize, commands: Vec<Command>) -> Batch {
-        Batch { db, commands, ..Batch::default() }
+    pub fn new(client: &Client, commands: Vec<Command>) -> Batch {
+        Batch { db: client.db, commands, sender: Some(client.presence.clone()), ..Batch::default() }
+    }
+
+    /// [Watches](Presence::watch) each of its clients on this node, and returns whether one is still there. The sender
+    /// of a forwarded batch finds the outcome by itself.
+    pub fn watch_clients(&self) -> bool {
+        let clients = self.sender.iter().chain(self.pops.iter().flat_map(|pop| &pop.presence));
+        clients.filter(|client| client.watch()).count() > 0
     }
 
     pub fn weight(&self) -> usize {

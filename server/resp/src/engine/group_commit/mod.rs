@@ -12,7 +12,7 @@ mod queue;
 
 pub use batch::{Batch, Outcome, WITHDRAWN};
 pub use pipelined::Pipelined;
-pub use queue::{Group, Queues};
+pub use queue::{Group, Queues, during_turn};
 
 use super::{client::Client, forward, pipeline::SEQUENTIAL_GETS_MAX, scripts, table::Command, transaction::Watches};
 use crate::{
@@ -40,7 +40,7 @@ pub async fn run_pipelined(client: &mut Client) -> Vec<Command> {
     if are_few_scattered_reads(&client.store, client.db, &commands) {
         return commands;
     }
-    let batch = Arc::new(Batch::new(client.db, commands));
+    let batch = Arc::new(Batch::new(client, commands));
     let replies = match run(client, &batch).await {
         Ok(Outcome::Replies { replies, .. }) => replies,
         Ok(_) => return batch.commands.clone(),
@@ -71,7 +71,7 @@ fn are_few_scattered_reads(store: &Store, db: usize, commands: &[Command]) -> bo
 pub async fn pop(client: &mut Client, command: &Command) -> Result<Option<Reply>> {
     let pending = client.presence.start_pop(None);
     for is_exclusive in [false, true] {
-        let batch = Batch { is_exclusive, pops: vec![pending.clone()], ..Batch::new(client.db, vec![command.clone()]) };
+        let batch = Batch { is_exclusive, pops: vec![pending.clone()], ..Batch::new(client, vec![command.clone()]) };
         if let Outcome::Replies { mut replies, .. } = run(client, &Arc::new(batch)).await? {
             return Ok(Some(replies.remove(0)));
         }
@@ -83,7 +83,7 @@ pub async fn pop(client: &mut Client, command: &Command) -> Result<Option<Reply>
 
 /// Runs a command in a transaction of its own.
 pub async fn run_alone(client: &mut Client, command: &Command) -> Result {
-    let batch = Arc::new(Batch { is_exclusive: true, ..Batch::new(client.db, vec![command.clone()]) });
+    let batch = Arc::new(Batch { is_exclusive: true, ..Batch::new(client, vec![command.clone()]) });
     match run(client, &batch).await? {
         Outcome::Replies { mut replies, .. } => Ok(replies.remove(0)),
         _ => unreachable!("it has no watch, no pending pop and no other command"),
@@ -94,12 +94,12 @@ pub async fn run_alone(client: &mut Client, command: &Command) -> Result {
 pub async fn exec(client: &mut Client, commands: Vec<Command>, watches: Watches) -> Result {
     // The commands of a group run one after the other, so each batch is atomic.
     if watches.is_empty() && can_share(&client.store, client.db, &commands) {
-        let batch = Arc::new(Batch::new(client.db, commands.clone()));
+        let batch = Arc::new(Batch::new(client, commands.clone()));
         if let Outcome::Replies { replies, .. } = run(client, &batch).await? {
             return Ok(Reply::Array(replies));
         }
     }
-    let batch = Arc::new(Batch { is_exclusive: true, watches: Some(watches), ..Batch::new(client.db, commands) });
+    let batch = Arc::new(Batch { is_exclusive: true, watches: Some(watches), ..Batch::new(client, commands) });
     match run(client, &batch).await? {
         Outcome::Replies { replies, .. } => Ok(Reply::Array(replies)),
         _ => Ok(Reply::NullArray),

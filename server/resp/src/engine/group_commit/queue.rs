@@ -28,7 +28,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    sync::{self, MutexGuard, oneshot},
+    sync::{self, oneshot},
     time::{Instant, timeout, timeout_at},
 };
 
@@ -44,6 +44,8 @@ const NO_TURN: Error = Error::coded(Code::TryAgain, "other commands on its key t
 pub struct Group {
     /// The user, with the scope of its token.
     id_space: u128,
+    /// The generation of the numbering, by which commands find the databases that they name.
+    generation: u64,
     /// Set for a connection that shares no transaction.
     connection: Option<u64>,
 }
@@ -59,7 +61,7 @@ impl Group {
         // that would make room.
         let is_alone = authorizer.audits_data() || store.is_tracking || is_over_quota;
         let connection = if is_alone { Some(store.link.id) } else { None };
-        Ok(Group { id_space: authorizer.id_space(), connection })
+        Ok(Group { id_space: authorizer.id_space(), generation: store.numbering.generation, connection })
     }
 
     pub fn is_shared(self) -> bool {
@@ -271,7 +273,8 @@ fn shard_queue_of(store: &Store, waiter: &Waiter) -> Option<ShardQueueId> {
     if server.leads_without_locks(&route) { Some(ShardQueueId { shard: route.row.shard, script }) } else { None }
 }
 
-async fn during_turn<T>(turn: MutexGuard<'_, ()>, work: impl Future<Output = T>) -> T {
+/// Runs `work`, and gives up the guard `turn` if that takes long, as it does while an outcome is unknown.
+pub async fn during_turn<T>(turn: impl Sized, work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);
     if let Ok(output) = timeout(TURN_TIME_MAX, &mut work).await {
         return output;

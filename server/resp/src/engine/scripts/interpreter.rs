@@ -15,6 +15,7 @@ use super::{
 };
 use crate::{
     commands::{Access, keyword, scan_options::check_pattern},
+    databases::Numbering,
     engine::{
         evaluation::{Evaluation, Replies, edits_in_place, has_expiry, needs_time, run_pure},
         table::{self, Command, Flag, Handler},
@@ -54,7 +55,7 @@ pub enum Wanted {
 pub struct Job {
     pub commands: Vec<Command>,
     pub db: usize,
-    pub databases: usize,
+    pub numbering: Arc<Numbering>,
     pub now_ms: i64,
     /// The refusal of a command that needs the time, if the node does not know it.
     pub time_doubt: Option<Error>,
@@ -77,7 +78,8 @@ impl Job {
         let commands = std::mem::take(&mut self.commands);
         let fetched = std::mem::take(&mut self.fetched);
         let nothing = Entries::new();
-        let mut view = View::new(self.db, self.databases, self.now_ms, &nothing);
+        let numbering = self.numbering.clone();
+        let mut view = View::new(self.db, &numbering, self.now_ms, &nothing);
         view.seed = self.seed;
         let mut interpreter = Interpreter { job: self, has_expiry: false, tracked: BTreeSet::new() };
         interpreter.add(&mut view, fetched);

@@ -74,7 +74,7 @@ impl LocalReader {
 /// The keys that commands are likely to read: the `KEYS` of scripts, and what the others read first.
 pub async fn likely_keys(store: &Store, db: usize, commands: &[Command]) -> Result<BTreeSet<Key>> {
     let nothing = Entries::new();
-    let mut view = View::new(db, store.server.databases.len(), store.now_ms(), &nothing);
+    let mut view = View::new(db, &store.numbering, store.now_ms(), &nothing);
     let mut databases = BTreeSet::new();
     let mut keys = BTreeSet::new();
     for command in commands {

@@ -182,7 +182,7 @@ async fn run(
         local_reader: local_reader.clone(),
         commands: transaction.commands.to_vec(),
         db: transaction.db,
-        databases: server.databases.len(),
+        numbering: store.numbering.clone(),
         now_ms: store.now_ms(),
         time_doubt: store.check_time(|| true).err(),
         is_tracking: store.is_tracking,

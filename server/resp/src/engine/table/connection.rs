@@ -195,6 +195,7 @@ pub fn whoami(client: &mut Client, _: &[Bytes]) -> Result {
 pub fn info(client: &mut Client, _: &[Bytes]) -> Result {
     let Client { store, name, db, library: Library { name: library, version }, .. } = &*client;
     let id = store.link.id;
+    let db = store.numbering.number_of(*db).unwrap_or_default();
     let address = store.link.remote.map(|remote| remote.to_string()).unwrap_or_default();
     let authorizer = store.caller.authorizer()?;
     let protocol = 2 + u8::from(client.output.is_resp3);

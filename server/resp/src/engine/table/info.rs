@@ -130,10 +130,11 @@ fn databases(store: &Store) -> Result<String> {
     let frontend = &store.server.frontend;
     let table = frontend.router.table();
     let mut text = format!("node:{}\n", frontend.id);
-    for (db, name) in store.server.databases.iter().enumerate() {
+    for (number, db) in store.numbering.assigned() {
+        let name = &store.server.databases[db];
         if authorizer.sees(name) {
             let mode = table.keyspace(name).map_or("missing".to_owned(), |keyspace| keyspace.row.mode.to_string());
-            text += &format!("database{db}:keyspace={name},mode={mode}\n");
+            text += &format!("database{number}:keyspace={name},mode={mode}\n");
         }
     }
     Ok(text)
@@ -144,15 +145,16 @@ async fn key_counts(store: &Store) -> Result<String> {
     let server = &*store.server;
     let databases = countable_databases(store)?;
     let mut counts = Vec::new();
-    for db in &databases {
+    for (_, db) in &databases {
         counts.push(server.key_counts.get(&server.frontend, &server.databases[*db]));
     }
     let counts = join_all(counts).await;
     let unfinished = counts.iter().filter(|count| !count.is_finished).count();
     let mut text = String::new();
-    for (db, count) in databases.into_iter().zip(counts) {
+    for ((number, _), count) in databases.into_iter().zip(counts) {
         if count.keys > 0 {
-            text += &format!("db{db}:keys={},expires={},avg_ttl={}\n", count.keys, count.expires, count.mean_ttl_ms());
+            text +=
+                &format!("db{number}:keys={},expires={},avg_ttl={}\n", count.keys, count.expires, count.mean_ttl_ms());
         }
     }
     if unfinished > 0 {
@@ -161,15 +163,16 @@ async fn key_counts(store: &Store) -> Result<String> {
     Ok(text)
 }
 
-/// The databases that exist, and that the caller may monitor or read in full.
-fn countable_databases(store: &Store) -> Result<Vec<usize>> {
+/// The databases that exist, and that the caller may monitor or read in full, each after its number.
+fn countable_databases(store: &Store) -> Result<Vec<(usize, usize)>> {
     let authorizer = store.caller.authorizer()?;
     let table = store.server.frontend.router.table();
     let mut databases = Vec::new();
-    for (db, name) in store.server.databases.iter().enumerate() {
+    for (number, db) in store.numbering.assigned() {
+        let name = &store.server.databases[db];
         let is_allowed = authorizer.allows(Need::MONITOR) || authorizer.allows(Need::read(name, b""));
         if is_allowed && table.keyspace(name).is_ok() {
-            databases.push(db);
+            databases.push((number, db));
         }
     }
     Ok(databases)

@@ -9,6 +9,7 @@ use crate::{
         scan_options::{Options, check_pattern, parse_cursor},
     },
     cursors::cursor_of,
+    databases::{UNASSIGNED, check_assigned},
     engine::{
         client::Client,
         pipeline::{self, Answer, Write},
@@ -27,6 +28,7 @@ use kvorum_api::{
 };
 use kvorum_server_core::{
     access::Need,
+    error::Reason,
     frontend::{KeyRange, ScanRequest, router::Keyspace},
     services::{self, scan::ScanStream},
 };
@@ -64,8 +66,10 @@ impl Keys {
         let frontend = &store.server.frontend;
         let range = KeyRange::of_prefix(glob::literal_prefix(pattern).into());
         let mut request = ScanRequest { range, keys_only: wanted_type.is_none(), full_scan: true, ..request };
+        let level = request.level;
         loop {
             let keyspace = store.keyspace(db).await?;
+            request.level = level.or(store.session.former_level(&keyspace).map(|former| former.level));
             request.header = store.session.header(&keyspace);
             let pages = services::scan::open(frontend, &store.caller, request.clone()).await;
             // If a conversion replaced the keyspace meanwhile, the scan is opened again, because its request carried a
@@ -193,11 +197,12 @@ pub async fn flush(client: &mut Client, args: &[Bytes], scope: Flush) -> Result 
         return Err(SYNTAX);
     }
     let store = &mut client.store;
-    let databases: BTreeSet<usize> = match scope {
-        Flush::Selected => [client.db].into(),
-        Flush::All => (0..store.server.databases.len()).collect(),
+    let databases = match scope {
+        Flush::Selected => BTreeSet::from([client.db]),
+        Flush::All => existing_databases(store).await?,
     };
     for db in &databases {
+        check_assigned(*db)?;
         for action in [Permission::Read, Permission::Write] {
             store.caller.authorizer()?.require(Need::keyspace(action, &store.server.databases[*db]))?;
         }
@@ -211,6 +216,20 @@ pub async fn flush(client: &mut Client, args: &[Bytes], scope: Flush) -> Result 
         }
     }
     Ok(OK)
+}
+
+/// Leaves out the numbers without a keyspace, and those whose keyspace was dropped or is not created yet.
+async fn existing_databases(store: &Store) -> Result<BTreeSet<usize>> {
+    let server = &store.server;
+    let mut databases = BTreeSet::new();
+    for (_, db) in store.numbering.all().filter(|(_, db)| *db != UNASSIGNED) {
+        check_assigned(db)?;
+        store.caller.authorizer()?.require_visible(&server.databases[db])?;
+        if !server.frontend.keyspace(&server.databases[db]).await.is_err_and(|it| it.is(&Reason::UnknownKeyspace)) {
+            databases.insert(db);
+        }
+    }
+    Ok(databases)
 }
 
 async fn delete_all(store: &mut Store, db: usize, has_deleted: &mut bool) -> Result<()> {

@@ -26,6 +26,9 @@ pub fn role(_: &mut View<'_>, _: &[Bytes]) -> Result {
 
 /// `WAIT` and `WAITAOF`. A write is replicated before its reply, so neither command waits. The reply is the least
 /// number of other replicas that have each acknowledged write.
+///
+/// Without a timeout, Redis returns only once the numbers are reached, so a client need not check the reply. A higher
+/// number is then refused.
 pub async fn wait(client: &mut Client, args: &[Bytes]) -> Result {
     let numbers = args[1..].iter().map(integer).collect::<Result<Vec<_>>>()?;
     if numbers.last().is_some_and(|timeout| *timeout < 0) {
@@ -33,19 +36,32 @@ pub async fn wait(client: &mut Client, args: &[Bytes]) -> Result {
     }
     let keyspace = client.store.keyspace(client.db).await?;
     let row = &keyspace.row;
-    let others = i64::from(match (row.mode, row.write_ack) {
-        (Mode::Cp, _) | (Mode::Ap, WriteAck::Quorum) => row.replicas / 2,
-        (Mode::Ap, WriteAck::All) => row.replicas - 1,
+    // A shard has fewer members than its keyspace's count while that is being raised.
+    let members = keyspace.shards().iter().map(|route| route.row.replicas.iter().filter(|it| it.is_member()).count());
+    let replicas = members.fold(row.replicas as usize, usize::min) as i64;
+    let others = match (row.mode, row.write_ack) {
+        (Mode::Cp, _) | (Mode::Ap, WriteAck::Quorum) => replicas / 2,
+        (Mode::Ap, WriteAck::All) => replicas - 1,
         (Mode::Ap, _) => 0,
-    });
+    };
     let synced = i64::from(row.interval_ms == 0);
-    let on_disk = Reply::Array(vec![Reply::Integer(synced), Reply::Integer(synced * others)]);
-    Ok(if numbers.len() == 2 { Reply::Integer(others) } else { on_disk })
+    let reached = if numbers.len() == 2 { vec![others] } else { vec![synced, synced * others] };
+    if numbers.last() == Some(&0) && numbers.iter().zip(&reached).any(|(wanted, reached)| wanted > reached) {
+        return Err(Error::new(format!(
+            "a write to {} is acknowledged with fewer copies than that: raise its --replicas or --write-ack, or pass a \
+             timeout to get the number that is reached",
+            row.name
+        )));
+    }
+    Ok(match reached[..] {
+        [others] => Reply::Integer(others),
+        _ => Reply::Array(reached.into_iter().map(Reply::Integer).collect()),
+    })
 }
 
 /// The memory settings are those of the selected database.
 pub fn config_get(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let databases = view.databases.to_string();
+    let databases = view.numbering.count().to_string();
     let bulk_bytes = VALUE_BYTES_CEILING.to_string();
     let (max_bytes, policy) = view.bound();
     let maxmemory = max_bytes.to_string();

@@ -35,7 +35,7 @@ const NOTICE_BYTES: usize = 4 << 10;
 const RECENT_MAX: usize = 16_384;
 const REOPEN_DELAY: Duration = Duration::from_millis(500);
 
-/// News of the database with this number.
+/// News of a database.
 #[derive(Clone, Debug)]
 pub enum Notice {
     Changes(usize, Arc<[Change]>),

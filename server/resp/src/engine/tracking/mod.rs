@@ -106,6 +106,10 @@ impl Tracking {
         self.bytes
     }
 
+    pub fn databases(&self) -> impl Iterator<Item = usize> {
+        self.feeds.keys().copied()
+    }
+
     /// Starts to follow a database, unless it does already.
     pub async fn follow(&mut self, store: &Store, db: usize) -> Result<()> {
         if self.feeds.contains_key(&db) {

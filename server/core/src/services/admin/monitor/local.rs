@@ -74,7 +74,8 @@ fn drift(context: &ServerContext) -> Vec<String> {
         None => text,
     };
     let map = context.frontend.node.map();
-    config::differences(&context.config, &map).into_iter().map(without_keys).collect()
+    let of_keyspaces = config::differences(&context.config, &map).into_iter().map(without_keys);
+    of_keyspaces.chain(config::redis_differences(&context.config, &map).into_values()).collect()
 }
 
 /// What cannot be measured, as on a system without `/proc`, is 0. May block.
@@ -101,6 +102,9 @@ fn settings(config: &Config) -> BTreeMap<String, String> {
             let is_shown = text.is_empty() || OPEN_SECTIONS.contains(&section.as_str());
             settings.insert(format!("{section}.{name}"), if is_shown { text } else { "(set)".to_owned() });
         }
+    }
+    for (name, checksum) in config::sink_checksums(config.effective()) {
+        settings.insert(format!("sinks.{name}.target"), format!("{checksum:08x}"));
     }
     settings
 }

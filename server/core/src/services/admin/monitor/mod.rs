@@ -65,7 +65,7 @@ pub(super) async fn cluster_sample(context: &ServerContext, details: bool) -> pr
     proto::ClusterSample { nodes, keyspaces, operators, metadata_available, ..Default::default() }
 }
 
-pub(super) async fn node_sample(
+pub(in crate::services) async fn node_sample(
     context: &ServerContext,
     table: &RoutingTable,
     description: proto::NodeDescription,
