@@ -180,5 +180,5 @@ def test_slow_calls_outlast_the_timeout_while_the_node_answers() -> None:
         connection = settings(f"127.0.0.1:{node.port}", timeout=TIMEOUT)
         plan = threads.submit(kvorum.flight.plan, connection, {})
         read = threads.submit(kvorum.flight.Shard(connection, b"ticket", connection.endpoints, "").read)
-        load = threads.submit(kvorum.flight.load, connection, {}, LARGE, None)
+        load = threads.submit(kvorum.flight.load, connection, {}, LARGE, None, False)
         assert (len(plan.result().shards), read.result().num_rows, load.result()) == (1, 2, 16)

@@ -61,7 +61,9 @@ def test_every_read_sees_a_snapshot_until_it_is_released(client: Client, bank: K
     with pytest.raises(kvorum.SnapshotNotFound):
         bank.to_arrow(at=snapshot)
     plain = bank.scan()
-    assert list(plain) and plain.scope is not None and not plain.scope.across_shards
+    assert list(plain) and plain.scope is not None and plain.scope.across_shards
+    weaker = bank.scan(per_shard=True)
+    assert list(weaker) and weaker.scope is not None and not weaker.scope.across_shards
 
 
 def test_snapshot_renews_itself(client: Client, bank: Keyspace) -> None:

@@ -464,7 +464,7 @@ async fn scan_reads_shards_in_placement_order_and_resumes() {
         let mut expected: Vec<Bytes> = all.iter().map(|key| Bytes::copy_from_slice(key.as_bytes())).collect();
         expected.sort_by_key(|key| sharding.placement_key(key));
         for is_reverse in [false, true] {
-            let scan = || if is_reverse { orders.scan().reverse() } else { orders.scan() };
+            let scan = || if is_reverse { orders.scan().per_shard().reverse() } else { orders.scan().per_shard() };
             let mut found = Vec::new();
             let mut stream = scan().await.unwrap();
             while let Some(entry) = stream.next().await.unwrap() {
@@ -495,9 +495,9 @@ async fn bounded_scan_of_hash_keyspace_needs_full_scan() {
     let fake = eight_shards();
     let orders = orders_of(&fake, long_timeouts()).await;
     orders.put_many(keys(30).iter().map(|key| (key, "v"))).await;
-    let error = orders.scan().prefix("key-1").await.unwrap_err();
+    let error = orders.scan().per_shard().prefix("key-1").await.unwrap_err();
     assert!(matches!(&error, ClientError::Refused(refused) if refused.to_string().contains("full_scan")), "{error}");
-    let mut scan = orders.scan().prefix("key-1").full_scan().await.unwrap();
+    let mut scan = orders.scan().per_shard().prefix("key-1").full_scan().await.unwrap();
     let mut found = BTreeSet::new();
     while let Some(entry) = scan.next().await.unwrap() {
         found.insert(entry.key);
@@ -613,7 +613,7 @@ async fn scan_with_stale_map_restarts() {
     recreate_keyspace(&fake);
     let elsewhere = orders_of(&fake, long_timeouts()).await;
     elsewhere.put_many([("b", "1"), ("z", "2")]).await;
-    for scan in [orders.scan(), orders.session().scan()] {
+    for scan in [orders.scan().per_shard(), orders.session().scan().per_shard()] {
         let mut scan = scan.await.unwrap();
         let mut found = Vec::new();
         while let Some(entry) = scan.next().await.unwrap() {
@@ -628,7 +628,7 @@ async fn scan_fails_if_keyspace_is_recreated() {
     let fake = two_ranges(1);
     let orders = orders_of(&fake, long_timeouts()).await;
     orders.put_many([("a", "1"), ("z", "2")]).await;
-    let mut scan = orders.scan().await.unwrap();
+    let mut scan = orders.scan().per_shard().await.unwrap();
     assert_eq!(scan.next().await.unwrap().unwrap().key, "a");
     recreate_keyspace(&fake);
     // Another call refreshes the client's map.

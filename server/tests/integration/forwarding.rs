@@ -110,7 +110,8 @@ async fn library_falls_back_to_forwarding_when_advertised_addresses_are_out_of_r
             far.put(format!("{routing:?}{number}"), "blue").await.unwrap();
             assert_eq!(far.get(format!("{routing:?}{number}")).await.unwrap().values(), ["blue"]);
         }
-        let rows = far.scan().prefix(format!("{routing:?}")).full_scan().await.unwrap();
+        // The gateway has only the key-value service, and so no snapshots.
+        let rows = far.scan().per_shard().prefix(format!("{routing:?}")).full_scan().await.unwrap();
         assert_eq!(rows.into_stream().try_collect::<Vec<_>>().await.unwrap().len(), 16);
     }
     let direct = Options { timeout: Duration::from_millis(500), ..Options::default() };

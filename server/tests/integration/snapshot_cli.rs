@@ -54,7 +54,8 @@ async fn reads_and_exports_stay_at_a_snapshot_or_say_that_they_do_not() {
     assert_eq!(at(&["txn", &read, "-o", "raw"]).await.ok().out, "k1\t5\n");
     let write = file(&cluster, "write.jsonl", "{\"op\":\"del\",\"key\":\"k1\"}\n");
     at(&["txn", &write]).await.refused(&["line 1 writes"]);
-    assert!(kvctl(&cluster, &["-k", "bank", "scan"]).await.ok().err.contains("per shard"));
+    assert!(kvctl(&cluster, &["-k", "bank", "scan"]).await.ok().err.contains("across shards"));
+    assert!(kvctl(&cluster, &["-k", "bank", "scan", "--per-shard"]).await.ok().err.contains("per shard"));
     assert!(kvctl(&cluster, &["-k", "bank", "scan", "--snapshot"]).await.ok().err.contains("across shards"));
 
     let listed = kvctl_json(&cluster, &["snapshot", "list"]).await;

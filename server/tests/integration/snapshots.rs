@@ -360,7 +360,8 @@ async fn at_is_a_field_of_every_read_and_the_reply_confirms_it() {
         let got = kv.get(get).await.unwrap().into_inner();
         assert_eq!((got.entry.unwrap().value, got.scope.map(|it| it.snapshot)), (value.into(), snapshot.clone()));
 
-        let scan = proto::ScanRequest { header: header.clone(), at: at.clone(), ..Default::default() };
+        let per_shard = at.is_none();
+        let scan = proto::ScanRequest { header: header.clone(), at: at.clone(), per_shard, ..Default::default() };
         let mut pages = kv.scan(scan).await.unwrap().into_inner();
         let mut first = pages.message().await.unwrap().unwrap();
         while let Some(page) = pages.message().await.unwrap() {
