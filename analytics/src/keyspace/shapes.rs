@@ -56,6 +56,8 @@ pub enum Shape {
     Cell,
     /// A value that hides another of the same dotted name. It has one of the other shapes too.
     Ambiguous,
+    /// Only a node of the last release reports it, beside another shape. It is ignored.
+    Retyped,
 }
 
 impl Shape {

@@ -193,6 +193,7 @@ impl Aggregate {
         let deadline = self.timeout.map(|timeout| Instant::now() + timeout);
         let reading = if self.at.is_some() { self.reading.for_moment() } else { self.reading };
         let at = self.at.as_ref().map(proto::PointInTime::from);
+        let needs_one_moment = !self.request.per_shard;
         let request = proto::SelectRequest { query: Some(self.request), at, parameters: self.parameters };
         let (messages, node) = QueryCall::to_coordinator(reading.clone(), request, deadline).collect().await?;
         let mut columns = Vec::new();
@@ -215,7 +216,7 @@ impl Aggregate {
         let rows: Option<Vec<Vec<Value>>> = rows.into_iter().collect();
         let rows = rows.filter(|rows| rows.iter().all(|row| row.len() == columns.len()));
         let (rows, mut summary) = rows.zip(summary).ok_or_else(|| unexpected_response(&node))?;
-        rolling_upgrade::refuse_weaker_result(&summary, scope.as_ref())?;
+        rolling_upgrade::refuse_weaker_result(&summary, scope.as_ref().filter(|_| needs_one_moment))?;
         let reports = std::mem::take(&mut summary.shards).into_iter();
         let shards: Vec<ShardReport> =
             reports.map(|report| ShardReport::read(report, &reading, &node)).collect::<Result<_, _>>()?;

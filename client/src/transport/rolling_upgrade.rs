@@ -4,7 +4,7 @@
 //! client. The file goes with the release after 0.2.0.
 
 use crate::{ClientError, Cp, Failure, FailureKind, Keyspace, kv::reply::version_to_proto};
-use kvorum_api::{Retry, proto};
+use kvorum_api::{Retry, proto, snapshot::PER_SHARD_ADVICE};
 use tonic::{
     Response, Status,
     metadata::{MetadataMap, MetadataValue},
@@ -42,7 +42,9 @@ pub(crate) fn refuse_weaker_result(summary: &proto::QuerySummary, scope: Option<
         });
     }
     match scope.filter(|scope| !scope.warning.is_empty()) {
-        Some(scope) => Err(Failure::not_sent("SHARD_UNAVAILABLE", scope.warning.clone(), None)),
+        Some(scope) => {
+            Err(Failure::not_sent("SHARD_UNAVAILABLE", format!("{}. {PER_SHARD_ADVICE}", scope.warning), None))
+        }
         None => Ok(()),
     }
 }

@@ -1,6 +1,6 @@
 //! What a plan refuses once it has seen its rows: a column that none has, and a value that it would change or drop.
 
-use super::{Plan, PlanColumn};
+use super::{Plan, PlanColumn, rolling_upgrade};
 use crate::{
     keyspace::{
         ColumnType, KEY_COLUMN, Profile, Warning,
@@ -48,10 +48,10 @@ impl Plan {
     }
 
     /// The columns that neither the selected rows of `profile` nor the sample have. Each is null if some other row has
-    /// it, and otherwise a mistake, which the caller must find out. A lookup that finds nothing is empty in any case.
+    /// it, and otherwise a mistake, which the caller must find out. Without a row at its keys, the answer is empty.
     #[must_use]
     pub fn unconfirmed_columns(&self, profile: &Profile) -> Vec<String> {
-        let finds_nothing = profile.rows == 0 && (self.selector.has_ranges() || !self.lookups.is_empty());
+        let finds_nothing = profile.rows == 0 && self.selector.has_ranges();
         if finds_nothing || self.knows_all_rows() {
             return Vec::new();
         }
@@ -140,6 +140,7 @@ impl Plan {
     /// Refuses the rows whose values cannot be read at all. A schema asks for null in place of bad values, and so
     /// settles malformed objects, but the values of a large collection are good.
     fn check_unread_rows(&self, profile: &Profile) -> Result<(), QueryError> {
+        rolling_upgrade::refuse_unread_values(self, profile)?;
         let needed = || self.columns.iter().filter(|it| it.spec.reads_json() && !it.reference.is_only_tried);
         let such_as = |key: Option<&str>| key.map(|key| format!(", such as that of the key {}", quoted(key)));
         let values = |count: u64| if count == 1 { "1 value is".to_owned() } else { format!("{count} values are") };

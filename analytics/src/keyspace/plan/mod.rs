@@ -3,6 +3,7 @@
 //! **Invariant.** The same text and schema give the same columns in the same order on every node.
 
 mod checks;
+mod rolling_upgrade;
 
 use super::{
     ColumnType, KEY_COLUMN, KeyLimit, Profile, Projection, STAR_COLUMN, Sample, TypeCounts, Warning,

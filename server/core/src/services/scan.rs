@@ -315,8 +315,8 @@ impl ScanProducer {
         check_level(request.level)?;
         // Routed as a read that any replica serves.
         let level = if resolved.keyspace.row.mode == Mode::Cp { Some(ReadLevel::Local) } else { None };
-        // A snapshot's id names the keyspace, and with it the order of the keys.
-        let after_keyspace = request.after_keyspace.filter(|_| !matches!(at, ReadAt::Snapshot(_)));
+        // Without `after_keyspace`, a snapshot's id names the keyspace, and with it the order of the keys.
+        let after_keyspace = request.after_keyspace.filter(|id| id.0 != 0 || !matches!(at, ReadAt::Snapshot(_)));
         let request = ScanRequest { level, after_keyspace, ..request };
         let mut producer = ScanProducer::new(frontend, resolved, request, time_limit)?;
         producer.request.level = None;

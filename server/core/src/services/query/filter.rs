@@ -38,13 +38,14 @@ pub async fn run(
         return Err(Refused::Malformed { field: "scan.shard", problem }.into());
     }
     let is_bounded = request.scan.as_ref().is_some_and(|scan| !scan.start.is_empty() || !scan.end.is_empty());
+    let names_order = request.scan.as_ref().is_some_and(|scan| scan.after_keyspace != 0);
     let job = shard_query_request::Job::Filter.into();
     let aggregates = NO_AGGREGATES.to_owned();
     let request = proto::ShardQueryRequest { job, rows: Some(request), aggregates, ..Default::default() };
     let mut prepared =
         PreparedQuery::with_parameters(queries.clone(), request, options.parameters, options.locality).await?;
-    // A snapshot's id names the keyspace, and with it the order of the keys.
-    if !matches!(options.at, Some(ReadAt::Snapshot(_))) {
+    // Without `after_keyspace`, a snapshot's id names the keyspace, and with it the order of the keys.
+    if names_order || !matches!(options.at, Some(ReadAt::Snapshot(_))) {
         prepared.check_resumable()?;
     }
     let _keep_alive = match &options.at {

@@ -322,8 +322,9 @@ impl ShardRunner {
         let has_index = source.as_ref().is_some_and(|source| source.path == AccessPath::Index);
         // Storage finds the first rows at once, unless it must search for those that meet a condition.
         let has_limit = task.plan.row_limit().is_some() || paths.key_limit.is_some();
-        let must_search =
-            !has_index && task.plan.condition_fields().next().is_some() && task.plan.row_limit() != Some(0);
+        let has_condition = task.plan.condition_fields().next().is_some();
+        // A mirror cannot stop in the order of the keys, and so would judge other rows than storage does.
+        let must_search = has_condition && !has_index && paths.key_limit.is_none() && task.plan.row_limit() != Some(0);
         if is_fetched || (has_limit && !must_search) {
             return self.read(paths, source, fold).await;
         }
