@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from ._native import Cache
 
 # Weak, because a finalizer holds its native cache until it has run.
-_finalizers: weakref.WeakKeyDictionary[object, Callable[[], object]] = weakref.WeakKeyDictionary()
+_finalizers: weakref.WeakKeyDictionary[object, weakref.finalize[[Cache, int], object]] = weakref.WeakKeyDictionary()
 _processes_with_losses: set[int] = set()
 
 
@@ -44,7 +44,10 @@ def _flush(cache: Cache, process: int) -> None:
 @atexit.register
 def _flush_all() -> None:
     for finalizer in list(_finalizers.values()):
-        finalizer()
+        # `weakref` may have run its own exit handler already, after which a finalizer does nothing.
+        if pending := finalizer.detach():
+            _, _, arguments, _ = pending
+            _flush(*arguments)
     if os.getpid() not in _processes_with_losses:
         return
     logging.shutdown()

@@ -15,7 +15,7 @@ use crate::{
 };
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use kvorum_api::{ConsumerId, Feature};
-use kvorum_storage::consumer::{ConsumerAction, ConsumerCommand, ConsumerPosition, ConsumerRow, LossCause};
+use kvorum_storage::consumer::{ConsumerAction, ConsumerCommand, ConsumerPosition, ConsumerRow, FullPolicy, LossCause};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
@@ -27,6 +27,11 @@ const CONCURRENCY: usize = 64;
 
 enum Step {
     Log(ConsumerCommand),
+    /// Logs the policy that the newest map has for this run. An older map could bring back `lose`, and a loss is for good.
+    SetPolicy {
+        id: ConsumerId,
+        run: u64,
+    },
     /// Logs the command in both children, and then closes the row here.
     HandOver(ConsumerCommand),
     /// Moves this consumer past the changes outside its prefix.
@@ -96,8 +101,7 @@ fn plan(leader: &Arc<Leader>, map: &ClusterMap, replica: &Arc<CpReplica>) -> Vec
         if is_altered && map.has(Feature::BacklogPolicies) {
             // A loss that the former policy calls for is decided again in the next round.
             steps.retain(|step| !matches!(step, Step::Log(command) if command.id == consumer.id.0));
-            let action = ConsumerAction::SetPolicy(policy);
-            steps.push(Step::Log(ConsumerCommand { id: consumer.id.0, run: consumer.run, action }));
+            steps.push(Step::SetPolicy { id: consumer.id, run: consumer.run });
         }
     }
     for (id, row) in table.iter() {
@@ -150,6 +154,7 @@ async fn run_steps(router: &Router, replica: Arc<CpReplica>, steps: Vec<Step>) -
     for step in steps {
         let result = match step {
             Step::Log(command) => log(&replica, command, deadline).await,
+            Step::SetPolicy { id, run } => set_policy(&router.leader, &replica, id, run, deadline).await,
             Step::HandOver(command) => hand_over(router, &replica, command, deadline).await,
             Step::Skip(id) => router.leader.skip_unwanted(&replica, id, deadline).await,
         };
@@ -158,6 +163,22 @@ async fn run_steps(router: &Router, replica: Arc<CpReplica>, steps: Vec<Step>) -
         }
     }
     failures
+}
+
+async fn set_policy(
+    leader: &Leader,
+    replica: &CpReplica,
+    id: ConsumerId,
+    run: u64,
+    deadline: Instant,
+) -> Result<(), ShardError> {
+    let caught_up = leader.metadata.catch_up(STEPS_TIMEOUT / 2).await;
+    let policy = leader.metadata.map().consumers.get(&id).filter(|consumer| consumer.run == run).map(full_policy);
+    let Some(policy) = policy else { return Ok(()) };
+    if policy == FullPolicy::Lose {
+        caught_up.map_err(|error| ShardError::Unavailable(format!("cannot confirm the map: {error}")))?;
+    }
+    log(replica, ConsumerCommand { id: id.0, run, action: ConsumerAction::SetPolicy(policy) }, deadline).await
 }
 
 async fn hand_over(

@@ -225,7 +225,12 @@ impl Run {
         let deadline = Instant::now() + LAST_WRITES_TIMEOUT;
         let present_ms = catalog.time_ms;
         // The last writes may be in a keyspace that was just converted or created.
-        Box::pin(self.follow_catalog(catalog, true)).await?;
+        Box::pin(self.follow_catalog(catalog.clone(), true)).await?;
+        if self.has_undrop {
+            // Only the next manifest, which a save begins, can take a keyspace that has come back.
+            Box::pin(self.save()).await?;
+            Box::pin(self.follow_catalog(catalog, true)).await?;
+        }
         self.wait_for_time(present_ms, deadline).await?;
         // The times of such a keyspace begin later, and the others must have one of them too.
         let mut time_ms = present_ms;

@@ -105,6 +105,7 @@ impl Schedule<'_> {
             let has_failed = made.is_err();
             let pause = match (made, self.args.every) {
                 (Ok(code), None) => return Ok(code),
+                (Ok(code), _) if code != ExitCode::SUCCESS => return Ok(code),
                 (Ok(_), Some(every)) => every.saturating_sub(began.elapsed()),
                 (Err(error), _) if !self.keeps_running() || self.is_interrupted() => return Err(error),
                 (Err(error), _) => {

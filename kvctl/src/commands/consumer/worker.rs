@@ -125,7 +125,14 @@ impl Worker {
 
     async fn print(&mut self, batch: &Batch) -> anyhow::Result<Outcome> {
         let lines = json_lines(batch);
-        if FileType::from_raw_mode(fstat(io::stdout())?.st_mode) != FileType::Fifo {
+        let file_type = FileType::from_raw_mode(fstat(io::stdout())?.st_mode);
+        if file_type == FileType::Socket {
+            anyhow::bail!(
+                "stdout is a socket, which does not show what its reader has read: give that program as the command, \
+                 or add `-- cat` to acknowledge all that is written"
+            );
+        }
+        if file_type != FileType::Fifo {
             let mut stdout = Stdout::new();
             stdout.write(lines.concat().as_bytes())?;
             stdout.flush()?;

@@ -119,6 +119,10 @@ async fn replay_ends_with_the_state_of_each_key_and_leaves_the_letters_of_an_ear
         "insert same poison",
     ];
     assert_eq!(Vec::from_iter(events[before..].iter().map(shown)), expected);
+    let version = |event: &Value| -> Vec<u64> {
+        event["version"].as_str().unwrap().split('-').map(|number| number.parse().unwrap()).collect()
+    };
+    assert!(version(&events[before]) < version(&events[before + 1]), "the removal wins over the letter");
     assert_eq!(BTreeSet::from_iter(events.iter().map(|event| event["id"].to_string())).len(), events.len());
     run(&shop.cluster, "consumer alter mail --dead-letter other").await.ok();
 }

@@ -77,9 +77,11 @@ impl Replay<'_> {
     async fn event_of(&self, row: &[u8]) -> Result<Option<Event>, Error> {
         let document: Value = serde_json::from_slice(row).unwrap_or_default();
         let Some(mut event) = json::parse_event(&document["event"]) else { return Ok(None) };
-        if *event.keyspace != self.source.keyspace || !event.key.starts_with(&self.source.prefix) {
+        if !event.key.starts_with(&self.source.prefix) {
             return Ok(None);
         }
+        // The keyspace may have come back from a drop under another name.
+        event.keyspace = self.source.keyspace.as_str().into();
         if self.outlet.wants_current_row() {
             event.run = self.source.run;
             current_row::refresh(self.frontend, &self.source.keyspace, slice::from_mut(&mut event)).await?;
@@ -117,6 +119,10 @@ impl Replay<'_> {
         state.principal.clear();
         state.transaction.clear();
         current_row::refresh(self.frontend, &self.source.keyspace, slice::from_mut(&mut state)).await?;
+        if state.new.is_none() {
+            // A receiver that compares versions must let the removal win over the letter.
+            state.version.stamp = state.version.stamp.next();
+        }
         state.time_ms = state.time_ms.max(state.version.stamp.ms());
         Ok(state)
     }
