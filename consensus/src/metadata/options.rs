@@ -397,7 +397,7 @@ mod tests {
     fn every_named_option_reaches_a_request_and_is_read_from_a_row() {
         for option in OPTIONS {
             let of_row = option.get(&KeyspaceOptions::default().named());
-            assert_eq!(of_row.as_deref(), Some(option.default).filter(|_| option.name != "redis_db"));
+            assert_eq!(of_row.as_deref(), (option.name != "redis_db").then_some(option.default));
             let mut named = kvorum_api::KeyspaceOptions::default();
             option.set(&mut named, option.default).unwrap();
             let mut spec = OptionsSpec::default();

@@ -503,6 +503,7 @@ mod tests {
                 zone_replicas: replicas.map(|count| vec![("eu".to_owned(), count)]),
                 reads_locally: rest.3,
                 is_resident: mode,
+                redis_db: replicas.map(kvorum_api::RedisNumbers::from),
                 write_order: mode
                     .and_then(|is_clock| kvorum_api::WriteOrder::parse(if is_clock { "clock" } else { "quorum" })),
                 schema: shards.map(|shards| shards.to_string()),

@@ -94,19 +94,7 @@ struct Peer {
 pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mut stop: watch::Receiver<bool>) {
     let presence = Arc::new(Presence::new(poll_fn(|context| Poll::Ready(context.waker().clone())).await));
     let _registration = server.clients.register(&socket.info, presence.clone());
-    let client = Client::new(server.clone(), socket.info.clone(), presence.clone());
-    let share = Share::new(server.clone(), presence.clone());
-    if matches!(client.store.caller.credential, Credential::Certificate(_))
-        && let Ok(authorizer) = client.store.caller.authorizer()
-    {
-        authorizer.record_sign_in();
-        client_list::update(&client);
-    }
-    let input = BytesMut::new();
-    let parser = Parser::default();
-    socket.info.account.set_sequential();
-    let buffers = socket.info.account.charge(0);
-    let mut peer = Peer { client, share, buffers, input, parser, has_commands: false, was_large: false };
+    let mut peer = Peer::new(&server, &socket.info, &presence);
     let (mut reader, mut writer) = tokio::io::split(socket);
     let mut stopped = pin!(stop.wait_for(|stop| *stop).map(drop));
     let mut drained = pin!(server.frontend.wait_for_drain());
@@ -270,6 +258,22 @@ async fn send(writer: &mut (impl AsyncWrite + Unpin), output: &mut BytesMut, is_
 }
 
 impl Peer {
+    fn new(server: &Arc<Server>, link: &ClientConnection, presence: &Arc<Presence>) -> Self {
+        let client = Client::new(server.clone(), link.clone(), presence.clone());
+        let share = Share::new(server.clone(), presence.clone());
+        if matches!(client.store.caller.credential, Credential::Certificate(_))
+            && let Ok(authorizer) = client.store.caller.authorizer()
+        {
+            authorizer.record_sign_in();
+            client_list::update(&client);
+        }
+        let input = BytesMut::new();
+        let parser = Parser::default();
+        link.account.set_sequential();
+        let buffers = link.account.charge(0);
+        Peer { client, share, buffers, input, parser, has_commands: false, was_large: false }
+    }
+
     fn can_run(&self) -> bool {
         let unsent_bytes = self.client.output.buffer.len();
         // Nothing is sent while a command waits for memory. So when memory is scarce, the replies are sent first;

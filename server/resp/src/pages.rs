@@ -50,7 +50,7 @@ pub struct PageReads {
     /// Set by each step of the attempt, once `watch_progress` has been called.
     has_progressed: Option<Arc<AtomicBool>>,
     bytes: u64,
-    large_read: Option<OwnedSemaphorePermit>,
+    pub large_read: Option<OwnedSemaphorePermit>,
     started: Instant,
     yielded: Instant,
 }

@@ -86,6 +86,7 @@ pub fn dry_run(map: &ClusterMap, command: &MetadataCommand, stats: &ClusterStats
         | MetadataCommand::DropIndex { .. }
         | MetadataCommand::RecordBackup(_)
         | MetadataCommand::RecordContinuousBackup(_)
+        | MetadataCommand::SeedRedisDatabases(_)
         | MetadataCommand::FinishRestore(..)
         | MetadataCommand::HandedOver { .. }
         | MetadataCommand::ShardsReady { .. } => Ok(DryRun::default()),

@@ -38,7 +38,7 @@ pub enum Database {
 #[derive(Default)]
 struct Survey {
     lists: Vec<Vec<String>>,
-    /// The nodes that may be up, but have not answered.
+    /// The nodes that have not answered. One that seems lost may be up, and only out of reach.
     unanswered: usize,
 }
 
@@ -133,7 +133,11 @@ impl Databases {
         }
         let survey = self.survey().await;
         let disputed = entries.iter().filter(|(number, name)| survey.disputes(**number, name));
-        let disputed: BTreeSet<u32> = disputed.map(|(number, _)| *number).collect();
+        let mut disputed: BTreeSet<u32> = disputed.map(|(number, _)| *number).collect();
+        if survey.unanswered > 0 {
+            // The node that disagreed may be among them.
+            disputed.extend(self.disputed.lock().iter().filter(|number| entries.contains_key(number)));
+        }
         if !map.has(Feature::RedisDatabases) {
             let is_settled = disputed.is_empty() && survey.unanswered == 0;
             self.set_disputed(disputed);
@@ -163,14 +167,19 @@ impl Databases {
         let context = &*self.context;
         let frontend = &context.frontend;
         let table = frontend.refresh_routes();
+        let mut survey = Survey::default();
         let mut samples = Vec::new();
         for description in node_descriptions(context, &table) {
             let node = NodeId(description.id);
-            if node != frontend.id && !frontend.node.liveness().is_lost(node) {
+            if node == frontend.id {
+                continue;
+            }
+            if frontend.node.liveness().is_lost(node) {
+                survey.unanswered += 1;
+            } else {
                 samples.push(timeout(NODE_TIMEOUT, node_sample(context, &table, description, true)));
             }
         }
-        let mut survey = Survey::default();
         for sample in join_all(samples).await {
             match sample {
                 Ok(sample) if sample.status.is_some() => survey.lists.extend(kvorum_doctor::redis_list(&sample)),

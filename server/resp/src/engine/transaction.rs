@@ -9,7 +9,7 @@
 use super::{
     evaluation::{Evaluation, Replies, edits_in_place, has_expiry, needs_time, run_pure, version_of},
     forward,
-    group_commit::{Batch, WITHDRAWN},
+    group_commit::{Batch, WITHDRAWN, during_turn},
     large_reads::{fetch_apart, fetch_together},
     scripts,
     table::{Command, Shortcut},
@@ -247,7 +247,14 @@ impl Transaction<'_> {
         let is_awaited = || batches.iter().filter(|batch| batch.watch_clients()).count() > 0;
         // A commit that only checks watches has no outcome that a client could lose.
         let wait = if evaluation.has_writes() { Some(OutcomeWait::new(&is_awaited)) } else { None };
-        match self.store.commit(commit, wait).await? {
+        // A commit in doubt must not keep the node's few permits for large reads.
+        let large_read = pages.large_read.take();
+        let commit = self.store.commit(commit, wait);
+        let outcome = match large_read {
+            Some(permit) => Box::pin(during_turn(permit, commit)).await,
+            None => commit.await,
+        };
+        match outcome? {
             Outcome::Committed(results) => {
                 // The commit has released the reservation.
                 *reservation = None;

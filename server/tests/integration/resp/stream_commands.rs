@@ -3,7 +3,7 @@
 use super::{
     Redis,
     blocking::{block, leader_of_default, replies, wait_for_blocked},
-    encode, start, strings,
+    encode, start,
 };
 use crate::cluster::{Cluster, wait_until};
 use rustix::process::Signal;

@@ -14,6 +14,7 @@ mod choice;
 mod consumers;
 mod names;
 mod placement;
+mod redis;
 mod target;
 mod temporary;
 
@@ -341,6 +342,7 @@ impl<'a> Restore<'a> {
                 shortfalls.push(format!("keyspace {name} was protected from drops, and is not now: {error}"));
             }
         }
+        Box::pin(redis::restore(&admin, &keyspaces, &mut shortfalls)).await?;
         let evicted_rows = Box::pin(bound::restore(&admin, &keyspaces, &mut shortfalls)).await?;
         Ok(Published { access: restored, consumer_failures, shortfalls, evicted_rows })
     }

@@ -21,7 +21,7 @@ use crate::{
 use bytes::Bytes;
 use futures::StreamExt as _;
 use kvorum_api::{
-    Permission, ReadLevel,
+    Mode, Permission, ReadLevel,
     frame::{Condition, Operation},
     limits::TXN_OPERATIONS_MAX,
     proto,
@@ -32,10 +32,13 @@ use kvorum_server_core::{
     frontend::{KeyRange, ScanRequest, router::Keyspace},
     services::{self, scan::ScanStream},
 };
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::task::coop::consume_budget;
 
 const RANDOM_KEY_CANDIDATES: u64 = 1_000;
+
+/// How long the flush of an AP keyspace waits for the newest cluster map.
+const AP_CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The keys of one scan.
 struct Keys {
@@ -206,7 +209,7 @@ pub async fn flush(client: &mut Client, args: &[Bytes], scope: Flush) -> Result 
         for action in [Permission::Read, Permission::Write] {
             store.caller.authorizer()?.require(Need::keyspace(action, &store.server.databases[*db]))?;
         }
-        store.keyspace(*db).await?;
+        confirm_number(store, *db).await?;
     }
     let mut has_deleted = false;
     for db in databases {
@@ -216,6 +219,24 @@ pub async fn flush(client: &mut Client, args: &[Bytes], scope: Flush) -> Result 
         }
     }
     Ok(OK)
+}
+
+/// Refuses a database whose number has moved to another keyspace while this node's map was behind. An AP keyspace needs
+/// no majority, so without one the known numbers hold for it.
+async fn confirm_number(store: &mut Store, db: usize) -> Result<()> {
+    let is_cp = store.keyspace(db).await?.row.mode == Mode::Cp;
+    let node = &store.server.frontend.node;
+    let time_limit = if is_cp { store.timeout() } else { AP_CONFIRMATION_TIMEOUT };
+    let is_confirmed = Box::pin(node.catch_up_with_map(time_limit)).await.is_ok();
+    let map = node.map();
+    let name = store.server.databases[db].as_str();
+    let has_moved = |number: usize| {
+        map.redis_databases.get(&(number as u32)).is_some_and(|present| present.as_deref() != Some(name))
+    };
+    if (is_cp && !is_confirmed) || store.numbering.all().any(|(number, other)| other == db && has_moved(number)) {
+        return Err(Error::coded(Code::TryAgain, "cannot confirm which keyspace this database is"));
+    }
+    Ok(())
 }
 
 /// Leaves out the numbers without a keyspace, and those whose keyspace was dropped or is not created yet.
