@@ -172,8 +172,6 @@ class ReadScope(NamedTuple):
     snapshot: str | None
     """The snapshot that was read. Pass it as `at` to continue or repeat the read."""
     time: datetime | None
-    warning: str | None
-    """Why a read that takes a snapshot by default has none."""
 
 
 class SnapshotInfo(NamedTuple):
@@ -340,9 +338,9 @@ def committed(id: str, version: str | None, results: list[Result], scope: ReadSc
     return made
 
 
-def partial(result: T, unreachable_shards: int) -> T:
+def whole(result: T, unreachable_shards: int) -> T:
     if unreachable_shards:
-        warn(f"the result leaves out {unreachable_shards} shards that did not answer")
+        raise errors.Unavailable(f"the result would leave out {unreachable_shards} shards that did not answer")
     return result
 
 

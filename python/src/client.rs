@@ -310,7 +310,7 @@ impl Client {
             let names: Vec<&str> = keyspaces.iter().map(String::as_str).collect();
             let list = client.snapshots(&names).await?;
             let snapshots: Vec<Deferred> = list.snapshots.into_iter().map(snapshot::info).collect();
-            Ok(Deferred::record("partial", (snapshots, list.unreachable_shards.len())))
+            Ok(Deferred::record("whole", (snapshots, list.unreachable_shards.len())))
         }))
     }
 

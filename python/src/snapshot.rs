@@ -34,7 +34,7 @@ pub fn info(snapshot: snapshot::Snapshot) -> Deferred {
 pub fn scope(scope: &ReadScope) -> Deferred {
     let snapshot = scope.snapshot.as_ref().map(ToString::to_string);
     let time = scope.time_ms.map(convert::time);
-    Deferred::record("ReadScope", (scope.across_shards, snapshot, time, scope.warning.clone()))
+    Deferred::record("ReadScope", (scope.across_shards, snapshot, time))
 }
 
 pub fn history_info(history: HistoryDescription) -> Deferred {
@@ -46,7 +46,7 @@ pub fn history_info(history: HistoryDescription) -> Deferred {
     };
     let fields = (keep, bytes_max, history.bytes, oldest, history.cut_by_bytes);
     let unreachable = history.unreachable_shards.len();
-    Deferred::record("partial", (Deferred::record("HistoryInfo", fields), unreachable))
+    Deferred::record("whole", (Deferred::record("HistoryInfo", fields), unreachable))
 }
 
 /// The newest `limit` versions of a key.

@@ -46,7 +46,7 @@ def test_every_read_sees_a_snapshot_until_it_is_released(client: Client, bank: K
         assert bank.session().get_many([*ACCOUNTS, "absent"], at=snapshot) == [old] * 8 + [None]
         for scan in (bank.scan("account/", at=snapshot), bank.scan(where="balance = 1", at=snapshot)):
             assert [entry.value for entry in scan] == [old] * 8
-            assert scan.scope == (True, snapshot.id, snapshot.time, None)
+            assert scan.scope == (True, snapshot.id, snapshot.time)
         for table in (bank.query("SELECT sum(balance) AS n", at=copy), bank.aggregate("sum(balance) as n", at=copy)):
             assert table.to_pylist() == [{"n": 8}] and kvorum.scope_of(table) == scan.scope
         assert bank.to_polars(["balance"], at=snapshot)["balance"].sum() == 8

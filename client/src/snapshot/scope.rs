@@ -29,8 +29,6 @@ pub struct ReadScope {
     pub snapshot: Option<SnapshotId>,
     /// The snapshot's time, in Unix milliseconds.
     pub time_ms: Option<u64>,
-    /// Why a read that takes a snapshot by default has none.
-    pub warning: Option<String>,
 }
 
 impl ReadScope {
@@ -39,7 +37,6 @@ impl ReadScope {
             across_shards: scope.across_shards,
             snapshot: scope.snapshot.parse().ok(),
             time_ms: Some(scope.time_ms).filter(|time_ms| *time_ms > 0),
-            warning: Some(scope.warning).filter(|warning| !warning.is_empty()),
         }
     }
 

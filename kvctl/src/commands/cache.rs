@@ -5,7 +5,7 @@ use crate::{
     TIMEOUT_DEFAULT,
     args::{Globals, OutputFormat},
     client,
-    exit::print_stderr,
+    exit::{UNAVAILABLE, print_stderr},
     output::{Output, table::table},
 };
 use clap::Subcommand;
@@ -55,7 +55,7 @@ pub async fn stats(globals: &Globals, output: &Output, is_keyspace_given: bool) 
     for failure in &failures {
         print_stderr(&format!("warning: a node is left out: {failure}"));
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(if failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(UNAVAILABLE) })
 }
 
 /// The share of reads that did not reach the storage engine.

@@ -134,11 +134,8 @@ impl Output {
         }
     }
 
-    /// Prints on stderr what a read's level holds for, as a receipt is. Its warning is printed in every format.
+    /// Prints on stderr what a read's level holds for, as a receipt is.
     pub fn scope(&self, scope: &ReadScope) {
-        if let Some(warning) = &scope.warning {
-            print_stderr(&format!("warning: {warning}"));
-        }
         if self.format == OutputFormat::Table && !self.quiet {
             print_stderr(&scope_text(scope));
         }
@@ -301,7 +298,6 @@ pub fn scope_json(scope: &ReadScope) -> Value {
         "across_shards": scope.across_shards,
         "snapshot": scope.snapshot.as_ref().map(ToString::to_string),
         "time_ms": scope.time_ms,
-        "warning": scope.warning,
     })
 }
 

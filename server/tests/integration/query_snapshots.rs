@@ -164,7 +164,7 @@ async fn aggregate_without_writes_logs_nothing_and_a_weaker_level_holds_per_shar
     assert_eq!(sums(&second)[0], TOTAL);
 
     let local = data.aggregate(SUMS).level(ReadLevel::Local).await.unwrap();
-    assert!(!local.scope.across_shards && local.scope.warning.is_none(), "{:?}", local.scope);
+    assert!(!local.scope.across_shards, "{:?}", local.scope);
     assert!(data.aggregate(SUMS).level(ReadLevel::Local).at(ReadAt::NewSnapshot).await.is_err());
     let metrics = http(cluster.nodes[0].ports.admin, "/metrics").unwrap().1;
     assert!(metrics.contains(r#"kv_query_aggregates_total{scope="per_shard"} 1"#), "{metrics}");

@@ -146,7 +146,7 @@ fn row(entry: Entry) -> (String, i64) {
 
 fn view_of(rows: Rows, scope: &ReadScope) -> Result<View, Failure> {
     if !scope.across_shards {
-        return Err(Failure::PerShard(scope.warning.clone().unwrap_or_default()));
+        return Err(Failure::PerShard(format!("{scope:?}")));
     }
     Ok(View::new(rows, scope.snapshot.clone()))
 }

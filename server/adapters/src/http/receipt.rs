@@ -76,9 +76,6 @@ pub fn scope(scope: &Scope) -> Value {
         document["time"] = time_text(scope.time_ms).into();
         document["time_ms"] = scope.time_ms.into();
     }
-    if !scope.warning.is_empty() {
-        document["warning"] = scope.warning.as_str().into();
-    }
     document
 }
 
