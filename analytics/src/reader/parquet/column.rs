@@ -4,14 +4,14 @@
 //! reader gets only the values, as the page of a column without nulls or lists.
 
 use super::{
-    damaged,
+    damaged, delta,
     json::nanos_text,
     levels::Levels,
     pages::{BudgetedFile, PageBudget, USUAL_PAGE_BYTES_MAX},
 };
 use bytes::Bytes;
 use parquet::{
-    basic::{ConvertedType, Encoding},
+    basic::{ConvertedType, Encoding, Type},
     column::{
         page::{Page, PageMetadata, PageReader},
         reader::{ColumnReader, ColumnReaderImpl, get_column_reader},
@@ -33,6 +33,13 @@ const BATCH_VALUES: usize = 256;
 
 /// The memory that the decoders of delta encodings take at once for each byte array of a page.
 const DELTA_BYTES_PER_VALUE: u64 = 8;
+
+/// The most memory that the library takes for one entry of a dictionary: that of a byte array, or of a number.
+const ENTRY_BYTES: u64 = size_of::<ByteArray>() as u64;
+const NUMBER_ENTRY_BYTES: u64 = size_of::<Int96>() as u64;
+
+/// What the decoders of a page of the usual size take, which is not charged.
+const USUAL_DECODER_BYTES_MAX: u64 = 4 * USUAL_PAGE_BYTES_MAX;
 
 /// A place in the lists and optional fields around a value.
 #[derive(Clone, Copy, Default)]
@@ -67,6 +74,8 @@ struct PageState {
     values_left: usize,
     batch_values: usize,
     is_large: bool,
+    /// What the budget is charged for its decoder.
+    decoder_bytes: u64,
 }
 
 impl Column {
@@ -125,7 +134,9 @@ impl Column {
     /// Returns `false` at the end of the column.
     fn read_page(&mut self) -> Result<bool> {
         // The decoder would hold a large page until the next one is decompressed too.
-        if std::mem::take(&mut self.page).is_large {
+        let last = std::mem::take(&mut self.page);
+        self.budget.release(last.decoder_bytes);
+        if last.is_large || last.decoder_bytes > 0 {
             self.decoder = Decoder::new(&self.descriptor);
             if let Some(dictionary) = &self.dictionary {
                 self.decoder.add(dictionary.clone());
@@ -137,7 +148,11 @@ impl Column {
             Page::DictionaryPage { num_values, .. } if num_values as usize > bytes.len() => {
                 return Err(damaged("a dictionary lacks values"));
             }
-            Page::DictionaryPage { .. } => {
+            Page::DictionaryPage { num_values, .. } => {
+                let has_bytes =
+                    matches!(self.descriptor.physical_type(), Type::BYTE_ARRAY | Type::FIXED_LEN_BYTE_ARRAY);
+                let bytes = u64::from(num_values) * if has_bytes { ENTRY_BYTES } else { NUMBER_ENTRY_BYTES };
+                self.budget.charge(bytes.saturating_sub(USUAL_DECODER_BYTES_MAX))?;
                 self.decoder.add(page.clone());
                 self.dictionary = Some(page);
                 return Ok(true);
@@ -155,8 +170,13 @@ impl Column {
         let values = definitions.clone().count(self.level_max.definition, levels);
         let values = values.ok_or_else(|| damaged("a page lacks levels"))?;
         let encoding = page.encoding();
-        if matches!(encoding, Encoding::DELTA_LENGTH_BYTE_ARRAY | Encoding::DELTA_BYTE_ARRAY) {
-            self.budget.check(DELTA_BYTES_PER_VALUE * values as u64)?;
+        let mut decoder_bytes = 0;
+        if values > 0 && matches!(encoding, Encoding::DELTA_LENGTH_BYTE_ARRAY | Encoding::DELTA_BYTE_ARRAY) {
+            if !delta::has_count(&bytes, encoding, values) {
+                return Err(damaged("a page miscounts its values"));
+            }
+            decoder_bytes = (DELTA_BYTES_PER_VALUE * values as u64).saturating_sub(USUAL_PAGE_BYTES_MAX);
+            self.budget.charge(decoder_bytes)?;
         }
         self.page = PageState {
             repetitions: Levels::new(repetitions, self.level_max.repetition),
@@ -166,6 +186,7 @@ impl Column {
             // This encoding copies a prefix of any length into each value.
             batch_values: if encoding == Encoding::DELTA_BYTE_ARRAY { 1 } else { BATCH_VALUES },
             is_large: page.buffer().len() as u64 > USUAL_PAGE_BYTES_MAX,
+            decoder_bytes,
         };
         if values > 0 {
             self.decoder.add(Page::DataPage {

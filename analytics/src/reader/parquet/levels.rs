@@ -89,9 +89,9 @@ pub fn varint(bytes: &[u8], at: &mut usize) -> Option<u32> {
     for shift in (0..u32::BITS).step_by(7) {
         let byte = *bytes.get(*at)?;
         *at += 1;
-        number |= u32::from(byte & 0x7F) << shift;
+        number |= u64::from(byte & 0x7F) << shift;
         if byte < 0x80 {
-            return Some(number);
+            return u32::try_from(number).ok();
         }
     }
     None

@@ -9,6 +9,7 @@
 
 mod assembly;
 mod column;
+mod delta;
 mod json;
 mod levels;
 mod pages;

@@ -39,10 +39,15 @@ impl PageBudget {
         PageBudget { bytes_max, bytes: AtomicU64::new(0) }
     }
 
+    pub fn release(&self, bytes: u64) {
+        self.bytes.fetch_sub(bytes, Ordering::Relaxed);
+    }
+
     /// Fails if `bytes` more would exceed the budget.
-    pub fn check(&self, bytes: u64) -> Result<()> {
+    pub fn charge(&self, bytes: u64) -> Result<()> {
         let needed = self.bytes.load(Ordering::Relaxed) + bytes;
         if needed <= self.bytes_max {
+            self.bytes.store(needed, Ordering::Relaxed);
             return Ok(());
         }
         Err(ParquetError::General(format!(
@@ -81,9 +86,8 @@ impl ChunkReader for BudgetedFile {
         let [kind, bytes, compressed_bytes] = header.ok_or_else(|| damaged("a page has no header"))?;
         let charge = bytes.saturating_sub(USUAL_PAGE_BYTES_MAX.min(USUAL_RATIO_MAX * compressed_bytes));
         let released = if kind == DICTIONARY { 0 } else { self.data_bytes.swap(charge, Ordering::Relaxed) };
-        self.budget.bytes.fetch_sub(released, Ordering::Relaxed);
-        self.budget.check(charge)?;
-        self.budget.bytes.fetch_add(charge, Ordering::Relaxed);
+        self.budget.release(released);
+        self.budget.charge(charge)?;
         Ok(reader)
     }
 
