@@ -77,7 +77,7 @@ pub fn json_text(value: &Value) -> String {
     text.chars().map(shown).collect()
 }
 
-fn closed_or_error(error: io::Error) -> anyhow::Error {
+pub fn closed_or_error(error: io::Error) -> anyhow::Error {
     if error.kind() == io::ErrorKind::BrokenPipe { OutputClosed.into() } else { error.into() }
 }
 

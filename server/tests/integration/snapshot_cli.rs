@@ -99,8 +99,9 @@ async fn resume_before_and_after_release(cluster: &Cluster, id: &str, whole: &st
     let (run, exported) = resume(default.clone(), &[]).await;
     run.refused(&["--overwrite", "--per-shard"]);
     assert_eq!(exported, "the last good export");
-    for (checkpoint, flags) in [(default, &["--per-shard"][..]), (json!({}), &[])] {
-        let (run, exported) = resume(checkpoint, flags).await;
+    resume(json!({}), &[]).await.0.refused(&["without a snapshot", "--per-shard"]);
+    for checkpoint in [default, json!({})] {
+        let (run, exported) = resume(checkpoint, &["--per-shard"]).await;
         assert!(run.ok().err.contains("the level holds per shard"));
         assert!(exported.contains("\"value\":\"1\""), "{exported}");
     }

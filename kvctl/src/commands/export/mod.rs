@@ -1,5 +1,5 @@
-//! `kvctl export`: writes keys and values as JSON Lines, in placement order. Keys with a lease are left out, as in a
-//! backup: no client would hold the lease in a copy.
+//! `kvctl export`: writes keys and values as JSON Lines, in placement order. A key with a lease fails it, unless
+//! `--skip-leased` is given, because no client would hold the lease in a copy.
 //!
 //! A file is written in parts. Each is synced to `FILE.partial` and then checkpointed in `FILE.resume`. At the end, the
 //! first replaces the file, and the second is removed.
@@ -88,7 +88,7 @@ pub async fn run(globals: &Globals, output: &Output, export: Export) -> anyhow::
         outcome => outcome?,
     }
     let mut sink = match checkpoint {
-        None => Sink::Stdout(StreamWriter::new()),
+        None => Sink::Stdout(StreamWriter::new()?),
         Some(mut checkpoint) => {
             checkpoint.snapshot = source.scope().snapshot.as_ref().map(ToString::to_string);
             Sink::File(Box::new(PartWriter::open(&export.file, sidecar_of(&export), checkpoint)?))
@@ -259,9 +259,9 @@ fn load_checkpoint(keyspace: &KeyspaceDescription, export: &Export) -> anyhow::R
             );
             return Err(Usage(problem).into());
         }
-        Some(checkpoint) if checkpoint.format != FORMAT => {
+        Some(checkpoint) if checkpoint.format > FORMAT => {
             return Err(Usage(format!(
-                "{sidecar_path} was written by another version of kvctl: use --overwrite to start over"
+                "{sidecar_path} was written by a later version of kvctl: use --overwrite to start over"
             ))
             .into());
         }

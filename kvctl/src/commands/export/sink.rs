@@ -5,18 +5,21 @@
 //! unfinished export never looks whole: a file gets its name only at the end, and stdout ends within a line until then.
 
 use super::{
+    FORMAT,
     collection::WholeCollection,
     line::{CollectionPart, ExportedEntry, Values, push},
     sidecar::Sidecar,
 };
-use crate::output::Stdout;
+use crate::output::closed_or_error;
 use anyhow::Context as _;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use flate2::{Compression, write::GzEncoder};
+use rustix::pipe::PIPE_BUF;
 use serde::{Deserialize, Serialize};
 use std::{
     fs::{self, File},
     io::{self, Seek as _, SeekFrom, Write as _},
+    os::{fd::AsFd as _, unix::fs::MetadataExt as _},
     path::{Path, PathBuf},
 };
 
@@ -65,15 +68,16 @@ pub enum Sink {
 /// Writes to stdout, and holds back the end of the last line. If the export fails or is killed, the reader of its
 /// pipe gets invalid JSON and fails too, although a shell ignores the exit code of the export there.
 pub struct StreamWriter {
-    stdout: Stdout,
+    /// A second descriptor, because the standard library's stdout would split each write after a line.
+    stdout: File,
     text: Vec<u8>,
 }
 
 impl StreamWriter {
     const LINE_END: &[u8] = b"}\n";
 
-    pub fn new() -> StreamWriter {
-        StreamWriter { stdout: Stdout::new(), text: Vec::new() }
+    pub fn new() -> io::Result<StreamWriter> {
+        Ok(StreamWriter { stdout: io::stdout().as_fd().try_clone_to_owned()?.into(), text: Vec::new() })
     }
 
     fn push(&mut self, entry: &ExportedEntry) -> anyhow::Result<()> {
@@ -83,9 +87,24 @@ impl StreamWriter {
 
     fn flush(&mut self, is_complete: bool) -> anyhow::Result<()> {
         let length = self.text.len().saturating_sub(if is_complete { 0 } else { Self::LINE_END.len() });
-        self.stdout.write(self.text.drain(..length).as_slice())?;
-        self.stdout.flush()
+        let text = self.text.drain(..length);
+        let mut rest = text.as_slice();
+        while !rest.is_empty() {
+            let (piece, later) = rest.split_at(piece_bytes(rest));
+            self.stdout.write_all(piece).map_err(closed_or_error)?;
+            rest = later;
+        }
+        Ok(())
     }
+}
+
+/// The length of the next write. A pipe takes it whole or not at all, and it ends within a line if more follows.
+fn piece_bytes(text: &[u8]) -> usize {
+    let mut length = text.len().min(PIPE_BUF);
+    while length < text.len() && (text[length - 1] == b'\n' || text[length] == b'\n') {
+        length -= 1;
+    }
+    length
 }
 
 /// Writes a file part by part.
@@ -109,14 +128,24 @@ pub struct PartWriter {
 
 impl PartWriter {
     /// Opens the partial file and truncates it to the checkpointed length.
-    pub fn open(path: &Path, sidecar: Sidecar, checkpoint: ExportCheckpoint) -> anyhow::Result<Self> {
+    pub fn open(path: &Path, sidecar: Sidecar, mut checkpoint: ExportCheckpoint) -> anyhow::Result<Self> {
         let is_gzip = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("gz"));
         // A symbolic link stays, and its target is replaced.
         let path = fs::canonicalize(path).or_else(|_| std::path::absolute(path))?;
         let partial = path.with_added_extension("partial");
         let name = partial.display().to_string();
         let open = || -> io::Result<(File, u64)> {
+            // With an earlier format of checkpoint, the unfinished rows are in the file itself.
+            if checkpoint.format < FORMAT && path.exists() && !partial.exists() {
+                fs::rename(&path, &partial)?;
+            }
             let mut file = File::options().create(true).read(true).write(true).truncate(false).open(&partial)?;
+            // Another export may also have renamed the file just before it gave up its lock.
+            if matches!(file.try_lock(), Err(fs::TryLockError::WouldBlock))
+                || file.metadata()?.ino() != fs::metadata(&partial)?.ino()
+            {
+                return Err(io::Error::other("another export is writing it"));
+            }
             if let Ok(replaced) = fs::metadata(&path) {
                 file.set_permissions(replaced.permissions())?;
             }
@@ -134,6 +163,7 @@ impl PartWriter {
                 checkpoint.bytes
             );
         }
+        checkpoint.format = FORMAT;
         sidecar.write(&checkpoint)?;
         let rows = checkpoint.rows;
         let bytes = checkpoint.bytes;
@@ -280,7 +310,7 @@ mod tests {
 
     fn empty_checkpoint() -> ExportCheckpoint {
         let scope = Scope { keyspace: "k".to_owned(), keyspace_id: 7, start: String::new(), end: String::new() };
-        ExportCheckpoint { format: 1, scope, rows: 0, bytes: 0, last_key: None, snapshot: None, at: None }
+        ExportCheckpoint { format: FORMAT, scope, rows: 0, bytes: 0, last_key: None, snapshot: None, at: None }
     }
 
     fn entry(number: u64) -> ExportedEntry {
@@ -330,6 +360,35 @@ mod tests {
                 (&bytes[..]).read_to_string(&mut text).unwrap();
             }
             assert_eq!(text.lines().count() as u64, 3 * PART_ROWS + 5);
+        }
+    }
+
+    #[test]
+    fn released_checkpoint_continues_its_file() {
+        let folder = TempDir::new().unwrap();
+        let path = folder.path().join("a.jsonl");
+        fs::write(&path, "{}\nhalf").unwrap();
+        let scope = r#"{"keyspace":"k","keyspace_id":7,"start":"","end":""}"#;
+        let text = format!(r#"{{"format":1,"scope":{scope},"rows":1,"bytes":3,"last_key":"YQ=="}}"#);
+        write(&path, serde_json::from_str(&text).unwrap(), 2, true);
+        assert!(fs::read_to_string(&path).unwrap().starts_with("{}\n{\"key\":\"00000001\""));
+    }
+
+    #[test]
+    fn second_export_into_one_file_is_refused() {
+        let folder = TempDir::new().unwrap();
+        let path = folder.path().join("a.jsonl");
+        let open = || PartWriter::open(&path, Sidecar::beside(&path, "resume"), empty_checkpoint());
+        let _first = open().unwrap();
+        assert!(format!("{:#}", open().err().unwrap()).contains("another export"));
+    }
+
+    #[test]
+    fn no_write_to_a_pipe_ends_with_a_whole_line() {
+        for shift in 0..10 {
+            let text = format!("{}{}", " ".repeat(shift), "{\"a\":10}\n".repeat(PIPE_BUF));
+            let piece = &text[..piece_bytes(text.as_bytes())];
+            assert!(piece.len() <= PIPE_BUF && !piece.ends_with(['}', '\n']), "{shift}");
         }
     }
 

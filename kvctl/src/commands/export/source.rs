@@ -7,6 +7,7 @@ use super::collection::{ExportRow, RowReader};
 use crate::{
     args::{Export, Globals, parse},
     commands::{keyspace::is_leaderless, snapshot},
+    exit::Usage,
     output::escaped,
     session::with_level,
 };
@@ -89,7 +90,12 @@ impl<'a> Source<'a> {
             (Some(at), None) => Some(at),
             (None, _) if !takes_snapshot => None,
             (None, _) if self.after.is_none() => Some(self.take_snapshot().await?.into()),
-            (None, saved) => saved.map(ReadAt::from),
+            (None, Some(saved)) => Some(saved.into()),
+            (None, None) => {
+                let problem = "the export was begun without a snapshot: continue it with --per-shard, or start over \
+                               with --overwrite";
+                return Err(Usage(problem.to_owned()).into());
+            }
         };
         self.open().await
     }
