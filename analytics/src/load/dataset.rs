@@ -13,7 +13,7 @@ use crate::{
         ColumnType,
         field::{ColumnBuilder, StoredField},
         losses::{ColumnUse, LossKind, Places},
-        shapes::Shapes,
+        shapes::{Shape, Shapes},
         typing::{Declaration, Evidence},
     },
     logical::{LogicalType, NARROW_PRECISION_MAX, unscaled},
@@ -418,6 +418,20 @@ impl Dataset {
             _ => return None,
         };
         Some(format!("{} is text because of {cause}: {}", quoted(name), remedy(&text)))
+    }
+
+    /// Whether a column's first cell is a number, or in JSON any of its values.
+    #[must_use]
+    pub fn starts_with_number(&self, name: &str) -> bool {
+        let Some(column) = self.columns.iter().find(|column| column.name == name) else { return false };
+        match (&column.profile, column.declaration) {
+            (Some(profile), Declaration::Cells) => {
+                let first = profile.first.as_ref();
+                first.is_some_and(|cell| cell.text.trim().replace(',', "").parse::<f64>().is_ok())
+            }
+            (_, Declaration::Values) => column.shapes(&[]).count(Shape::NUMBERS) > 0,
+            _ => false,
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::{LoadError, ReadError};
 use std::{
+    ffi::OsStr,
     fs,
     path::{Path, PathBuf},
 };
@@ -17,10 +18,12 @@ pub fn expand(path: &Path) -> Result<Option<Vec<PathBuf>>, ReadError> {
     if let Some(pattern) = pattern {
         let matches = glob::glob(pattern).map_err(|error| unreadable(format!("is no pattern: {}", error.msg)))?;
         let takes_hidden = is_hidden(path);
+        let is_named = |part: &OsStr| path.iter().any(|named| named == part);
         for found in matches.take(FILES_MAX + 1) {
             let found = found.map_err(|error| LoadError::File { path: error.path().into(), error: error.into() })?;
+            let is_skipped = found.iter().any(|part| is_hidden(Path::new(part)) && !is_named(part));
             // `**` matches a folder and the files in it.
-            if (takes_hidden || !is_hidden(&found)) && !(found.is_dir() && pattern.contains("**")) {
+            if (takes_hidden || !is_skipped) && !(found.is_dir() && pattern.contains("**")) {
                 pending.push(found);
             }
         }
@@ -67,4 +70,22 @@ pub fn is_pattern(text: &str) -> bool {
 fn is_hidden(path: &Path) -> bool {
     path.file_name()
         .is_some_and(|name| name.as_encoded_bytes().starts_with(b".") || name.as_encoded_bytes().starts_with(b"_"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pattern_skips_the_hidden_folders_that_it_does_not_name() {
+        let folder = tempfile::TempDir::new().unwrap();
+        let root = folder.path();
+        fs::create_dir(root.join("_temporary")).unwrap();
+        for name in ["a.csv", "_temporary/a.csv"] {
+            fs::write(root.join(name), "x\n1\n").unwrap();
+        }
+        for (pattern, name) in [("**/*.csv", "a.csv"), ("_temporary/*.csv", "_temporary/a.csv")] {
+            assert_eq!(expand(&root.join(pattern)).unwrap(), Some(vec![root.join(name)]));
+        }
+    }
 }

@@ -109,6 +109,8 @@ pub struct ReadOptions {
     pub row_bytes_max: Option<usize>,
     /// Bytes of large Parquet pages that are held at once; `None` = 100 MiB.
     pub page_memory_max: Option<u64>,
+    /// Folders such as `year=2024` do not become columns.
+    pub no_partitions: bool,
 }
 
 impl ReadOptions {
@@ -338,7 +340,7 @@ impl Reader {
             return Err(ReadError::Unreadable { path: path.to_owned(), problem });
         }
         let other_bytes: u64 = files[1..].iter().filter_map(|file| Some(file.metadata().ok()?.len())).sum();
-        let partitioning = Partitioning::of(path, &files);
+        let partitioning = if options.no_partitions { Partitioning::none() } else { Partitioning::of(path, &files) };
         let partitions = partitioning.of_file(&files[0], rows.columns());
         Ok(Reader {
             path: path.to_owned(),

@@ -32,6 +32,10 @@ fn parts(path: &Path) -> impl Iterator<Item = Component<'_>> {
 }
 
 impl Partitioning {
+    pub fn none() -> Partitioning {
+        Partitioning { common_parts: usize::MAX, text_columns: BTreeSet::new() }
+    }
+
     pub fn of(path: &Path, files: &[PathBuf]) -> Partitioning {
         let is_common = |part: &Component<'_>| path.exists() || !is_pattern(&part.as_os_str().to_string_lossy());
         let mut partitioning =

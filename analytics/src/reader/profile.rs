@@ -241,7 +241,10 @@ impl Profile {
         }
         let is_long = match plain {
             Some(number) => cell.len() > FLOAT_DIGITS + 3 && self.first_long.is_none() && is_rounded(cell, number),
-            None => fits & ISO != 0 && has_nanoseconds(cell),
+            None => {
+                fits & (ISO | GIVEN_DATE | DATES) != 0
+                    && cell.split_once(':').is_some_and(|(_, time)| has_nanoseconds(time))
+            }
         };
         if is_long && self.first_long.is_none() {
             self.first_long = Example::new(line, cell);

@@ -54,9 +54,9 @@ pub struct Import {
     #[arg(long, conflicts_with = "ack")]
     pub if_absent: bool,
     /// Let rows have the same key: the last one wins, or with --if-absent the first
-    #[arg(long, requires = "key")]
+    #[arg(long)]
     pub allow_duplicates: bool,
-    /// From Redis, also copy a replica that has lost its primary, and a large collection that changes meanwhile
+    /// From Redis, also copy a replica that has lost its primary, and a server that is written meanwhile
     #[arg(long)]
     pub allow_stale: bool,
     /// Rows per request

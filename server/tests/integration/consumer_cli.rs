@@ -235,13 +235,19 @@ async fn command_keeps_its_lease_and_ends_without_it(cluster: &Cluster, client: 
     let inner = format!("'{}' --timeout 60s consumer", program().display());
     // The command is a second worker, which waits for longer than the lease and gets nothing. A busy machine can make
     // an extension late, so one round that passes is enough: without extensions none does.
-    let rival = format!("read -r event; exec {inner} run jobs --until-idle 900ms");
+    let rival = format!("read -r event; exec {inner} run jobs --until-idle 900ms --lease 600ms");
     wait_until("a command that outlasts its first lease alone", || async {
         orders.put("slow", "x").await.unwrap();
         let run = run_script(cluster, &flags, &rival).await;
         (run.code == 0 && run.out.is_empty()).then_some(())
     })
     .await;
+
+    // A worker that dies leaves its lease behind, which the next one outwaits.
+    orders.put("orphan", "x").await.unwrap();
+    let dead = client.consumer("jobs").with_lease(Duration::from_secs(2));
+    dead.fetch(Duration::from_secs(30)).await.unwrap().unwrap();
+    assert!(consumer(cluster, "run jobs --until-idle 100ms").await.ok().out.contains("orphan"));
 
     orders.put("slow", "y").await.unwrap();
     let ended = run_script(cluster, &flags, &format!("{inner} reset jobs --from now --yes && /bin/sleep 60")).await;

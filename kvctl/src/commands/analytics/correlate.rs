@@ -153,6 +153,9 @@ fn columns(dataset: &mut Dataset, correlate: &Correlate) -> anyhow::Result<Vec<(
         match cause {
             Some(cause) if is_chosen => return Err(usage(format!("--columns: {cause}"))),
             // The first column usually names the rows.
+            Some(cause) if index > 0 && dataset.starts_with_number(&field.name) => {
+                return Err(usage(format!("{cause}. To leave it out, name the others with --columns")));
+            }
             Some(cause) if index > 0 => warn(&format!("left out: {cause}")),
             _ if is_chosen || is_number(field.kind) => columns.push((index, field.name.clone())),
             _ => {}

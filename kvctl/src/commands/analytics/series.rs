@@ -50,10 +50,6 @@ impl Field {
             self.first_other.get_or_insert(row);
         }
     }
-
-    fn is_numeric(&self) -> bool {
-        self.number_count > 0 && self.number_count >= self.other_count
-    }
 }
 
 /// The rows that were read.
@@ -160,7 +156,7 @@ pub async fn read(globals: &Globals, output: &Output, correlate: &Correlate) -> 
     }
     output.scope(stream.scope());
     if names.is_empty() {
-        names = rows.fields.iter().filter(|(_, field)| field.is_numeric()).map(|(name, _)| name.clone()).collect();
+        names = rows.fields.iter().filter(|(_, field)| field.number_count > 0).map(|(name, _)| name.clone()).collect();
     }
     if schema.is_empty() && names.iter().filter_map(|name| rows.fields.get(name)).any(|field| field.other_count > 0) {
         schema = options::of(&access.client.admin(), &globals.keyspace).await?.schema.unwrap_or_default();

@@ -103,8 +103,9 @@ pub struct Loader<'a> {
     routes: Vec<proto::Shard>,
     sharding: Sharding,
     has_counters: bool,
-    /// Whether a counter that no write can set gets the nearest value, instead of failing the load.
-    pub may_clamp_counters: bool,
+    /// Whether the load goes on without keys that have no row, and gives the nearest value to a counter that no write
+    /// can set.
+    pub allows_partial: bool,
     /// For each shard, how many of its nodes have failed.
     failures: Vec<AtomicUsize>,
     /// One permit for each batch in flight.
@@ -129,7 +130,7 @@ impl<'a> Loader<'a> {
             pace,
             sharding: Sharding::parse(&spec.shard_by).unwrap_or(Sharding::Range),
             has_counters: spec.merge == "counter",
-            may_clamp_counters: false,
+            allows_partial: false,
             failures: routes.iter().map(|_| AtomicUsize::new(0)).collect(),
             in_flight: Semaphore::new(pace.batches),
             pacer: Pacer::default(),
@@ -198,7 +199,9 @@ impl<'a> Loader<'a> {
         };
         let missing = replay::read(self.destination, &files, time_ms, take).await?;
         if missing > 0 {
-            print_stderr(&format!("warning: {missing} keys are left out, since replicas disagreed on their existence"));
+            let problem = format!("{missing} keys are left out, since replicas disagreed on their existence");
+            anyhow::ensure!(self.allows_partial, "{problem}. Pass --allow-partial to accept that");
+            print_stderr(&format!("warning: {problem}"));
         }
         Ok(())
     }
@@ -211,7 +214,7 @@ impl<'a> Loader<'a> {
             if self.has_counters
                 && let Some(problem) = clamp_counter(&mut record)
             {
-                anyhow::ensure!(self.may_clamp_counters, "{problem}. Pass --allow-partial to accept that");
+                anyhow::ensure!(self.allows_partial, "{problem}. Pass --allow-partial to accept that");
                 print_stderr(&format!("warning: {problem}"));
             }
             batch.add(record);

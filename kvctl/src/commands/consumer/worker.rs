@@ -14,7 +14,7 @@ use crate::{
     output::{OutputClosed, Stdout, json_text},
 };
 use anyhow::Context as _;
-use kvorum_api::backoff;
+use kvorum_api::{backoff, consumer::ShardStatus};
 use kvorum_client::{
     Admin, Client, ClientError, ShardId,
     consumer::{Batch, BatchToken, Consumer, is_transient},
@@ -66,7 +66,9 @@ pub async fn run(client: &Client, args: RunConsumer) -> anyhow::Result<ExitCode>
 impl Worker {
     async fn work(&mut self) -> anyhow::Result<u8> {
         let mut left = self.args.count.unwrap_or(u64::MAX);
+        let mut idle_since = None;
         while left > 0 {
+            let since = *idle_since.get_or_insert_with(Instant::now);
             let consumer = self.consumer.clone().with_batch_size(left.min(self.args.batch) as usize);
             let fetched = tokio::select! {
                 biased;
@@ -74,9 +76,12 @@ impl Worker {
                 fetched = Box::pin(fetch(&consumer, self.args.until_idle)) => fetched.map_err(explain)?,
             };
             let Some(batch) = fetched else {
-                self.check_not_paused().await?;
+                if self.has_held_events(since.elapsed()).await? {
+                    continue;
+                }
                 break;
             };
+            idle_since = None;
             let outcome =
                 if self.args.command.is_empty() { self.print(&batch).await } else { self.run_command(&batch).await };
             if let Ok(Outcome::Read(count)) = outcome {
@@ -97,15 +102,17 @@ impl Worker {
         Ok(0)
     }
 
-    /// A paused consumer hands out no events, which must not pass for having none.
-    async fn check_not_paused(&self) -> anyhow::Result<()> {
+    /// Whether events have waited for all of `idle` under a lease that may be a dead worker's, and so may still end.
+    /// Fails for a paused consumer, which hands out no events, so that it does not pass for having none.
+    async fn has_held_events(&self, idle: Duration) -> anyhow::Result<bool> {
         let name = &self.args.name;
         let status = self.admin.describe_consumer(name).await?;
         let has_events = status.shards.iter().any(|shard| shard.lag_changes > 0 || shard.is_scanning);
         if status.is_paused && has_events {
             anyhow::bail!("consumer {name} is paused, and has events that wait: run `kvctl consumer resume {name}`");
         }
-        Ok(())
+        let is_held = |shard: &ShardStatus| shard.is_scanning || Duration::from_millis(shard.lag_ms) >= idle;
+        Ok(idle < self.args.lease && status.shards.iter().any(is_held))
     }
 
     /// Acts on a reader that has taken only `count` events of its batch.

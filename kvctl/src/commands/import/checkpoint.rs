@@ -50,6 +50,9 @@ struct CheckpointFile {
     /// The keys, in base64, of collections that `--if-absent` has begun to write.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     unfinished: BTreeSet<String>,
+    /// The keyspace's count of evictions before the first row.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    evictions: Option<u64>,
 }
 
 /// What is imported. Resuming requires the same scope.
@@ -75,13 +78,19 @@ struct State {
     last_saved: Option<(Instant, ImportPosition)>,
     is_broken: bool,
     unfinished: BTreeSet<String>,
+    evictions: Option<u64>,
 }
 
 impl Checkpointer {
     /// Starts at `from`. Without a sidecar no checkpoints are saved.
     pub fn begin(sidecar: Option<(Sidecar, Scope)>, from: ImportPosition) -> Self {
-        let state =
-            State { window: Window::begin(from), last_saved: None, is_broken: false, unfinished: BTreeSet::new() };
+        let state = State {
+            window: Window::begin(from),
+            last_saved: None,
+            is_broken: false,
+            unfinished: BTreeSet::new(),
+            evictions: None,
+        };
         Checkpointer { sidecar, state: Mutex::new(state), saving: Mutex::new(()) }
     }
 
@@ -94,6 +103,13 @@ impl Checkpointer {
         {
             self.state.lock().unfinished = saved.unfinished;
         }
+    }
+
+    /// The keyspace's count of evictions when the import first began. It is `now` unless a checkpoint has it.
+    pub fn evictions_at_start(&self, now: u64, is_resumed: bool) -> u64 {
+        let sidecar = self.sidecar.as_ref().filter(|_| is_resumed);
+        let saved = sidecar.and_then(|(sidecar, _)| sidecar.read::<CheckpointFile>().ok()??.evictions);
+        *self.state.lock().evictions.insert(saved.unwrap_or(now))
     }
 
     /// Durably notes that a key is about to hold a part of its collection. Blocks on disk I/O.
@@ -166,13 +182,21 @@ impl Checkpointer {
         let state = self.state.lock();
         let mark = state.window.done;
         let unfinished = state.unfinished.clone();
+        let evictions = state.evictions;
         if (mark.rows == 0 && unfinished.is_empty()) || state.is_broken {
             return;
         }
         drop(state);
         let Scope { keyspace, keyspace_id, file_bytes } = scope.clone();
-        let written =
-            sidecar.write(&CheckpointFile { format: FORMAT, keyspace, keyspace_id, file_bytes, mark, unfinished });
+        let written = sidecar.write(&CheckpointFile {
+            format: FORMAT,
+            keyspace,
+            keyspace_id,
+            file_bytes,
+            mark,
+            unfinished,
+            evictions,
+        });
         let mut state = self.state.lock();
         state.last_saved = Some((Instant::now(), mark));
         if let Err(error) = written {

@@ -34,6 +34,11 @@ impl EvictionCounter {
         EvictionCounter { admin, keyspace: keyspace.to_owned(), before }
     }
 
+    /// The keyspace's count of evictions at the start, which a resumed import sets back.
+    pub fn count_before(&mut self) -> Option<&mut u64> {
+        self.before.as_mut().map(|bound| &mut bound.evictions)
+    }
+
     /// The evictions since the start.
     pub async fn finish(&self) -> Evictions {
         let is_unbounded =

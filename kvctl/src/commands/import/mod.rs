@@ -81,9 +81,12 @@ pub async fn run(globals: &Globals, output: &Output, import: Import) -> anyhow::
     }
     let input = Input::File { bytes_total: rows.reader.bytes_total(), bytes_read: rows.reader.bytes_read() };
     let report = Report::start(output, input, import.errors.as_deref())?;
-    let target = Target::find(globals).await?;
+    let mut target = Target::find(globals).await?;
     rows.set_keyspace(rule_of(target.described.as_ref()), target.value_bytes_max());
     let (checkpointer, from) = open_checkpointer(globals, &import, file_bytes, target.described.as_ref())?;
+    if let Some(evictions) = target.evictions.count_before() {
+        *evictions = checkpointer.evictions_at_start(*evictions, import.resume);
+    }
     let context = target.context(globals, &import, report, checkpointer)?;
     let (chunks, parsed) = mpsc::channel::<Chunk>(CHUNKS_WAITING_MAX);
     let name = name_of(&import.file);
@@ -183,7 +186,8 @@ async fn load(
     }
     checkpointer.remove()?;
     context.report.check_errors_file()?;
-    if import.key.is_some() && !import.allow_duplicates {
+    // A scan of Redis may return a key twice.
+    if from_redis::url_of(&import.file).is_none() && !import.allow_duplicates {
         summary.check_duplicates()?;
     }
     if let Some(problem) = evictions.problem.filter(|_| !import.lenient) {

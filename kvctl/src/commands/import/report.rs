@@ -217,7 +217,7 @@ impl Summary {
         let Some([earlier, later]) = repeats.first_lines else { return Ok(()) };
         bail!(
             "only one row of each key is stored, and line {later} has the key of line {earlier} ({} in all). \
-             Add columns to --key, or accept that with --allow-duplicates",
+             Make the keys differ, as with more columns in --key, or accept that with --allow-duplicates",
             HumanCount(repeats.count)
         )
     }

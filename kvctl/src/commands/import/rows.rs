@@ -168,6 +168,8 @@ impl Rows {
         let mut options = import.reading.options()?;
         let path = import.file.clone();
         options.row_bytes_max = if template.is_none() { Some(LINE_BYTES_MAX) } else { None };
+        // The lines of an export have fixed members.
+        options.no_partitions = template.is_none();
         let mut reader = Reader::open(&path, &options).map_err(|error| read_error(error, &path, false))?;
         let conversions = [
             ("--null", options.nulls.iter().any(|null| null != "NaN")),

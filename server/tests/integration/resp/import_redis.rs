@@ -179,7 +179,7 @@ async fn keys_that_change_during_the_copy_are_of_one_state() {
     let run = kvctl(&cluster, &["import", &source.url()]).await;
     is_done.store(true, Ordering::Relaxed);
     writer.await.unwrap();
-    assert_run(&run, 0, &[]);
+    assert_run(&run, 1, &["was written during the copy", "--allow-stale"]);
     let exported = kvctl(&cluster, &["export"]).await.ok();
     let jobs = elements_of(&exported, "jobs");
     let group = jobs.iter().find_map(|record| record.get("group")).unwrap();

@@ -288,7 +288,7 @@ impl<'a> Restore<'a> {
     ) -> anyhow::Result<()> {
         let routes = temporary::routes(self.cluster, keyspace).await?;
         let mut loader = Loader::new(self.cluster, self.request.destination, progress, pace, keyspace, routes);
-        loader.may_clamp_counters = self.request.args.allow_partial;
+        loader.allows_partial = self.request.args.allow_partial;
         let positions = self.checkpoint.saved.lock().keyspaces[name].shards.clone();
         let shards = backup.files_in(&self.choice.chain).into_iter().zip(positions).collect();
         let advance = |shard: usize, position: ShardPosition| {

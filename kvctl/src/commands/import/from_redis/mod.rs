@@ -5,14 +5,15 @@
 //!   └ each step is one pipeline for a page of keys ┘    a large collection: WATCH · part · part … EXEC
 //! ```
 //!
-//! **Invariant.** The source is only read. A key that exists throughout is copied or reported. Each key is of one
-//! moment, unless `--allow-stale` is given; different keys are of different moments.
+//! **Invariant.** The source is only read. A key that exists throughout is copied or reported. Unless
+//! `--allow-stale` is given, each key is of one moment, and a source that reports a write meanwhile fails the copy.
 
 mod cluster;
 mod connection;
 mod copier;
 mod keys;
 mod stream;
+mod write_mark;
 
 use super::{
     CHUNKS_WAITING_MAX, Target,
@@ -32,6 +33,7 @@ use copier::Copier;
 use kvorum_api::MergeRule;
 use std::{path::Path, process::ExitCode, sync::Arc};
 use tokio::{sync::mpsc, task::JoinSet};
+use write_mark::WriteMark;
 
 const SCHEMES: [&str; 4] = ["redis", "rediss", "valkey", "valkeys"];
 
@@ -83,16 +85,25 @@ pub async fn run(globals: &Globals, output: &Output, import: &Import, url: &str)
     let (chunks, parsed) = mpsc::channel(CHUNKS_WAITING_MAX);
     let watched = chunks.clone();
     let mut copier = Copier::new(context.clone(), chunks, target.value_bytes_max(), import.allow_stale);
+    let allows_stale = import.allow_stale;
     let mut reader = JoinSet::new();
     reader.spawn(async move {
         let copy = async {
+            let mut marks = Vec::new();
+            for server in servers.iter().filter(|_| !allows_stale) {
+                marks.push((server, WriteMark::of(server).await?));
+            }
             for server in &servers {
                 copier.copy(server).await?;
             }
             if checks_link {
                 check_link(&mut Connection::open(&server).await?).await?;
             }
-            cluster::check_unchanged(&server, primaries).await
+            cluster::check_unchanged(&server, primaries).await?;
+            for (server, mark) in marks {
+                mark.check_unchanged(server).await?;
+            }
+            anyhow::Ok(())
         };
         tokio::select! {
             biased;
@@ -111,6 +122,7 @@ fn check_flags(import: &Import) -> Result<(), Usage> {
     let flag = match import.reading.file_flag() {
         Some(flag) => flag,
         None if import.key.is_some() => "--key",
+        None if import.allow_duplicates => "--allow-duplicates",
         None if import.reading.schema.is_some() => "--schema",
         None => return Ok(()),
     };
