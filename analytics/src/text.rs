@@ -1,5 +1,10 @@
 //! The user's text in messages: short, on one line, and without control characters.
 
+/// The flag that declares a column's type.
+pub fn schema_flag(name: &str, word: &str) -> String {
+    format!("--schema '{}:{word}'", escaped(name, 60))
+}
+
 /// At most `chars_max` characters of `text`, with control characters escaped.
 pub fn escaped(text: &str, chars_max: usize) -> String {
     let mut shown = String::new();

@@ -4,7 +4,7 @@
 //! does not depend on which fields are wanted.
 //!
 //! A value that is not JSON has no fields. If it begins like an object, it is *malformed*, and its fields are unknown.
-//! But `NaN` and `Infinity`, which Python writes, spoil only their own field.
+//! But `NaN` and `Infinity`, which Python writes, corrupt only their own field.
 //!
 //! **Invariant.** No key or value makes it panic. Of a field that occurs twice, the last occurrence counts.
 

@@ -209,7 +209,9 @@ proptest! {
             let rows: Vec<Row<'_>> = rows.iter().skip(shard).step_by(paths.len()).cloned().collect();
             match path {
                 Path::Scan => scan(&plan, rows.iter()),
-                Path::Index(word) => look_up(fixture::plan(&sql, &schema, &sample), LogicalType::from_word(word).unwrap(), &rows),
+                Path::Index(word) => {
+                    look_up(fixture::plan(&sql, &schema, &sample), LogicalType::from_word(word).unwrap(), &rows)
+                }
                 Path::Mirror => mirror(&plan, &schema, &rows),
             }
         };
@@ -222,7 +224,11 @@ proptest! {
 
     /// A file has no selection, so this also shows that a condition selects every row that it passes.
     #[test]
-    fn keyspace_answers_as_a_file(values in objects(), statement in select(STATEMENTS), condition in select(CONDITIONS)) {
+    fn keyspace_answers_as_a_file(
+        values in objects(),
+        statement in select(STATEMENTS),
+        condition in select(CONDITIONS),
+    ) {
         let sql = statement.replace("{}", condition).replace(", _key", "");
         prop_assume!(!sql.contains("_key") && !sql.contains("SELECT *"));
         let rows: Vec<_> = values.iter().map(|value| (RowKind::Plain, value.clone())).collect();

@@ -10,8 +10,7 @@ use super::{
 use crate::{
     logical::LogicalType,
     query::QueryError,
-    reader::inference::schema_flag,
-    text::{escaped, quoted},
+    text::{escaped, quoted, schema_flag},
 };
 use std::fmt;
 

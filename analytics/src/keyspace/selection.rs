@@ -1,4 +1,5 @@
-//! Row selection: the conditions on keys and the equalities on fields that pick a query's rows before types are counted.
+//! Row selection: the conditions on keys and the equalities on fields that pick a query's rows before types are
+//! counted.
 //!
 //! They select whether or not a field has an index, so an index only finds the same rows sooner.
 //!

@@ -5,8 +5,7 @@ use crate::{
     chunk::Selection,
     keyspace::{shapes::Shape, typing::Declaration},
     number::{Number, without_separators},
-    reader::inference::schema_flag,
-    text::quoted,
+    text::{quoted, schema_flag},
     timestamp,
 };
 use std::sync::Arc;

@@ -231,12 +231,6 @@ pub fn quantified(
 
 /// The elements of an array, or the characters of a string that stands within or among documents.
 fn length(it: &Translator<'_>, operand: Typed, syntax: &Syntax) -> Translated {
-    if operand.logical == LogicalType::Text && is_document(it, &operand) {
-        return it.map(vec![operand], LogicalType::I64, syntax, |values| {
-            let text = text_in(&values[0]);
-            Ok(Value::I64(json::elements(text).map_or_else(|| text.chars().count(), |elements| elements.len()) as i64))
-        });
-    }
     let operand = document(it, operand, syntax)?;
     let arrays = Arrays::of(it, &operand);
     let is_element = operand.is_loose;

@@ -205,7 +205,7 @@ fn decimals_are_exact_to_38_digits() {
         ("select '-0.1234567890123456789550000000000000000000001'::decimal(38, 20)", "-0.12345678901234567896"),
     ]);
     check_contains(&[
-        ("wide * wide * wide", "38 digits"),
+        ("wide * wide * wide", "too many digits"),
         ("n * 99999999999999999999999999999999999999", "too many digits"),
         ("sum(id + 40000000000000000000000000000000000000)", "too many digits"),
         ("n::decimal(39, 2)", "there is no type DECIMAL(39,2)"),

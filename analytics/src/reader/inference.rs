@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     logical::LogicalType,
-    text::{escaped, quoted},
+    text::{quoted, schema_flag},
 };
 
 /// What the profiles say about one column.
@@ -60,11 +60,6 @@ fn date_formats(profile: &Profile) -> Readings {
         return 0;
     }
     profile.date_formats(profile.fits).fold(0, |all, (format, _)| all | format)
-}
-
-/// The flag that declares a column's type.
-pub fn schema_flag(name: &str, word: &str) -> String {
-    format!("--schema '{}:{word}'", escaped(name, 60))
 }
 
 /// # Errors

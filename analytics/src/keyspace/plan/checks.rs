@@ -6,14 +6,14 @@ use crate::{
         ColumnType, KEY_COLUMN, Profile, Warning,
         decode::ColumnSpec,
         losses::{ColumnUse, settle},
-        shapes::Shapes,
+        shapes::{Shape, Shapes},
         types::{LARGE_ARRAY, LARGE_HASH, MALFORMED},
     },
     logical::LogicalType,
     query::{QueryError, references},
     text::quoted,
 };
-use std::collections::BTreeSet;
+use std::{borrow::Cow, collections::BTreeSet};
 
 impl PlanColumn {
     fn check(
@@ -107,7 +107,12 @@ impl Plan {
             if column.is_operand && column.reference.is_needed(is_absent) {
                 let conversions = bound.program.conversions().iter().filter(|it| it.0 == index);
                 let conversions: Vec<LogicalType> = conversions.map(|it| it.1).collect();
-                warnings.extend(column.check(profile.shapes(index), *column_type, &conversions)?);
+                let mut shapes = Cow::Borrowed(profile.shapes(index));
+                if conversions == [LogicalType::Json] {
+                    // An object is no array, also if only the sample shows that the column holds arrays.
+                    shapes.to_mut().add_count(Shape::Array, self.sampled.shapes(index).count(&[Shape::Array]));
+                }
+                warnings.extend(column.check(&shapes, *column_type, &conversions)?);
             }
         }
         Ok(warnings)

@@ -375,7 +375,7 @@ impl Plan {
     }
 
     /// Whether the rows of a mirror's `profile` may be left to the filter, without [selecting](super::View::select)
-    /// them first. That spares a pass on the CPU, and holds if no row could change a type of `hints` or fail the query.
+    /// them first. That spares a pass on the CPU, and holds if no row could change a type of `hints`, warn or fail.
     #[must_use]
     pub fn ignores_selection_of(&self, profile: &Profile, hints: &[Option<ColumnType>]) -> bool {
         let is_absorbed = |(index, column): (usize, &PlanColumn)| match hints.get(index).copied().flatten() {
@@ -388,7 +388,7 @@ impl Plan {
         }
         let types = self.types(profile, hints);
         self.bind_types(&types).is_ok_and(|bound| !bound.program.filter_can_fail())
-            && self.check(profile, &types).is_ok()
+            && self.check(profile, &types).is_ok_and(|warnings| warnings.is_empty())
     }
 
     /// Whether no column needs the value of a row.

@@ -196,9 +196,10 @@ def test_keyspace(
         check(CASES[name], keyspace.name)
 
 
-def test_first_row_without_a_header_is_counted_or_reported(tmp_path: Path) -> None:
-    answer = ask_kvctl(f"SELECT count(*) FROM '{write_input(tmp_path, 'no-header.csv')}'")
-    assert answer.rows == [(3,)] or any("--no-header" in warning for warning in answer.warnings), answer
+def test_first_row_without_a_header_is_refused_until_a_flag_says_so(tmp_path: Path) -> None:
+    sql = f"SELECT count(*) FROM '{write_input(tmp_path, 'no-header.csv')}'"
+    assert "--no-header" in (ask_kvctl(sql).refusal or "")
+    assert ask_kvctl(sql, "--no-header").rows == [(3,)]
 
 
 def test_duration_in_parquet_keeps_its_unit(tmp_path: Path) -> None:

@@ -7,6 +7,7 @@ may also refuse a value in a row that the query does not select.
 import json
 import os
 import random
+import re
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -16,6 +17,7 @@ from pathlib import Path
 import documents
 import duckdb
 import grammar
+import pyarrow as pa
 import pytest
 from answers import (
     Answer,
@@ -87,10 +89,15 @@ class Table:
         source = f"read_json('{path}', format = 'newline_delimited', columns = {documents.DUCKDB_TYPES})"
         database.execute(f"CREATE OR REPLACE TABLE {path.stem} AS FROM {source}")
 
-    def native_answer(self, query: Query) -> Answer:
-        """DuckDB's answer with the types that it detects; a refusal if it finds one of the columns mixed too."""
+    def compares_closed_as_text(self) -> bool:
+        """Whether fewer than half of its values are timestamps."""
+        values = [row["closed"] for row in self.rows if row.get("closed") is not None]
+        return 2 * sum(value in documents.MIXED["closed"][1] for value in values) > len(values)
+
+    def native_answer(self, query: Query, typed_by: Path) -> Answer:
+        """DuckDB's answer with the types that it detects in a file; a refusal if it finds a column mixed too."""
         try:
-            detected = self.database.sql(f"FROM read_json('{self.path}', format = 'newline_delimited')")
+            detected = self.database.sql(f"FROM read_json('{typed_by}', format = 'newline_delimited')")
             types = documents.DUCKDB_TYPES | {
                 name: str(kind) for name, kind in zip(detected.columns, detected.types) if name in documents.MIXED
             }
@@ -122,7 +129,7 @@ def is_justified(refusal: str, query: Query, selection: Selection | None) -> boo
     """Whether the refusal names a mixed or absent column, or a value that the query would change."""
     text = query.for_kvorum("t", selection.condition if selection else "")
     columns = query.mixed_columns | (query.columns & {documents.ABSENT}) | ({"ref"} if "ref = 2" in text else set())
-    causes = [f"{column}`" for column in columns]
+    causes = [f"{column}{end}" for column in columns for end in ("`", ")` is text")]
     if "items" in query.mixed_columns:
         causes += ["is not an array", "is not JSON"]
     # DuckDB knows the type of an array's elements, so it writes 8 where a double is 8.0.
@@ -133,33 +140,46 @@ def is_justified(refusal: str, query: Query, selection: Selection | None) -> boo
     return any(cause in refusal for cause in causes)
 
 
-def judge(query: Query, selection: Selection | None, table: Table, answer: Answer) -> str:
-    """Whether the answer is "equal" or "refused". `table` has the rows of the selection."""
+def judge(query: Query, selection: Selection | None, table: Table, whole: Table, answer: Answer) -> str:
+    """Whether the answer is "equal" or "refused". `table` has the rows of the selection, and `whole` all."""
     if answer.refusal is not None:
         if not is_justified(answer.refusal, query, selection):
             raise Mismatch(f"refused without a cause in the data: {answer.refusal}")
         return "refused"
     if answer.warnings:
         raise Mismatch(f"warned instead of answering or refusing: {answer.warnings}")
-    expected = ask_duckdb(table.database, query.for_duckdb(table.path.stem))
+    sql = query.for_duckdb(table.path.stem)
+    if whole.compares_closed_as_text():
+        sql = re.sub(r"CAST\(((?:o\.)?closed ->> '\$') AS TIMESTAMPTZ\)(?= [<=>!]+ '2024)", r"(\1)", sql)
+    expected = ask_duckdb(table.database, sql)
 
     def equals(other: Answer) -> bool:
         rows = with_decimals(answer.rows, other.rows)
         return other.refusal is None and are_same_rows(rows, other.rows, is_ordered=query.is_ordered)
 
-    # A few selected rows may hold only odd values, which then give the column their type.
-    if equals(expected) or (query.mixed_columns and equals(table.native_answer(query))):
+    # A column has its type from all rows, but only the selected ones must convert.
+    native = (table.native_answer(query, source.path) for source in (whole, table) if query.mixed_columns)
+    if equals(expected) or any(map(equals, native)):
         return "equal"
     raise Mismatch(f"silently different\n  Kvorum: {answer}\n  DuckDB: {expected}")
+
+
+def as_in_kvctl(schema: pa.Schema | None) -> pa.Schema | None:
+    """kvctl writes arrays and objects as JSON text, where Python gives each column the type that holds its values."""
+    if schema is None:
+        return None
+    is_json = [pa.types.is_nested(column.type) or pa.types.is_null(column.type) for column in schema]
+    return pa.schema([it.with_type(pa.string()) if flag else it for it, flag in zip(schema, is_json, strict=True)])
 
 
 def compare_sources(query: Query, answers: dict[str, Answer]) -> None:
     (first_source, first), *others = answers.items()
     for source, answer in others:
+        schemas = [as_in_kvctl(it.schema) if source == "file" else it.schema for it in (first, answer)]
         is_same = (
             (first.refusal is None) == (answer.refusal is None)
             and first.warnings == answer.warnings
-            and first.schema == answer.schema
+            and schemas[0] == schemas[1]
             and are_same_rows(first.rows, answer.rows, is_ordered=query.is_ordered)
         )
         if not is_same:
@@ -231,6 +251,7 @@ def test_seed(seed: int, tmp_path: Path, client: kvorum.Client, keyspaces: Keysp
     rows = documents.generate(rng)
     keyspaces.replace_rows(client, documents.generate(rng), rows)
     database = connect_duckdb()
+    whole = Table(database, tmp_path / "whole.jsonl", rows)
     failures = []
     for position, selection in enumerate([None, *selections(rng, rows)]):
         selected = [row for row in rows if selection is None or selection.selects(row)]
@@ -239,13 +260,14 @@ def test_seed(seed: int, tmp_path: Path, client: kvorum.Client, keyspaces: Keysp
             query = generate_query(rng, number)
             condition = selection.condition if selection else ""
             try:
-                answers = keyspaces.answers(query, tmp_path / "rows0.jsonl", condition)
+                answers = keyspaces.answers(query, whole.path, condition)
                 compare_sources(query, answers)
-                verdict = judge(query, selection, table, answers["scan"])
+                verdict = judge(query, selection, table, whole, answers["scan"])
             except Mismatch as mismatch:
                 failures.append(f"{query.for_kvorum('t', condition)}\n  over {table.path}\n  {mismatch}")
                 continue
-            verdicts[f"{'mixed' if query.mixed_columns else 'clean'} {verdict}"] += 1
+            kind = "absent" if documents.ABSENT in query.columns else "mixed" if query.mixed_columns else "clean"
+            verdicts[f"{kind} {verdict}"] += 1
             if number % EXPLAINED_ONE_IN > 1 or verdict == "refused":
                 continue
             if selection is None:
