@@ -201,7 +201,7 @@ fn cells_that_are_no_numbers_are_named() {
         range(cell).gives("8,300", &[]);
     }
     for cell in ["#DIV/0!", "ca. 12"] {
-        range(cell).gives("8,300", &[cell, "line 3", "--null"]);
+        range(cell).refused(&[cell, "line 3", "--null"]);
     }
     range("\"4,500\"").refused(&["`4,500` in line 3", "--decimal-point", "--decimal-comma"]);
     range("\"4,500.5\"").gives("8.0,4500.5", &[]);
@@ -209,7 +209,7 @@ fn cells_that_are_no_numbers_are_named() {
     aggregate("a.csv", "k;x\na;1.200\nb;3\n", "sum(x)").refused(&["`1.200` in line 2", "--decimal-comma"]);
     aggregate("a.csv", "k;x\na;1.200\nb;3\n", "count(k)").gives("2", &[]);
     aggregate("a.csv", "k;x\na;1.200\nb;3\n", "sum(x)|--decimal-point").gives("4.2", &[]);
-    range("\"4,5\"").gives("8,300", &["`4,5` in line 3", "--decimal-comma"]);
+    range("\"4,5\"").refused(&["`4,5` in line 3", "--decimal-comma"]);
     aggregate("a.csv", "k;x\na;1.200\nb;3\n", "sum(x)|--decimal-comma").gives("1203", &[]);
     aggregate("a.csv", "x;y\n1.200;0,5\n3;1\n", "sum(x), sum(y)").gives("1203,1.5", &[]);
     aggregate("a.csv", "x\n8 kg\n30 kg\n", "sum(x)").refused(&["`x` is text because of `8 kg` in line 2"]);
@@ -217,8 +217,7 @@ fn cells_that_are_no_numbers_are_named() {
     aggregate("a.csv", "x\n8 kg\n30 kg\n", "max(x)|--schema|x:text").gives("8 kg", &[]);
     aggregate("a.csv", "x\n8 Main Street\n30 Elm Street\n", "max(x)").gives("8 Main Street", &[]);
     aggregate("a.csv", "seat\n12\n14\n12A\n", "seat|--group-by|seat").gives("12 12A 14", &[]);
-    aggregate("a.jsonl", "{\"x\":8}\n{\"x\":\"30\"}\n{\"x\":100}\n", "min(x), max(x)")
-        .gives("8,100", &["in quotes read as i64, such as `30`"]);
+    aggregate("a.jsonl", "{\"x\":8}\n{\"x\":\"30\"}\n{\"x\":100}\n", "min(x), max(x)").gives("8,100", &[]);
     aggregate("a.csv", "land,n\nNA,1\n,2\n", "sum(n)|--group-by|land").gives("NA,1 ,2", &[]);
     aggregate("a.csv", "tail,n\nNA,1\nN1,NA\n", "count(tail)").gives("2", &["`NA` in line 2 stays text", "--null"]);
     aggregate("a.csv", "tail,n\nNA,1\nN1,?\n", "count(tail), count(n)|--null|?").gives("2,1", &[]);
@@ -278,16 +277,16 @@ fn globs_are_one_table_and_kept_columns_keep_their_types() {
 }
 
 #[test]
-fn quantiles_and_distinct_counts_are_exact_or_marked() {
+fn quantiles_and_distinct_counts_are_exact_or_refused() {
     aggregate("a.csv", "x\n24.99\n24.99\n24.99\n", "median(x)").gives("24.99", &[]);
     aggregate("a.csv", "x\n70001\n70002\n", "median(x), quantile(x, 0.5), approx_median(x)")
         .gives("70001.5,70001.0,69888.0", &[]);
     aggregate("a.csv", "x\n3\n5\n", "sum(cast(x / 2 as bigint))").gives("4", &[]);
     let ids = (0..6_000).fold("id\n".to_owned(), |text, id| format!("{text}{id}\n"));
     aggregate("a.csv", &ids, "count(distinct id)").gives("6000", &[]);
-    let sketch = aggregate("a.csv", &ids, "approx_count_distinct(id)").out.lines().last().unwrap().to_owned();
     aggregate("a.csv", &ids, "count(distinct id)|--memory-max|100KiB")
-        .gives(&sketch, &["is an estimate", "--memory-max"]);
+        .refused(&["approx_count_distinct", "--memory-max"]);
+    assert_eq!(aggregate("a.csv", &ids, "approx_count_distinct(id)|--memory-max|100KiB").code, 0);
 }
 
 #[test]
@@ -341,7 +340,9 @@ fn text_stays_text_in_terminals_and_spreadsheets() {
     table.mentions(&["`\\u{1b}c` in line 5"]);
     kvctl_among(&file, "correlate|--from|a.csv").0.mentions(&["line 5"]);
     aggregate("a.csv", file[0].1, "sum(nope)").refused(&["there is no column"]);
-    aggregate("a.csv", "f\n=A1\n@A1\n-A1\n+A1\n-2\n", "f|--group-by|f").gives("'+A1 -2 '-A1 '=A1 '@A1", &[]);
+    let formulas = |flags: &str| aggregate("a.csv", "f\n=A1\n@A1\n-A1\n+A1\n-2\n", &format!("f|--group-by|f{flags}"));
+    formulas("").gives("'+A1 -2 '-A1 '=A1 '@A1", &["4 cells", "--keep-formulas"]);
+    formulas("|--keep-formulas").gives("+A1 -2 -A1 =A1 @A1", &[]);
     let twice = "aggregate|--from|a.csv|sum(b) as name|--group-by|name|-o|json";
     kvctl_among(&file, twice).0.refused(&["two columns are named `name`"]);
 }
@@ -376,7 +377,6 @@ fn correlate_follows_time_and_keeps_series_with_gaps() {
     let ascending = matrix(days.iter().collect());
     let descending = matrix(days.iter().rev().collect());
     assert!(ascending.out == descending.out && ascending.out.lines().count() == 4, "{}", descending.out);
-    descending.mentions(&["`day` descends"]);
 }
 
 #[test]
@@ -426,10 +426,9 @@ fn detection_is_certain_or_asks_for_a_flag() {
 }
 
 #[test]
-fn numbers_that_are_sorted_as_text_or_merged_are_reported() {
+fn numbers_are_neither_sorted_as_text_nor_merged() {
     aggregate("a.csv", "t\n0517\n1230\n900\n", "max(t)").refused(&["compared as text because of `0517` in line 2"]);
-    query("v\n10\n9\nx\n", "SELECT v FROM t ORDER BY v").gives("9 10 x", &["`x` in line 4"]);
-    aggregate("a.csv", "z\n01067\n1067\n", "count()|--where|z > 5|--group-by|z")
-        .gives("01067,1 1067,1", &["as a code read as i64, such as `01067`"]);
+    query("v\n10\n9\nx\n", "SELECT v FROM t ORDER BY v").refused(&["`x` in line 4"]);
+    aggregate("a.csv", "z\n01067\n1067\n", "count()|--where|z > 5|--group-by|z").gives("01067,1 1067,1", &[]);
     query("x\n1\n2\n", "SELECT count(*) AS n, n / 4 FROM t").gives("2,0.5", &[]);
 }

@@ -169,7 +169,7 @@ def test_one_schema_holds_the_values_of_all_shards(create: Create) -> None:
         assert keyspace.to_arrow(["n"], schema="n:i64")["n"].null_count == 1
     planned = keyspace.dataset(["x"])
     keyspace.put("late", '{"x": "text"}')
-    with pytest.raises(kvorum.InvalidRequest, match="since the read was planned"):
+    with pytest.raises(kvorum.InvalidRequest, match="cannot be read as f64, such as `text` in the key `late`"):
         planned.to_arrow()
 
 

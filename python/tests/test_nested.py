@@ -63,7 +63,7 @@ def test_all_shards_and_frames_share_one_type(orders: Keyspace) -> None:
     assert orders.to_pandas(nested=True).sort_values("_key").to_dict("records") == ROWS
     assert orders.to_dask(nested=True)["tags"].count().compute(scheduler="sync") == 2
     chosen = orders.to_arrow(["tags", "customer"], nested=True, where="len(tags) = ?", parameters=[2])
-    assert chosen.to_pylist() == [{"tags": ["gift", "promo"], "customer": {"id": 7, "note": 1}}]
+    assert chosen.to_pylist() == [{"tags": ["gift", "promo"], "customer": ROWS[0]["customer"]}]
     assert orders.dataset(["tags"], nested=True, schema="tags:text").schema.types == [pa.string()]
 
 

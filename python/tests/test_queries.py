@@ -63,7 +63,7 @@ def test_declared_types_come_back_from_mirror_scan_and_query(typed: Keyspace) ->
     assert typed.to_arrow(start="a").sort_by("_key") == TYPED
     assert typed.to_polars().sort("_key").equals(polars.DataFrame(TYPED))
     assert typed.query('SELECT _key, day, "at", opens, took, price, big, tags, who ORDER BY _key') == TYPED
-    assert typed.query("SELECT _key, * ORDER BY _key").to_pylist() == TYPED.flatten().to_pylist()
+    assert typed.query("SELECT _key, * ORDER BY _key").to_pylist() == TYPED.to_pylist()
     frame = typed.to_pandas().set_index("_key")
     assert frame.loc["a"].to_dict() == TYPED.drop_columns("_key").to_pylist()[0]
     assert typed.dataset(["tags"], prefix="a").to_reader().read_all().to_pylist() == [{"tags": '["vip","é"]'}]

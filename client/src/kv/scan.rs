@@ -511,7 +511,9 @@ impl ScanStream {
         if let Some(position) = self.position.key() {
             request.after = position.clone();
         }
-        if let Some(keyspace) = self.position.keyspace().filter(|_| request.after_keyspace == 0) {
+        // At a snapshot the node needs no origin, and `position` knows the order of one that the node has forgotten.
+        let needs_origin = request.after_keyspace == 0 && !self.moment.is_snapshot();
+        if let Some(keyspace) = self.position.keyspace().filter(|_| needs_origin) {
             request.after_keyspace = keyspace.0;
         }
         let call = ShardScan {

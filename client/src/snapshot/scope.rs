@@ -69,6 +69,10 @@ impl ReadMoment {
         self.at.as_ref().map(proto::PointInTime::from)
     }
 
+    pub(crate) fn is_snapshot(&self) -> bool {
+        matches!(self.at, Some(ReadAt::Snapshot(_)))
+    }
+
     pub(crate) fn scope(&self) -> &ReadScope {
         &self.scope
     }

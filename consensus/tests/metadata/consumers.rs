@@ -226,7 +226,7 @@ async fn sink_backlog_keeps_its_shard_awake_and_shows_the_problem() {
 #[tokio::test(start_paused = true)]
 async fn full_backlog_loses_only_the_consumer_that_wants_it() {
     let (cluster, shard) = start_cluster(|cluster| cluster.limits.change_bytes_max = 16 << 10).await;
-    let all = create(&cluster, "all", |_| {}).await;
+    let all = create(&cluster, "all", |spec| spec.on_full = Some(BacklogPolicy::Lose)).await;
     let narrow = create(&cluster, "narrow", |spec| spec.prefix = "z".into()).await;
     for _ in 0..10 {
         write(&cluster, "a", &"x".repeat(2_000)).await;
@@ -395,7 +395,7 @@ async fn failover_does_not_move_the_start_of_a_run_from_begin() {
 #[tokio::test(start_paused = true)]
 async fn full_disk_drops_a_backlog_and_loses_its_consumer_only_on_the_leader() {
     let (cluster, shard) = start_cluster(|cluster| cluster.timing.hibernate_after = 2 * SECOND).await;
-    let behind = create(&cluster, "behind", |_| {}).await;
+    let behind = create(&cluster, "behind", |spec| spec.on_full = Some(BacklogPolicy::Lose)).await;
     let refusing = create(&cluster, "refusing", |spec| {
         spec.on_full = Some(BacklogPolicy::Refuse);
         spec.prefix = "z".into();

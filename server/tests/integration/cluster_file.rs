@@ -76,7 +76,8 @@ async fn killed_apply_is_finished_by_the_next(cluster: &Cluster) {
     assert_eq!(with_file(cluster, &["apply"], FILE).await.ok().out, "no changes\n");
     let orders = kvctl_json(cluster, &["keyspace", "describe", "orders"]).await;
     assert_eq!(orders["protected"], true);
-    assert_eq!(orders["options"], json!({"columnar": true, "schema": "zip:text, total:f64", "row_cache": "off"}));
+    let options = json!({"columnar": true, "schema": "zip:text, total:f64", "row_cache": "off", "redis_db": "off"});
+    assert_eq!(orders["options"], options);
     assert_eq!(orders["wish"]["read_level"], "bounded:2000ms");
     assert_eq!(kvctl_json(cluster, &["quota", "list"]).await["keyspaces"][0]["bytes_max"], 10_000_000_000_u64);
     let roles = kvctl(cluster, &["auth", "role", "list"]).await.ok().out;

@@ -191,7 +191,9 @@ pub fn check_consensus(source: &Source) -> Vec<String> {
 /// of every layer write their queries in SQL.
 pub fn check_analytics(source: &Source) -> Vec<String> {
     let Some(module) = module_of(source, ANALYTICS_FOLDER) else { return Vec::new() };
-    if module[0] == "bin" || source.path.ends_with("tests.rs") || module == ["kernel", "suite"] {
+    let is_test =
+        source.path.ends_with("tests.rs") || module == ["kernel", "suite"] || module == ["keyspace", "fixture"];
+    if module[0] == "bin" || is_test {
         return Vec::new();
     }
     check_strict_layers(source, ANALYTICS_FOLDER, &ANALYTICS)

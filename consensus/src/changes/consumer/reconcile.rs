@@ -27,7 +27,8 @@ const CONCURRENCY: usize = 64;
 
 enum Step {
     Log(ConsumerCommand),
-    /// Logs the policy that the newest map has for this run. An older map could bring back `lose`, and a loss is for good.
+    /// Logs the policy that the newest map has for this run. An older map could bring back `lose`, and a loss is for
+    /// good.
     SetPolicy {
         id: ConsumerId,
         run: u64,

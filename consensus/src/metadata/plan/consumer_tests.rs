@@ -282,7 +282,7 @@ fn finalizing_makes_older_consumers_refuse_and_a_later_choice_stays() {
 #[test]
 fn another_table_starts_one_new_run_with_a_scan() {
     let mut map = new_map();
-    let first = add(&mut map, with_sink("c", "k", SinkKind::Postgres));
+    let first = add(&mut map, ConsumerRequest { start: Start::Initial, ..with_sink("c", "k", SinkKind::Postgres) });
     let mut set = |run_id: u64, table: &str| {
         let change = ConsumerChange::SetTable { id: first.id, run: run_id, table: table.to_owned() };
         run(&mut map, &MetadataCommand::Consumer(change));

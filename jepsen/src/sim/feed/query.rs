@@ -103,7 +103,8 @@ impl Queries {
         uses_mirrors: bool,
     ) -> Result<KeyTotals, QueryFailure> {
         let filter = format!("_key LIKE '%{MARK}%'");
-        let task = Task { at, ..task(["sum(_value)", &filter, "_key"], ReadLevel::Linearizable)? };
+        // The keyspace also has the rows of other workloads, which are no numbers.
+        let task = Task { at, ..task(["sum(try_cast(_value AS BIGINT))", &filter, "_key"], ReadLevel::Linearizable)? };
         let mirror_per_mille = if uses_mirrors { 1_000 } else { 0 };
         let shards = &store.shards();
         let dispatch = Dispatch { queries: self, store, shards, mirror_per_mille };

@@ -98,6 +98,7 @@ async fn abandon(interrupted: Interruption) -> anyhow::Result<ExitCode> {
 
 impl Schedule<'_> {
     async fn run(&mut self) -> anyhow::Result<ExitCode> {
+        let mut has_backup = false;
         loop {
             let began = Instant::now();
             let made =
@@ -105,8 +106,12 @@ impl Schedule<'_> {
             let has_failed = made.is_err();
             let pause = match (made, self.args.every) {
                 (Ok(code), None) => return Ok(code),
-                (Ok(code), _) if code != ExitCode::SUCCESS => return Ok(code),
-                (Ok(_), Some(every)) => every.saturating_sub(began.elapsed()),
+                // It was interrupted before it had any backup.
+                (Ok(code), _) if code != ExitCode::SUCCESS && !has_backup => return Ok(code),
+                (Ok(_), Some(every)) => {
+                    has_backup = true;
+                    every.saturating_sub(began.elapsed())
+                }
                 (Err(error), _) if !self.keeps_running() || self.is_interrupted() => return Err(error),
                 (Err(error), _) => {
                     let pause = self.retries.pause_after(error)?;

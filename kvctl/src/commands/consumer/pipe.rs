@@ -37,7 +37,8 @@ impl Transfer {
         Ok(Transfer { task, running: Some(running) })
     }
 
-    /// Waits until all lines are read or the reader has closed the pipe, and returns how many were read. Safe to cancel.
+    /// Waits until all lines are read or the reader has closed the pipe, and returns how many were read. Safe to
+    /// cancel.
     pub async fn wait(&mut self) -> io::Result<usize> {
         (&mut self.task).await?
     }

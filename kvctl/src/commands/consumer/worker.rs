@@ -1,7 +1,7 @@
 //! `kvctl consumer run`: hands each batch to a command or to stdout, and acknowledges it.
 //!
-//! **Invariant.** An event is acknowledged only if a command has read it and exited with 0 unprompted, or if it has left
-//! stdout. The lease is extended meanwhile. A command ends before it, even if this process is suspended or killed.
+//! **Invariant.** An event is acknowledged only if a command has read it and exited with 0 unprompted, or if it has
+//! left stdout. The lease is extended meanwhile. A command ends before it, even if this process is suspended or killed.
 
 use super::pipe::Transfer;
 use crate::{

@@ -112,7 +112,11 @@ impl Counts {
         let mut absent = counted.absent_columns(&self.profile);
         absent.retain(|name| plan.names().any(|wanted| wanted == *name));
         if let Some(name) = absent.first().filter(|_| counted.knows_all_rows()) {
-            return Err(plan.unknown_column(name, &self.profile.names).into());
+            let mut known = self.profile.names.clone();
+            if let Some(sample) = counted.sample() {
+                known.extend(sample.star_names().unwrap_or_default());
+            }
+            return Err(plan.unknown_column(name, &known).into());
         }
         let mut unconfirmed = counted.unconfirmed_columns(&self.profile);
         unconfirmed.retain(|name| absent.contains(&name.as_str()));

@@ -192,6 +192,7 @@ fn every_error_is_documented_with_its_code_effect_and_retry() {
         Error::new(Reason::ForwardFailed, "", Retry::SameRequestId).with_unknown_effect(),
         Error::new(Reason::LockBusy, "", Retry::Later(Duration::ZERO)),
         Error::new(Reason::LockNotHeld, "", Retry::Never),
+        Error::new(Reason::ValueNotKept, "", Retry::Never),
         Error::new(Reason::TlsRequired, "", Retry::Never),
         Error::new(Reason::ConsumerNotStarted, "", Retry::Never).with_unknown_effect(),
         kvorum_api::consumer::ConsumerError::Lost { name: String::new(), shard: ShardId(1) }.into(),

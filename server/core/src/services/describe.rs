@@ -189,6 +189,19 @@ pub fn node_state_name(state: NodeState) -> &'static str {
     }
 }
 
+/// When each keyspace was last backed up.
+#[must_use]
+pub fn last_backups(table: &RoutingTable) -> proto::LastBackupsReply {
+    let mut reply = proto::LastBackupsReply::default();
+    for row in table.keyspaces().map(|keyspace| &keyspace.row).filter(|row| row.options.backup_ms > 0) {
+        reply.time_ms.insert(row.name.clone(), row.options.backup_ms);
+        if row.options.is_backup_continuous {
+            reply.continuous.push(row.name.clone());
+        }
+    }
+    reply
+}
+
 /// Departed replicas count, so that a drain does not end before they have handed over their writes.
 fn replicas_on(table: &RoutingTable, node: NodeId) -> u64 {
     let holds = |row: &&kvorum_consensus::metadata::ShardRow| {

@@ -122,7 +122,8 @@ impl Databases {
         entries
     }
 
-    /// Finds the disputed numbers, and seeds what it may. Returns whether nothing is left to do at this feature version.
+    /// Finds the disputed numbers, and seeds what it may. Returns whether nothing is left to do at this feature
+    /// version.
     async fn reconcile(&self) -> bool {
         let node = &self.context.frontend.node;
         let map = node.map();

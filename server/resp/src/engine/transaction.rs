@@ -1,7 +1,7 @@
 //! Runs commands as one attempt at an optimistic transaction: read, evaluate, and commit if nothing read has changed.
 //!
-//! The replies exist only here, and may hold what the commit removes. So a commit in doubt waits for its outcome as long
-//! as one of its clients does.
+//! The replies exist only here, and may hold what the commit removes. So a commit in doubt waits for its outcome as
+//! long as one of its clients does.
 //!
 //! **Invariant.** Replies come from one consistent state: the commit checks every read, and commands that write nothing
 //! are evaluated on a snapshot.

@@ -232,7 +232,8 @@ fn request(method: &str) -> Vec<u8> {
         "Flight/DoPut" => field(1, descriptor),
         "Flight/DoGet" => field(
             1,
-            r#"{"shard": 2, "read": {"keyspace": "shop", "raw": true}, "filter_types": [], "columns": [],
+            r#"{"shard": 2, "read": {"keyspace": "shop", "raw": true, "per_shard": true},
+                "filter_types": [], "columns": [],
                 "bindings": {"now_micros": 0, "indexes": [], "is_version_6": true}}"#,
         ),
         "Kv/Get" => get_from(SHOP, KEY).encode_to_vec(),

@@ -263,7 +263,9 @@ async fn scan_and_restore_continue_within_a_collection_and_increments_are_small(
     let create = ["backup", "create", &place, "--incremental"];
     redis.expect("SET plain 1", "+OK");
     let plain = kvctl_json(&cluster, &["backup", "create", &place]).await;
-    assert!(plain["collections"] == false && formats(&cluster, &plain).iter().all(|format| *format == 3), "{plain}");
+    // Only the manifest, which has the Redis numbers of the keyspaces, needs a later format.
+    let later_formats = formats(&cluster, &plain).into_iter().filter(|format| *format != 3).count();
+    assert!(plain["collections"] == false && later_formats == 1, "{plain}");
     redis.expect(&additions(0, 0..10_000)[0], ":10000");
 
     let (page, records) = read_page(&cluster, "jobs", bytes::Bytes::new()).await;

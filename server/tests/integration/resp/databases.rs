@@ -10,7 +10,7 @@ use crate::{
     compatibility::{FOURTH, prepare_released_data, read},
     conversion::convert_now,
 };
-use std::fs;
+use std::{fs, net::TcpStream};
 
 /// A busy machine must not turn into an error reply.
 const TIMEOUT: &str = "[limits]\nrequest_timeout_default = \"30s\"\n";
@@ -22,6 +22,7 @@ async fn run(cluster: &Cluster, line: &str) -> Run {
 /// Waits until a node lists this keyspace as database `db`, and connects to it.
 async fn connect_to(node: &Kvd, db: usize, keyspace: &str) -> Redis {
     let line = format!("database{db}:keyspace={keyspace},");
+    wait_until("the Redis port", || async { TcpStream::connect(node.redis_address()).ok() }).await;
     wait_until(&line, || async { Redis::over(tcp(node)).call("INFO kvorum").contains(&line).then_some(()) }).await;
     Redis::connect(node, db)
 }

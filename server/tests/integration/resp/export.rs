@@ -77,7 +77,8 @@ async fn export_and_import_carry_every_element() {
     file.extend(lines("plain", "list", &[json!("old")], 1));
     file.push(json!({ "key": "plain", "value": "new" }));
     let path = write_file(&cluster, "first.jsonl", &file);
-    let summary = kvctl(&cluster, &["-k", "sharded", "import", &path, "-o", "json"]).await.ok().json();
+    let summary =
+        kvctl(&cluster, &["-k", "sharded", "import", &path, "--allow-duplicates", "-o", "json"]).await.ok().json();
     assert_eq!((&summary["rows"], &summary["imported"], &summary["expired"]), (&json!(607), &json!(606), &json!(1)));
 
     let copy = cluster.root().join("copy.jsonl.gz").display().to_string();

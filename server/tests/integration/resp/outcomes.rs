@@ -111,10 +111,12 @@ async fn pop_in_doubt_does_not_keep_its_node_from_stopping() {
     worker.send(encode("RPOP awake"));
     sleep(OUTAGE).await;
     let id = leader.id;
-    assert!(cluster.node(id).stop().await.success());
+    leader.signal(Signal::TERM);
     let reply = worker.read();
     assert!(reply.is_empty() || has_no_effect(&reply), "{reply}");
-    assert_eq!(cluster.node(id).log_count("requests were cut off"), 0);
+    // The idle connections of the paused nodes hold the drain up until its timeout, but the pop has ended before.
+    assert_eq!(leader.log_count("requests were cut off"), 0);
+    assert!(cluster.node(id).exit().await.success());
 }
 
 /// The workers of one list share commits, most are not at its leader, and each `MULTI` spans shards.

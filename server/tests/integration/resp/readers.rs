@@ -69,7 +69,8 @@ async fn check_reads(client: &Client) {
     for scan in [keyspace.scan(), keyspace.scan().at(ReadAt::NewSnapshot)] {
         assert_item(collect(scan.prefix("a")).await.unwrap().first());
     }
-    let filtered = async { keyspace.scan().filter("price < 2").await?.into_stream().try_collect::<Vec<_>>().await };
+    let filtered =
+        async { keyspace.scan().prefix("a").filter("price < 2").await?.into_stream().try_collect::<Vec<_>>().await };
     assert_item(Box::pin(filtered).await.unwrap().first());
     let keys = collect(keyspace.scan().keys_only()).await.unwrap();
     assert!(keys.len() == 5 && keys.iter().all(|entry| entry.values.is_empty()), "{keys:?}");
@@ -280,25 +281,26 @@ async fn kvctl_shows_the_type_and_no_summary_as_a_value() {
     assert_eq!(fixture.run("scan").await.ok().out, "");
 }
 
-/// Checks one query, and returns the source that answered it.
+/// Checks one query with the large hash and without it, and returns the source that answered it.
 async fn check_sum(client: &Client, filter: &str, at: Option<ReadAt>, expected: f64) -> String {
-    let mut query = client.keyspace("default").query(format!("SELECT sum(price) {filter}"));
-    if let Some(at) = at {
-        query = query.at(at);
-    }
-    let answer = query.await.unwrap();
+    let query = |condition: &str| {
+        let query = client.keyspace("default").query(format!("SELECT sum(price) WHERE {filter} AND {condition}"));
+        if let Some(at) = at.clone() { query.at(at) } else { query }
+    };
+    let refusal = query("true").await.unwrap_err().to_string();
+    assert!(refusal.contains("too large a collection") && refusal.contains("e-wide"), "{refusal}");
+    let answer = query("_key <> 'e-wide'").await.unwrap();
     assert_eq!(answer.rows[0][0].as_f64(), Some(expected), "{answer:?}");
-    let warnings: Vec<_> = answer.warnings.iter().map(|it| (it.values, it.example.as_str())).collect();
-    assert_eq!(warnings, [(1, "e-wide")], "{answer:?}");
+    assert!(answer.warnings.is_empty(), "{answer:?}");
     answer.shards[0].source.clone()
 }
 
 #[tokio::test]
-async fn queries_see_the_fields_of_small_hashes_and_warn_of_large_ones() {
+async fn queries_see_the_fields_of_small_hashes_and_fail_at_large_ones() {
     let fixture = Fixture::start(1, PATIENT).await;
     let client = &fixture.client;
     fill(&fixture.cluster.nodes[0]);
-    assert_eq!(check_sum(client, "", None, 15.5).await, "scan");
+    assert_eq!(check_sum(client, "true", None, 15.5).await, "scan");
     let rows = fixture.run("query|SELECT * WHERE _key < 'c' ORDER BY price DESC|--as|csv").await.ok();
     assert_eq!(rows.out.lines().skip(1).collect::<Vec<_>>(), ["10.0,00501", "1.5,"], "{rows:?}");
     let list = client.keyspace("default").query("SELECT len(_value) WHERE _key = 'd-list'").await.unwrap();
@@ -310,10 +312,10 @@ async fn queries_see_the_fields_of_small_hashes_and_warn_of_large_ones() {
     let mut redis = Redis::connect(&fixture.cluster.nodes[0], 0);
     redis.expect("HSET b-item price 20", ":0");
     redis.expect("HSET e-wide price 2000", ":0");
-    assert_eq!(check_sum(client, "", None, 25.5).await, "mirror");
-    check_sum(client, "", Some(before.into()), 15.5).await;
+    assert_eq!(check_sum(client, "true", None, 25.5).await, "mirror");
+    check_sum(client, "true", Some(before.into()), 15.5).await;
 
     fixture.run("index|create|default|price:f64").await.ok();
-    let is_from_index = async || check_sum(client, "WHERE price IN (1.5, 2000)", None, 1.5).await == "index";
+    let is_from_index = async || check_sum(client, "price IN (1.5, 2000)", None, 1.5).await == "index";
     wait_until("an answer from the index", async || is_from_index().await.then_some(())).await;
 }

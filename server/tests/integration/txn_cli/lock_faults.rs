@@ -282,7 +282,7 @@ async fn export_leaves_out_locks_and_other_leased_keys_only_on_request() {
     data.put("detached", "2").await.unwrap();
     let file = cluster.root().join("all.jsonl");
     let file = file.to_str().unwrap();
-    let locks = kvctl(&cluster, &["-k", "data", "export", "--prefix", "job"]).await.ok();
+    let locks = kvctl(&cluster, &["-k", "data", "export", "--prefix", "job", "--full-scan"]).await.ok();
     assert!(!locks.out.contains("queue"), "{locks:?}");
     let refused = kvctl(&cluster, &["-k", "data", "export", file]).await;
     assert_eq!(refused.code, 1, "{refused:?}");

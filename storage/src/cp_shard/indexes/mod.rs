@@ -8,8 +8,8 @@
 //!
 //! `writer` maintains them in the batch of `apply`, `backfill` builds and removes them, and `lookup` reads them.
 //!
-//! **Invariant.** For the keys that its stage covers, an index has exactly one row for each stored row with a value. Its
-//! state is written in every batch that changes either, so a crash leaves them in agreement.
+//! **Invariant.** For the keys that its stage covers, an index has exactly one row for each stored row with a value.
+//! Its state is written in every batch that changes either, so a crash leaves them in agreement.
 
 pub(super) mod backfill;
 mod buffered;

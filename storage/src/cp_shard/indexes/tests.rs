@@ -430,7 +430,7 @@ fn dropped_index_and_removed_replica_leave_no_rows() {
 }
 
 #[test]
-fn only_a_hash_has_a_term_and_eviction_removes_it() {
+fn only_a_large_hash_is_of_another_type_and_eviction_removes_it() {
     let mut fixture = BufferedFixture::default();
     let mut replica = TestReplica::new(&mut fixture);
     let with_kind = |kind, put: CollectionPut| {
@@ -450,7 +450,8 @@ fn only_a_hash_has_a_term_and_eviction_removes_it() {
     replica.shard.set_indexes(&[spec(1)], &indexing());
     finish_build(&replica.shard);
     write(&mut replica, 2);
-    for (term, expected) in [(&b"a"[..], ["hash1", "hash2"]), (OTHER_TERM, ["large1", "large2"])] {
+    let extracted = ["hash1", "hash2", "list1", "list2", "set1", "set2"];
+    for (term, expected) in [(&b"a"[..], &extracted[..]), (OTHER_TERM, &["large1", "large2"])] {
         let mut scan = replica.shard.lookup(&spec(1), &[term.into()], &ScanRange::default()).unwrap().unwrap();
         let keys: Vec<Bytes> = scan.next(usize::MAX, 10).unwrap().into_iter().map(|row| row.key).collect();
         assert_eq!(keys, expected);

@@ -6,7 +6,7 @@ use super::{AdminCall, consumers, conversions, hot, monitor, shard_probe, upgrad
 use crate::{
     error::Error,
     frontend::router::RoutingTable,
-    services::{backup::last_backups, describe, events},
+    services::{describe, events},
 };
 use kvorum_api::{AdminError, proto};
 use kvorum_consensus::metadata::SplitMode;
@@ -28,7 +28,7 @@ pub async fn check(call: &AdminCall, _: proto::CheckRequest) -> Result<proto::Ch
         sample: proto::ClusterSample { node: frontend.id.0, ..sample },
         upgrade: Ok(upgrade::reply(&call.context, &table)),
         has_access_control: Ok(frontend.access.policy().1.rules.enabled),
-        backups: Ok(LastBackup::of_all(&last_backups(&table), frontend.access.now_ms())),
+        backups: Ok(LastBackup::of_all(&describe::last_backups(&table), frontend.access.now_ms())),
     };
     let mut findings = doctor::check(&input, Thresholds::DEFAULT);
     findings.extend(doctor::check_load(&load.map(|load| load.shards).map_err(|error| error.to_string())));

@@ -213,18 +213,7 @@ pub async fn record(call: &AdminCall, request: proto::BackupTimes) -> Result<pro
 
 pub async fn last(call: &AdminCall, _: proto::LastBackupsRequest) -> Result<proto::LastBackupsReply, Error> {
     let table = call.frontend().router.table();
-    Ok(last_backups(&table))
-}
-
-pub fn last_backups(table: &RoutingTable) -> proto::LastBackupsReply {
-    let mut reply = proto::LastBackupsReply::default();
-    for row in table.keyspaces().map(|keyspace| &keyspace.row).filter(|row| row.options.backup_ms > 0) {
-        reply.time_ms.insert(row.name.clone(), row.options.backup_ms);
-        if row.options.is_backup_continuous {
-            reply.continuous.push(row.name.clone());
-        }
-    }
-    reply
+    Ok(describe::last_backups(&table))
 }
 
 pub async fn begin_restore(

@@ -1,7 +1,7 @@
 //! Dead letters: a rejected event becomes a row of the consumer's dead-letter keyspace.
 //!
-//! **Invariant.** The rows are the only record of dead letters, so their count survives restarts and failovers. The rows
-//! of an earlier consumer of the same name, perhaps of another keyspace, are neither counted nor replayed.
+//! **Invariant.** The rows are the only record of dead letters, so their count survives restarts and failovers. The
+//! rows of an earlier consumer of the same name, perhaps of another keyspace, are neither counted nor replayed.
 
 use super::node_caller;
 use crate::{

@@ -1,7 +1,8 @@
 //! Keeps each run of a consumer to one table, while the nodes' configurations name different ones.
 //!
-//! The map holds the identity of the run's table. A node with another table starts a new run for it, but only once after
-//! its start. Otherwise the nodes with the old and with the new table would reset each other during a rolling restart.
+//! The map holds the identity of the run's table. A node with another table starts a new run for it, but only once
+//! after its start. Otherwise the nodes with the old and with the new table would reset each other during a rolling
+//! restart.
 //!
 //! **Invariant.** A node writes a run only to the table that the map names for it.
 

@@ -19,8 +19,9 @@ use bytes::Bytes;
 use kvorum_collections::{End, Pages, Stream, StreamId};
 use std::time::Duration;
 
-/// The new entries of each stream that a consumer gets without `COUNT`. The others stay undelivered, as if they were left
-/// to another consumer, so a group that is far behind gets its backlog in parts. Any other read is whole, or fails.
+/// The new entries of each stream that a consumer gets without `COUNT`. The others stay undelivered, as if they were
+/// left to another consumer, so a group that is far behind gets its backlog in parts. Any other read is whole, or
+/// fails.
 const COUNT_DEFAULT: u64 = 10_000;
 /// The size of such a part, if the entries are of the stream's average size.
 const PART_BYTES: u64 = 4 << 20;

@@ -172,8 +172,8 @@ async fn discover(
     }
 }
 
-/// Fails if `joining` advertises a client address that nobody chose and that its certificate lacks. The node would take
-/// replicas which no client can reach directly, as a backup must.
+/// Fails if `joining` advertises a client address that is not configured and that its certificate lacks. The node would
+/// take replicas which no client can reach directly, as a backup must.
 fn check_guessed_address(given: &Config, joining: &Config) -> Result<(), Fatal> {
     let is_chosen = given.node.advertise_client.is_some() || given.node.advertise_peer.is_some();
     let Some(files) = given.tls.client.as_ref().filter(|_| !is_chosen) else { return Ok(()) };
