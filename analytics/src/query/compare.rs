@@ -17,7 +17,7 @@ use crate::{
     value::{Value, ValueType, text_in},
 };
 use sqlparser::ast::Expr as Syntax;
-use std::collections::BTreeSet;
+use std::{cmp::Ordering, collections::BTreeSet};
 
 /// From this length on, a search in a set, row by row, beats one kernel comparison for each item.
 const SET_ITEMS_MIN: usize = 512;
@@ -77,6 +77,11 @@ fn of_operands(
         {
             return Ok(exact);
         }
+        let exact =
+            with_long_integer(operator, &one, &other).or_else(|| with_long_integer(operator.mirrored(), &other, &one));
+        if let Some(exact) = exact {
+            return Ok(exact);
+        }
         if one.logical != other.logical {
             one = it.float(one, left)?.into();
             other = it.float(other, right)?.into();
@@ -99,6 +104,30 @@ fn of_operands(
         }
     }
     Ok(Expr::Compare { operator, left: Box::new(one.expr), right: Box::new(other.expr) })
+}
+
+/// Compares a double with a constant integer that lies between two doubles, which rounding would make equal to one.
+fn with_long_integer(operator: Comparison, double: &Typed, constant: &Typed) -> Option<Expr> {
+    let (LogicalType::F64, LogicalType::I64, Some(&Value::I64(integer))) =
+        (double.logical, constant.logical, constant.expr.constant())
+    else {
+        return None;
+    };
+    let nearest = integer as f64;
+    let below = match (nearest as i128).cmp(&integer.into()) {
+        Ordering::Equal => return None,
+        Ordering::Less => nearest,
+        Ordering::Greater => nearest.next_down(),
+    };
+    // The last two hold for no double and for every one, and are unknown for null.
+    let (operator, bound) = match operator {
+        Comparison::Less | Comparison::LessOrEqual => (Comparison::LessOrEqual, below),
+        Comparison::Greater | Comparison::GreaterOrEqual => (Comparison::Greater, below),
+        Comparison::Equal => (Comparison::Less, f64::NEG_INFINITY),
+        Comparison::NotEqual => (Comparison::GreaterOrEqual, f64::NEG_INFINITY),
+    };
+    let right = Box::new(Expr::Constant(Value::F64(bound)));
+    Some(Expr::Compare { operator, left: Box::new(double.expr.clone()), right })
 }
 
 /// Converts each side to what the other one suggests.
