@@ -12,6 +12,7 @@ use kvorum_analytics::{
     kernel::Cpu,
     keyspace::Plan,
     query::{Bindings, Clauses, Statement},
+    schema::Schema,
 };
 use kvorum_api::{NodeId, ReadLevel, ShardId, SnapshotId};
 use kvorum_consensus::{
@@ -47,10 +48,13 @@ pub(in crate::sim) struct KeyTotals {
     pub(in crate::sim) is_mirrored: bool,
 }
 
+/// A replica, and whether its mirror has a schema.
+type MirrorKey = (NodeId, ShardId, bool);
+
 pub(in crate::sim) struct Queries {
     runner: Arc<ShardRunner>,
     env: MirrorEnv,
-    mirrors: Mutex<BTreeMap<(NodeId, ShardId), Arc<Mirror>>>,
+    mirrors: Mutex<BTreeMap<MirrorKey, Arc<Mirror>>>,
     tasks: Mutex<JoinSet<()>>,
 }
 
@@ -73,9 +77,9 @@ impl Queries {
     }
 
     pub(super) async fn aggregate(&self, store: &SimStore) -> Result<GroupTotals, CallError> {
-        let task = task([AGGREGATES, FILTER, GROUP_BY], store.level(ReadLevel::Quorum)).map_err(failed)?;
+        let task = task([AGGREGATES, FILTER, GROUP_BY], None, store.level(ReadLevel::Quorum)).map_err(failed)?;
         let shards = &store.shards();
-        let dispatch = Dispatch { queries: self, store, shards, mirror_per_mille: MIRROR_PER_MILLE };
+        let dispatch = Dispatch { queries: self, store, shards, schema: None, mirror_per_mille: MIRROR_PER_MILLE };
         let (result, scope) =
             Box::pin(isolation::aggregate(&self.runner, &dispatch, task, false)).await.map_err(failed)?;
         let group = |row: &Vec<Value>| match &row[..] {
@@ -104,10 +108,12 @@ impl Queries {
     ) -> Result<KeyTotals, QueryFailure> {
         let filter = format!("_key LIKE '%{MARK}%'");
         // The keyspace also has the rows of other workloads, which are no numbers.
-        let task = Task { at, ..task(["sum(try_cast(_value AS BIGINT))", &filter, "_key"], ReadLevel::Linearizable)? };
+        let schema = Schema::parse("_value:i64").expect("it is a schema");
+        let schema = Some(&schema);
+        let task = Task { at, ..task(["sum(_value)", &filter, "_key"], schema, ReadLevel::Linearizable)? };
         let mirror_per_mille = if uses_mirrors { 1_000 } else { 0 };
         let shards = &store.shards();
-        let dispatch = Dispatch { queries: self, store, shards, mirror_per_mille };
+        let dispatch = Dispatch { queries: self, store, shards, schema, mirror_per_mille };
         let (result, scope) = isolation::aggregate(&self.runner, &dispatch, task, store.rng().hits(200)).await?;
         let mut rows = Rows::new();
         for row in result.answer.rows().iter() {
@@ -126,13 +132,14 @@ impl Queries {
         Replica { node, boot, replicator, .. }: &Replica,
         spec: MirrorSpec,
     ) -> Arc<Mirror> {
+        let key = (*node, shard, spec.schema.is_some());
         let mut mirrors = self.mirrors.lock();
-        if let Some(mirror) = mirrors.get(&(*node, shard)).filter(|mirror| mirror.is_of(replicator, &spec)) {
+        if let Some(mirror) = mirrors.get(&key).filter(|mirror| mirror.is_of(replicator, &spec)) {
             return mirror.clone();
         }
         let mirror = Mirror::new(replicator.clone(), spec, self.env.clone());
         let boot = boot.clone();
-        mirrors.insert((*node, shard), mirror.clone());
+        mirrors.insert(key, mirror.clone());
         let run = mirror.clone().run();
         self.tasks.lock().spawn(async move {
             tokio::select! {
@@ -146,11 +153,11 @@ impl Queries {
 }
 
 /// The task of an aggregate with these aggregates, filter and grouping.
-fn task(texts: [&str; 3], level: ReadLevel) -> Result<Task, QueryFailure> {
+fn task(texts: [&str; 3], schema: Option<&Schema>, level: ReadLevel) -> Result<Task, QueryFailure> {
     let mut clauses = Clauses::default();
     [clauses.aggregates, clauses.filter, clauses.group_by] = texts;
     let statement = Statement::of_clauses(clauses, Statement::TERMS_MAX, &Bindings::default())?;
-    let plan = Arc::new(Plan::new(statement, &[], None)?);
+    let plan = Arc::new(Plan::new(statement, &[], schema)?);
     Ok(Task { plan, job: Job::Aggregate, kinds: Vec::new(), executor: KernelChoice::Cpu, level, at: None })
 }
 
@@ -158,6 +165,7 @@ struct Dispatch<'a> {
     queries: &'a Queries,
     store: &'a SimStore,
     shards: &'a [ShardId],
+    schema: Option<&'a Schema>,
     mirror_per_mille: u32,
 }
 
@@ -177,7 +185,7 @@ impl Shards for Dispatch<'_> {
     }
 
     async fn run(&self, index: usize, task: Task) -> Result<ShardOutput, QueryFailure> {
-        let Dispatch { queries, store, shards, mirror_per_mille } = *self;
+        let Dispatch { queries, store, shards, schema, mirror_per_mille } = *self;
         let id = shards[index];
         let mode = store.keyspace.mode;
         let sharding = store.keyspace.sharding;
@@ -185,7 +193,7 @@ impl Shards for Dispatch<'_> {
         sleep(rng.millis(0..DISPATCH_MS_MAX)).await;
         for _ in 0..ATTEMPTS_MAX {
             let Ok(replica) = store.any_replica(id, &mut rng) else { break };
-            let spec = MirrorSpec { mode, sharding, schema: None };
+            let spec = MirrorSpec { mode, sharding, schema: schema.cloned() };
             let mirror = rng.hits(mirror_per_mille).then(|| queries.mirror(id, &replica, spec));
             let replicator = replica.replicator;
             let snapshots = replica.host.snapshots().clone();
