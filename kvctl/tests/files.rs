@@ -343,7 +343,7 @@ fn text_stays_text_in_terminals_and_spreadsheets() {
     let formulas = |flags: &str| aggregate("a.csv", "f\n=A1\n@A1\n-A1\n+A1\n-2\n", &format!("f|--group-by|f{flags}"));
     formulas("").gives("'+A1 -2 '-A1 '=A1 '@A1", &["4 cells", "--keep-formulas"]);
     formulas("|--keep-formulas").gives("+A1 -2 -A1 =A1 @A1", &[]);
-    let twice = "aggregate|--from|a.csv|sum(b) as name|--group-by|name|-o|json";
+    let twice = "aggregate|--from|a.csv|count(b) as name|--group-by|name|-o|json";
     kvctl_among(&file, twice).0.refused(&["two columns are named `name`"]);
 }
 

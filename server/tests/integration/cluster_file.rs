@@ -119,14 +119,14 @@ async fn diff_refuses_what_the_cluster_refuses(cluster: &Cluster) {
         ("create", "new", "replicas=2"),
         ("create", "new", "value-bytes-max=17MiB"),
         ("create", "new", "changes=off"),
-        ("create", "new", "schema=a:text"),
+        ("create", "new", "schema=a:colour"),
         ("create", "new", "columnar=true schema=a:colour"),
         ("create", "new", "mode=ap leases=true"),
         ("create", "new", "mode=ap merge=set durability=interval:5ms"),
         ("alter", "no", "write-ack=one"),
         ("alter", "no", "columnar=true"),
         ("alter", "orders", "read-level=quorum"),
-        ("alter", "orders", "columnar=false schema=a:text"),
+        ("alter", "orders", "columnar=false schema=a:colour"),
     ] {
         let flags: Vec<String> = settings.split(' ').map(|setting| format!("--{setting}")).collect();
         let flags = flags.iter().map(String::as_str);

@@ -137,7 +137,8 @@ async fn scan_resumes_across_a_conversion_only_in_the_same_order() {
         // With the old map, and then with the new one.
         for key in [second, first] {
             let plain = pages.scan().after(key.clone()).await.unwrap_err();
-            let filtered = pages.scan().after(key).filter("n = 1").await.unwrap().next().await.unwrap_err();
+            let filtered = async { pages.scan().after(key).filter("n = 1").await?.next().await };
+            let filtered = Box::pin(filtered).await.unwrap_err();
             for error in [plain, filtered] {
                 assert!(error.to_string().contains("start the scan again"), "{error}");
             }

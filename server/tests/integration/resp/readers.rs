@@ -283,13 +283,18 @@ async fn kvctl_shows_the_type_and_no_summary_as_a_value() {
 
 /// Checks one query with the large hash and without it, and returns the source that answered it.
 async fn check_sum(client: &Client, filter: &str, at: Option<ReadAt>, expected: f64) -> String {
-    let query = |condition: &str| {
-        let query = client.keyspace("default").query(format!("SELECT sum(price) WHERE {filter} AND {condition}"));
+    let query = |statement: &str| {
+        let query = client.keyspace("default").query(statement.to_owned());
         if let Some(at) = at.clone() { query.at(at) } else { query }
     };
-    let refusal = query("true").await.unwrap_err().to_string();
+    let strict = format!("SELECT sum(price) {filter}");
+    let refusal = query(&strict).await.unwrap_err().to_string();
     assert!(refusal.contains("too large a collection") && refusal.contains("e-wide"), "{refusal}");
-    let answer = query("_key <> 'e-wide'").await.unwrap();
+    let lenient = match filter {
+        "" => "SELECT sum(try_cast(price AS double))".to_owned(),
+        _ => format!("{strict} AND _key <> 'e-wide'"),
+    };
+    let answer = query(&lenient).await.unwrap();
     assert_eq!(answer.rows[0][0].as_f64(), Some(expected), "{answer:?}");
     assert!(answer.warnings.is_empty(), "{answer:?}");
     answer.shards[0].source.clone()
@@ -300,9 +305,9 @@ async fn queries_see_the_fields_of_small_hashes_and_fail_at_large_ones() {
     let fixture = Fixture::start(1, PATIENT).await;
     let client = &fixture.client;
     fill(&fixture.cluster.nodes[0]);
-    assert_eq!(check_sum(client, "true", None, 15.5).await, "scan");
+    assert_eq!(check_sum(client, "", None, 15.5).await, "scan");
     let rows = fixture.run("query|SELECT * WHERE _key < 'c' ORDER BY price DESC|--as|csv").await.ok();
-    assert_eq!(rows.out.lines().skip(1).collect::<Vec<_>>(), ["10.0,00501", "1.5,"], "{rows:?}");
+    assert_eq!(rows.out.lines().skip(1).collect::<Vec<_>>(), ["b-item,,10.0,00501", "a-item,,1.5,"], "{rows:?}");
     let list = client.keyspace("default").query("SELECT len(_value) WHERE _key = 'd-list'").await.unwrap();
     assert_eq!(list.rows[0][0].as_i64(), Some(2));
 
@@ -312,10 +317,10 @@ async fn queries_see_the_fields_of_small_hashes_and_fail_at_large_ones() {
     let mut redis = Redis::connect(&fixture.cluster.nodes[0], 0);
     redis.expect("HSET b-item price 20", ":0");
     redis.expect("HSET e-wide price 2000", ":0");
-    assert_eq!(check_sum(client, "true", None, 25.5).await, "mirror");
-    check_sum(client, "true", Some(before.into()), 15.5).await;
+    assert_eq!(check_sum(client, "", None, 25.5).await, "mirror");
+    check_sum(client, "", Some(before.into()), 15.5).await;
 
     fixture.run("index|create|default|price:f64").await.ok();
-    let is_from_index = async || check_sum(client, "price IN (1.5, 2000)", None, 1.5).await == "index";
+    let is_from_index = async || check_sum(client, "WHERE price IN (1.5, 2000)", None, 1.5).await == "index";
     wait_until("an answer from the index", async || is_from_index().await.then_some(())).await;
 }

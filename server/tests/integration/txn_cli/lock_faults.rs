@@ -288,7 +288,7 @@ async fn export_leaves_out_locks_and_other_leased_keys_only_on_request() {
     assert_eq!(refused.code, 1, "{refused:?}");
     assert!(refused.err.contains("service has a lease") && refused.err.contains("--skip-leased"), "{refused:?}");
     assert!(!Path::new(file).exists());
-    let export = kvctl(&cluster, &["-k", "data", "export", file, "--skip-leased"]).await.ok();
+    let export = kvctl(&cluster, &["-k", "data", "export", file, "--skip-leased", "--resume"]).await.ok();
     assert!(!export.err.contains("warning"), "{export:?}");
     kvctl(&cluster, &["import", file]).await.ok();
     let copied = kvctl(&cluster, &["scan", "--keys-only", "-o", "raw"]).await.ok().out;
