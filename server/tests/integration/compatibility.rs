@@ -73,6 +73,15 @@ pub(crate) async fn read(cluster: &Cluster, command: &str) -> Run {
     read_with(cluster, &command.split(' ').collect::<Vec<_>>()).await
 }
 
+/// Creates a keyspace on nodes that are still starting. An attempt that fails may have created it.
+pub(crate) async fn create_keyspace(cluster: &Cluster, name: &str, flags: &[&str]) {
+    wait_until("the new keyspace", || async {
+        let run = kvctl(cluster, &[&["keyspace", "create", name], flags].concat()).await;
+        (run.code == 0 || run.err.contains("already exists")).then_some(())
+    })
+    .await;
+}
+
 async fn leaders_of(cluster: &Cluster, keyspace: &str) -> Value {
     let described = read(cluster, &format!("keyspace describe {keyspace} -o json")).await.json();
     described["placement"]["leaders"].clone()
@@ -249,7 +258,7 @@ pub(crate) async fn assert_third_is_whole(cluster: &Cluster) {
     }
     assert_eq!(printed.lines().count(), expected.len());
 
-    read(cluster, "keyspace create imported").await;
+    create_keyspace(cluster, "imported", &[]).await;
     read_with(cluster, &["-k", "imported", "import", &file("jobs.jsonl")]).await;
     for copy in ["jobs-restored", "imported"] {
         assert!(sorted(read(cluster, &format!("-k {copy} export")).await) == jobs, "{copy}");

@@ -2,7 +2,7 @@
 
 use crate::{
     cluster::{Cluster, program::kvctl, wait_until},
-    compatibility::{FOURTH, read, read_with, released_text, sorted, start_on_released_data},
+    compatibility::{FOURTH, create_keyspace, read, read_with, released_text, sorted, start_on_released_data},
     resp::{Redis, strings},
 };
 use kvorum_api::proto;
@@ -76,7 +76,7 @@ pub(crate) async fn assert_whole(cluster: &Cluster, round: &str) {
     let key = file("backup.key");
     let restore = ["backup", "restore", &file("backup"), "--backup-key-file", &key, "-k", "jobs", "--as", &restored];
     read_with(cluster, &restore).await;
-    read(cluster, &format!("keyspace create {imported}")).await;
+    create_keyspace(cluster, &imported, &[]).await;
     read_with(cluster, &["-k", &imported, "import", &file("jobs.jsonl")]).await;
     let jobs = sorted(read(cluster, "-k jobs export").await);
     for copy in [restored, imported] {
@@ -94,7 +94,7 @@ async fn released_data_of_feature_version_6_opens_whole_before_and_after_finaliz
     let cluster = start_on_released_data(FOURTH);
     Box::pin(assert_whole(&cluster, "before")).await;
 
-    read(&cluster, "keyspace create lone --replicas 1").await;
+    create_keyspace(&cluster, "lone", &["--replicas", "1"]).await;
     let listed = ["keyspace likes from read level session to quorum", "keyspace lone from 1 replica to 3"];
     let status = wait_until("every node to announce its build", || async {
         Some(read(&cluster, "cluster upgrade status").await).filter(|run| run.out.contains("upgrade finalize"))

@@ -3,7 +3,7 @@
 use super::{Background, is_running, until_queued};
 use crate::{
     cluster::{Cluster, WAIT_TIMEOUT, program::kvctl, wait_until},
-    compatibility::{FOURTH, read, start_on_released_data},
+    compatibility::{FOURTH, create_keyspace, read, start_on_released_data},
     txn_library::start,
 };
 use kvorum_api::Expiry;
@@ -94,7 +94,7 @@ async fn stored_counters_of_a_lock_are_passed_and_then_deleted() {
 #[tokio::test]
 async fn lock_has_one_holder_while_an_upgrade_is_finalized() {
     let cluster = start_on_released_data(FOURTH);
-    read(&cluster, "keyspace create data").await;
+    create_keyspace(&cluster, "data", &[]).await;
     let client = Client::new(cluster.endpoints(), Options { timeout: WAIT_TIMEOUT, ..Options::default() }).unwrap();
     let data = client.keyspace("data");
     data.put("invoice/next", "1042").await.unwrap();
