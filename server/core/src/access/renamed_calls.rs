@@ -63,7 +63,7 @@ pub(super) enum OutdatedPolicy {
     Retired(Vec<String>),
     #[error(
         "it may match calls by a part of their names, and calls have moved between services in 0.2.0 (for example, \
-         Admin/DropKeyspace is now Keyspaces/Drop): check it against the list in CHANGELOG.md, then add the rule `{}`",
+         Admin/DropKeyspace is now Keyspaces/Drop): see docs/operations/upgrade.md, then add the rule `{}`",
         DECLARATION
     )]
     Undeclared,
