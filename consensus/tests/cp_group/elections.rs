@@ -74,6 +74,27 @@ async fn leader_whose_entries_do_not_arrive_resigns_and_lets_another_win() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn former_leader_starts_no_term_while_only_its_lane_for_entries_works() {
+    let election_max = Timing::default().election_max;
+    let cluster = GroupCluster::bootstrapped().await;
+    let leader = cluster.leader().await;
+    let followers = followers_of(leader);
+    cluster.net.cut(&[1, 2, 3]);
+    assert!(!matches!(timeout(Duration::from_millis(100), cluster.put(leader, "k", "stuck")).await, Ok(Ok(_))));
+    sleep(10 * election_max).await;
+    let term = cluster.group(leader).status().term;
+    cluster.net.heal();
+    cluster.net.cut_pair(followers[0], followers[1]);
+    for follower in followers {
+        cluster.net.delay_lane(leader, follower, Lane::Control, Duration::from_secs(600));
+    }
+    sleep(20 * election_max).await;
+    assert_eq!(cluster.group(leader).status().term, term);
+    cluster.net.heal();
+    assert_commits_within(&cluster, &[1, 2, 3], 10).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn transfer_waits_for_a_late_follower_instead_of_taking_one_that_declines() {
     let timing = Timing::default();
     for time_limit in [Duration::ZERO, 2 * timing.election_max] {

@@ -29,7 +29,11 @@ use crate::{
     },
 };
 use bytes::Bytes;
-use futures::{Stream, future::BoxFuture, stream::BoxStream};
+use futures::{
+    Stream,
+    future::{BoxFuture, try_join},
+    stream::BoxStream,
+};
 use kvorum_api::{NodeId, ReplicaId};
 use kvorum_storage::{StorageError, planted};
 use openraft::{
@@ -119,19 +123,18 @@ impl Link {
         kind: MessageKind,
         request: VoteRequest<Types>,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        // A pre-vote uses the lane on which the last transfer to this voter failed. A former leader has the longest
-        // log, and must not win again through a voter that its entries cannot reach.
         let log_term = request.last_log_id.map_or(0, |log_id| log_id.leader_id.term);
-        let lane = match self.core().progress.failed_lane(self.route.target, log_term) {
-            Some(lane) if kind == MessageKind::PreVote => lane,
-            _ => Lane::Control,
-        };
         let VoteRequest { vote, last_log_id, leadership_transfer_from } = request;
         let payload =
             encode_vote_request(&RequestVote { vote, last_log_id, is_transfer: leadership_transfer_from.is_some() });
         let election_max = self.core().context.timing.election_max;
         let timeout = backoff_factor(self.core(), vote.leader_id.term) * election_max + sync_allowance(self.core());
-        let message = self.message(lane, kind, payload, timeout);
+        let message = self.message(Lane::Control, kind, payload, timeout);
+        if kind == MessageKind::PreVote
+            && let Some(lane) = self.core().progress.failed_lane(self.route.target, log_term)
+        {
+            return self.pre_vote_on_both_lanes(message, lane).await;
+        }
         let deadline = Instant::now() + timeout;
         let mut response = self.call(message.clone(), RPCTypes::Vote).await;
         while kind == MessageKind::Vote && matches!(response, Err(RPCError::Unreachable(_))) {
@@ -142,6 +145,20 @@ impl Link {
             response = self.call(message.clone(), RPCTypes::Vote).await;
         }
         decode_vote_reply(response?).map_err(decode_error)
+    }
+
+    /// Sends a pre-vote on its own lane, and on the one on which the last transfer to this voter failed. A former
+    /// leader has the longest log. It must not win again through a voter that its entries cannot reach, nor start terms
+    /// whose votes cannot reach it, because each vote resets the voter's election timer.
+    async fn pre_vote_on_both_lanes(
+        &self,
+        message: Outgoing,
+        failed_lane: Lane,
+    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        let ask = async |message| decode_vote_reply(self.call(message, RPCTypes::Vote).await?).map_err(decode_error);
+        let probe = Outgoing { lane: failed_lane, ..message.clone() };
+        let (response, probe_response) = try_join(ask(message), ask(probe)).await?;
+        Ok(if response.vote_granted { probe_response } else { response })
     }
 }
 
