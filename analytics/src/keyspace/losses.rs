@@ -4,7 +4,7 @@
 
 use super::{
     ColumnType,
-    shapes::{Shape, Shapes},
+    shapes::{Shape, Shapes, looks_like_date},
     typing::{Declaration, holds},
 };
 use crate::{
@@ -48,6 +48,8 @@ pub enum LossKind {
     CutToMicros,
     /// They are numbers, and would be ordered as text.
     TextOrder,
+    /// They are dates in another format than ISO 8601, and would be ordered as text.
+    DateOrder,
     /// They hide another field of the same dotted name.
     Ambiguous,
 }
@@ -117,6 +119,9 @@ impl ColumnUse<'_> {
                     let is_misplaced =
                         |shape| Shape::NUMBERS.contains(&shape) || (readings.has_numeric_extremes && is_number(shape));
                     losses.add(LossKind::TextOrder, is_misplaced);
+                    if shapes.example(|shape| shape == Shape::Text).is_some_and(looks_like_date) {
+                        losses.add(LossKind::DateOrder, |shape| shape == Shape::Text);
+                    }
                 }
                 _ if is_text => losses.of_conversion(target),
                 _ => {}
@@ -221,6 +226,10 @@ impl Loss {
             LossKind::TextOrder => (
                 "could be ordered as a number or as text".to_owned(),
                 format!("choose with a cast, {} or {}", schema("f64"), schema("text")),
+            ),
+            LossKind::DateOrder => (
+                "could be ordered as a date or as text".to_owned(),
+                format!("choose with strptime or {}", schema("text")),
             ),
             LossKind::Ambiguous => (
                 "would hide an earlier field of the same path, as `b` within `a` hides `\"a.b\"`".to_owned(),

@@ -121,6 +121,16 @@ pub fn has_nanoseconds(text: &str) -> bool {
     fraction.bytes().take_while(u8::is_ascii_digit).skip(6).any(|digit| digit != b'0')
 }
 
+/// Three groups of digits as in `1/2/24` or `2024-01-02`, or a date with the name of its month.
+pub fn looks_like_date(text: &str) -> bool {
+    let date = text.split([' ', 'T']).next().unwrap_or(text);
+    let is_numeric = date.bytes().all(|byte| byte.is_ascii_digit() || b"/-.".contains(&byte));
+    let lengths: Vec<usize> = date.split(['/', '-', '.']).map(str::len).collect();
+    let formats = ["%d %B %Y", "%d-%B-%Y", "%B %d, %Y", "%B %d %Y"];
+    (is_numeric && matches!(lengths[..], [1 | 2, 1 | 2, 2 | 4] | [4, 1 | 2, 1 | 2]))
+        || formats.iter().any(|format| timestamp::parse_as(text, format).is_some())
+}
+
 /// The key or the line of a row of a chunk.
 pub type PlaceOf<'a> = &'a dyn Fn(usize) -> String;
 

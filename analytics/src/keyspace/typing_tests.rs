@@ -73,6 +73,14 @@ fn value_that_would_change_fails_the_query_unless_a_schema_asks() {
         ("x ORDER BY x DESC LIMIT 1", r#"9|""|100"#, "such as the empty string", "i64", "100"),
         ("x ORDER BY x DESC LIMIT 1", r#""9"|"100""#, "ordered as a number or as text", "text", "9"),
         ("max(x)", r#""1.9"|"1.10""#, "ordered as a number or as text", "f64", "1.9"),
+        ("max(x)", r#""12/1/2024"|"9/30/2023""#, "ordered as a date or as text", "text", "9/30/2023"),
+        (
+            "x ORDER BY x LIMIT 1",
+            r#""3 May 2024"|"4 April 2024""#,
+            "ordered as a date or as text",
+            "text",
+            "3 May 2024",
+        ),
         ("count(*) WHERE x > 2", "9007199254740993|1.5", "lose digits as f64, such as `9007199254740993`", "f64", "1"),
         ("count(DISTINCT x)", "1.000000000000000001|1.0", "lose digits as f64", "decimal(38,18)", "2"),
         ("year(x)", nanos, "cut to microseconds", "timestamp", "2024"),
@@ -84,6 +92,18 @@ fn value_that_would_change_fails_the_query_unless_a_schema_asks() {
         let error = over_values(&sql, "", &objects(values)).expect_err(&sql);
         assert!(error.contains(refusal) && error.contains("schema"), "{query} over {values}: {error}");
         assert_eq!(over_values(&sql, &format!("x:{word}"), &objects(values)).unwrap().rows, rows, "{query} as {word}");
+    }
+}
+
+#[test]
+fn dates_in_another_format_are_grouped_as_text_and_ordered_through_strptime() {
+    let values = objects(r#""12/1/2024"|"9/30/2023""#);
+    for (query, rows) in [
+        ("count(DISTINCT x)", "2"),
+        ("count(*) WHERE x = '9/30/2023'", "1"),
+        ("x ORDER BY strptime(x, '%m/%d/%Y') DESC LIMIT 1", "12/1/2024"),
+    ] {
+        assert_eq!(over_values(&format!("SELECT {query}"), "", &values).unwrap().rows, rows, "{query}");
     }
 }
 

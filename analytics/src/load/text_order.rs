@@ -3,10 +3,12 @@
 use super::dataset::FileColumn;
 use crate::{
     chunk::Selection,
-    keyspace::{shapes::Shape, typing::Declaration},
+    keyspace::{
+        shapes::{Shape, looks_like_date},
+        typing::Declaration,
+    },
     number::{Number, without_separators},
     text::{quoted, schema_flag},
-    timestamp,
 };
 use std::sync::Arc;
 
@@ -45,16 +47,6 @@ pub fn problem(
         "{name} would be compared as text because of {cell}: cast it, use --decimal-comma or --null to read it as \
          numbers, or pass {as_text}"
     ))
-}
-
-/// Three groups of digits as in `1/2/24` or `2024-01-02`, or a date with the name of its month.
-fn looks_like_date(text: &str) -> bool {
-    let date = text.split([' ', 'T']).next().unwrap_or(text);
-    let is_numeric = date.bytes().all(|byte| byte.is_ascii_digit() || b"/-.".contains(&byte));
-    let lengths: Vec<usize> = date.split(['/', '-', '.']).map(str::len).collect();
-    let formats = ["%d %B %Y", "%d-%B-%Y", "%B %d, %Y", "%B %d %Y"];
-    (is_numeric && matches!(lengths[..], [1 | 2, 1 | 2, 2 | 4] | [4, 1 | 2, 1 | 2]))
-        || formats.iter().any(|format| timestamp::parse_as(text, format).is_some())
 }
 
 /// A number in any style, with or without a currency or a unit: `$5`, `(1,200)`, `7,5 %`, `8 kg`.
