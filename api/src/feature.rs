@@ -51,7 +51,7 @@ features! {
     DefaultReplicas = 7, "replica counts that rise with the cluster";
     DepartedReplicas = 7, "replaced AP replicas that hand over their writes";
     Inspections = 7, "reads that do not count as a use of their rows";
-    KeysInProfiles = 7, "the keys of bad values in the errors of queries";
+    FullProfiles = 7, "the keys of bad values in the errors of queries, and a LIMIT over all shards";
     LockQueues = 7, "locks that keep their queue and their tokens in the lease table";
     LockReleases = 7, "leases that remember the locks which they have released";
     PartialAcks = 7, "the acknowledgement of a part of a batch";

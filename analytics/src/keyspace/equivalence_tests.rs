@@ -131,7 +131,11 @@ fn paths() -> impl Strategy<Value = Vec<Path>> {
 type Row<'a> = (Vec<u8>, RowKind, &'a str);
 
 fn scan<'a>(plan: &Plan, rows: impl Iterator<Item = &'a Row<'a>>) -> View {
-    let mut batch = Batch::new(plan);
+    scan_first(plan, plan.row_limit(), rows)
+}
+
+fn scan_first<'a>(plan: &Plan, limit: Option<u64>, rows: impl Iterator<Item = &'a Row<'a>>) -> View {
+    let mut batch = Batch::new(plan).with_row_limit(limit);
     for (key, kind, value) in rows {
         batch.push_as(key, value.as_bytes(), *kind);
     }
@@ -139,9 +143,9 @@ fn scan<'a>(plan: &Plan, rows: impl Iterator<Item = &'a Row<'a>>) -> View {
 }
 
 /// Reads the candidates of the plan's first lookup, as storage lists them.
-fn look_up(plan: Plan, logical: LogicalType, rows: &[Row<'_>]) -> View {
+fn look_up(plan: Plan, limit: Option<u64>, logical: LogicalType, rows: &[Row<'_>]) -> View {
     let plan = plan.with_indexes(&[("x".to_owned(), logical), ("x.z".to_owned(), logical)]);
-    let Some(lookup) = plan.index_lookups().first() else { return scan(&plan, rows.iter()) };
+    let Some(lookup) = plan.index_lookups().first() else { return scan_first(&plan, limit, rows.iter()) };
     let extractor = Extractor::new(&lookup.field, logical).unwrap();
     let is_candidate = |(_, kind, value): &&Row<'_>| {
         let mut term = Vec::new();
@@ -152,21 +156,21 @@ fn look_up(plan: Plan, logical: LogicalType, rows: &[Row<'_>]) -> View {
             Extracted::Absent => false,
         }
     };
-    scan(&plan, rows.iter().filter(is_candidate))
+    scan_first(&plan, limit, rows.iter().filter(is_candidate))
 }
 
 /// Reads a mirror in which every row has replaced one with values of other types.
-fn mirror(plan: &Plan, schema: &str, rows: &[Row<'_>]) -> View {
+fn mirror(plan: &Plan, limit: Option<u64>, schema: &str, rows: &[Row<'_>]) -> View {
     let mut table = Table::new(parse_schema(schema).unwrap().as_ref(), 0);
     for (row, (key, kind, value)) in rows.iter().enumerate() {
         table.put(key, [r#"{"x":-99,"y":"!"}"#, r#"{"x":"!","y":[]}"#][row % 2].as_bytes(), None);
         table.put_as(key, value.as_bytes(), *kind, None);
     }
     table.settle(0);
-    let Ok(view) = table.view(plan) else { return scan(plan, rows.iter()) };
+    let Ok(view) = table.view(plan) else { return scan_first(plan, limit, rows.iter()) };
     let hints = plan.sampled_types().unwrap_or_default();
-    if plan.row_limit().is_some() {
-        view.select_first(plan, <[u8]>::to_vec)
+    if let Some(limit) = limit {
+        view.select_first(plan, limit, <[u8]>::to_vec)
     } else if plan.selects_rows() && plan.ignores_selection_of(&view.profile(), &hints) {
         view
     } else {
@@ -202,18 +206,23 @@ proptest! {
         let sample = sample_of(rows.iter().map(|(kind, value)| (*kind, value)));
         let rows = numbered(&rows);
         let plan = plan(&sql, &schema, &sample);
-        // An early `LIMIT` reads the first rows of each shard, and so more of several shards than of one.
-        let is_cut = plan.row_limit().is_some() && rows.len() > Sample::ROWS_MAX;
-        let paths = if is_cut { &paths[..1] } else { &paths[..] };
+        let mut limit = plan.row_limit();
         let read = |(shard, path): (usize, &Path)| {
-            let rows: Vec<Row<'_>> = rows.iter().skip(shard).step_by(paths.len()).cloned().collect();
-            match path {
-                Path::Scan => scan(&plan, rows.iter()),
+            // An early `LIMIT` depends on the order of a scan, which a split keeps.
+            let rows: Vec<Row<'_>> = match limit {
+                Some(_) => rows.chunks(rows.len().div_ceil(paths.len())).nth(shard).unwrap_or_default().to_vec(),
+                None => rows.iter().skip(shard).step_by(paths.len()).cloned().collect(),
+            };
+            let view = match path {
+                Path::Scan => scan_first(&plan, limit, rows.iter()),
                 Path::Index(word) => {
-                    look_up(fixture::plan(&sql, &schema, &sample), LogicalType::from_word(word).unwrap(), &rows)
+                    let logical = LogicalType::from_word(word).unwrap();
+                    look_up(fixture::plan(&sql, &schema, &sample), limit, logical, &rows)
                 }
-                Path::Mirror => mirror(&plan, &schema, &rows),
-            }
+                Path::Mirror => mirror(&plan, limit, &schema, &rows),
+            };
+            limit = limit.map(|limit| limit - view.accepted_rows(&plan));
+            view
         };
         let shards: Vec<View> = paths.iter().enumerate().map(read).collect();
         let expected = answer(&plan, &[scan(&plan, rows.iter())]);
@@ -252,7 +261,7 @@ proptest! {
         let value = format!("{{{}{end}", members.join(","));
         let rows = [(key(2), RowKind::Plain, value.as_str())];
         let plan = || plan(&format!("SELECT _key FROM ks WHERE {condition}"), "", &Default::default());
-        let found = look_up(plan(), LogicalType::from_word(word).unwrap(), &rows);
+        let found = look_up(plan(), None, LogicalType::from_word(word).unwrap(), &rows);
         prop_assert_eq!(found.profile().rows, scan(&plan(), rows.iter()).profile().rows, "{}", value);
     }
 }

@@ -18,7 +18,7 @@ use crate::{
     value::Value,
 };
 
-/// A query with an early `LIMIT` reads at least this many rows of each shard.
+/// A query with an early `LIMIT` reads at least this many rows.
 pub(super) const LIMITED_ROWS_MIN: u64 = 1_000;
 
 /// Which rows a plan reads; by default all.

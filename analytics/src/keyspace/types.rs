@@ -51,6 +51,8 @@ impl TypeCounts {
 pub struct Profile {
     /// Live rows.
     pub rows: u64,
+    /// Those that count towards the plan's [row limit](super::Plan::row_limit), if it has one.
+    pub accepted_rows: Option<u64>,
     /// Rows whose value begins like a JSON object, and is none.
     pub not_json: u64,
     /// One entry for each column of the plan; may be empty if there are no rows.
@@ -69,6 +71,8 @@ pub struct Profile {
 #[derive(Serialize, Deserialize)]
 struct EncodedProfile {
     rows: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    accepted_rows: Option<u64>,
     not_json: u64,
     names: BTreeSet<String>,
     shapes: Vec<Shapes>,
@@ -81,7 +85,7 @@ struct EncodedProfile {
 impl Profile {
     const NAMES_MAX: usize = 1_024;
 
-    /// Adds the statistics of other rows.
+    /// Adds the statistics of other rows, without their [accepted rows](Profile::accepted_rows).
     pub fn add(&mut self, other: &Profile) {
         self.rows += other.rows;
         self.not_json += other.not_json;
@@ -96,8 +100,9 @@ impl Profile {
         self.names.extend(new);
     }
 
-    /// Drops the keys of its examples.
-    pub fn forget_keys(&mut self) {
+    /// Drops what a node of the last release does not know: the keys of its examples, and the accepted rows.
+    pub fn downgrade(&mut self) {
+        self.accepted_rows = None;
         self.malformed = Shapes::default();
         for shapes in self.shapes.iter_mut().chain([&mut self.summaries]) {
             shapes.forget_places();
@@ -107,18 +112,18 @@ impl Profile {
     /// The wire form, as JSON.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let Profile { rows, not_json, names, shapes, summaries, malformed, .. } = self.clone();
-        serde_json::to_vec(&EncodedProfile { rows, not_json, names, shapes, summaries, malformed })
+        let Profile { rows, accepted_rows, not_json, names, shapes, summaries, malformed, .. } = self.clone();
+        serde_json::to_vec(&EncodedProfile { rows, accepted_rows, not_json, names, shapes, summaries, malformed })
             .expect("all keys are strings")
     }
 
     /// The inverse of [`Profile::encode`]; `None` if the bytes are no profile.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Profile> {
-        let EncodedProfile { rows, not_json, names, shapes, summaries, malformed } =
+        let EncodedProfile { rows, accepted_rows, not_json, names, shapes, summaries, malformed } =
             serde_json::from_slice(bytes).ok()?;
         let columns = shapes.iter().map(TypeCounts::of).collect();
-        Some(Profile { rows, not_json, columns, names, shapes, summaries, malformed })
+        Some(Profile { rows, accepted_rows, not_json, columns, names, shapes, summaries, malformed })
     }
 
     pub(super) fn summary_rows(&self) -> u64 {

@@ -77,11 +77,10 @@ impl View {
         self.retain(&verdicts, |_| true)
     }
 
-    /// As [`View::select`], with only the rows that a scan reads up to the plan's [row limit](Plan::row_limit).
+    /// As [`View::select`], with only the rows that a scan reads until it has accepted `limit` of them.
     /// `scan_order` gives the place of a key in that scan.
     #[must_use]
-    pub fn select_first<K: Ord>(self, plan: &Plan, scan_order: impl Fn(&[u8]) -> K) -> View {
-        let Some(limit) = plan.row_limit() else { return self.select(plan) };
+    pub fn select_first<K: Ord>(self, plan: &Plan, limit: u64, scan_order: impl Fn(&[u8]) -> K) -> View {
         let verdicts = self.verdicts(plan);
         let mut first = BinaryHeap::new();
         for ((segment, _), verdicts) in self.parts.iter().zip(&verdicts) {
@@ -96,6 +95,12 @@ impl View {
         }
         let is_cut = first.len() as u64 == limit;
         self.retain(&verdicts, |key| !is_cut || first.peek().is_some_and(|last| scan_order(key) <= *last))
+    }
+
+    /// The rows that certainly pass the selection of `plan`, and so count towards its [row limit](Plan::row_limit).
+    #[must_use]
+    pub fn accepted_rows(&self, plan: &Plan) -> u64 {
+        self.verdicts(plan).iter().flatten().filter(|verdict| **verdict == Verdict::Accepted).count() as u64
     }
 
     fn verdicts(&self, plan: &Plan) -> Vec<Vec<Verdict>> {
@@ -187,6 +192,7 @@ pub struct Batch {
     deselected: Bitmap,
     /// Rows since the batch was made that certainly pass the selection.
     accepted_rows: u64,
+    row_limit: Option<u64>,
 }
 
 impl Batch {
@@ -199,7 +205,14 @@ impl Batch {
             selector: plan.selector().clone(),
             deselected: Bitmap::default(),
             accepted_rows: 0,
+            row_limit: plan.row_limit(),
         }
+    }
+
+    /// The same batch with another [row limit](Plan::row_limit) than its plan's.
+    #[must_use]
+    pub fn with_row_limit(self, row_limit: Option<u64>) -> Batch {
+        Batch { row_limit, ..self }
     }
 
     /// Appends a row. One that the plan does not select, or that comes after its
@@ -229,10 +242,10 @@ impl Batch {
         self.builder.push_blank();
     }
 
-    /// Whether it has selected as many rows as [`Plan::row_limit`] allows.
+    /// Whether it has selected as many rows as its row limit allows.
     #[must_use]
     pub fn is_at_limit(&self) -> bool {
-        self.selector.row_limit.is_some_and(|limit| self.accepted_rows >= limit)
+        self.row_limit.is_some_and(|limit| self.accepted_rows >= limit)
     }
 
     /// Rows in the batch.

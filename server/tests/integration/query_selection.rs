@@ -130,6 +130,26 @@ async fn check_lookups_under_transfers(fixture: &Fixture) {
 }
 
 #[tokio::test]
+async fn split_changes_neither_the_types_nor_the_failures_of_a_limit() {
+    let fixture = Fixture::start(3, "").await;
+    for (name, flags) in [("whole", ""), ("early", "--split-at u/0500"), ("late", "--split-at u/1050")] {
+        load_users(&fixture, name, flags, USERS).await;
+        fixture.put_all(name, &[("u/1060", r#"{"n":0.5}"#), ("u/1070", r#"{"n":"none"}"#)]).await;
+        // In turn, so that a shard that runs again answers from another node.
+        for _ in 0..3 {
+            let query = async |limit: u32| {
+                let query = fixture.client.keyspace(name).query(format!("SELECT n + 1 LIMIT {limit}"));
+                query.distribution(Distribution::RoundRobin).await
+            };
+            assert_eq!(query(3).await.unwrap().rows[0], [Value::Integer(1)], "{name}");
+            assert_eq!(integers(&query(1_060).await.unwrap()), Vec::from_iter(1..=1_060), "{name}");
+            assert_eq!(query(1_061).await.unwrap().rows[0], [Value::Float(1.0)], "{name}");
+            assert!(query(1_071).await.unwrap_err().to_string().contains("u/1070"), "{name}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn conditions_on_keys_and_indexes_read_only_their_rows() {
     let fixture = Fixture::start(3, "").await;
     for (name, flags, users) in [

@@ -342,7 +342,7 @@ impl Plan {
         self.selector.conditions.iter().map(|condition| condition.spec.name())
     }
 
-    /// How many selected rows of each shard the query reads, in the order of a scan; `None` = all.
+    /// How many selected rows the query reads, in the order of a scan over all shards; `None` = all.
     #[must_use]
     pub fn row_limit(&self) -> Option<u64> {
         self.selector.row_limit

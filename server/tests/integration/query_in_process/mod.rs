@@ -115,7 +115,8 @@ impl SnapshotSource for RacedShards {
 fn sum_of(column: &str, executor: KernelChoice) -> Task {
     let statement = Statement::parse(&format!("select sum({column})"), &[], &Bindings::default()).unwrap();
     let plan = Arc::new(Plan::new(statement, &[], None).unwrap());
-    Task { plan, job: Job::Aggregate, kinds: Vec::new(), executor, level: ReadLevel::Linearizable, at: None }
+    let level = ReadLevel::Linearizable;
+    Task { plan, job: Job::Aggregate, kinds: Vec::new(), executor, level, at: None, remaining_rows: None }
 }
 
 async fn start_node(clock: Clock) -> Arc<Node> {

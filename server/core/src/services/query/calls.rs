@@ -489,9 +489,10 @@ async fn run_shard(
         let moment = Moment::of_id(&queries.frontend, &request.snapshot, &prepared.resolved.keyspace);
         prepared.task.at = Some(moment.map_err(QueryFailure::Snapshot)?.id);
     }
+    prepared.task.remaining_rows = request.row_limit;
     let mut output = prepared.run_named_shard().await?;
-    if !prepared.resolved.table.map.has(Feature::KeysInProfiles) {
-        output.profile.forget_keys();
+    if !prepared.resolved.table.map.has(Feature::FullProfiles) {
+        output.profile.downgrade();
     }
     let keyspace = prepared.resolved.keyspace_id();
     let is_large = output.payload.is_large();

@@ -101,6 +101,29 @@ async fn scatter(
     stream::iter(indices).map(run).buffer_unordered(FAN_OUT).try_collect().await
 }
 
+/// Keeps the first `limit` accepted rows over all shards, each of which has read up to that many. The rows that decide
+/// the types, and that can fail the query, then do not depend on where the shards are split.
+async fn keep_first_rows(
+    shards: &impl Shards,
+    task: &Task,
+    limit: u64,
+    outputs: &mut BTreeMap<usize, ShardOutput>,
+) -> Result<(), QueryFailure> {
+    let mut remaining = limit;
+    for (index, output) in outputs {
+        if remaining == 0 {
+            output.profile = Profile::default();
+            output.payload = Payload::None;
+        } else if remaining < limit && output.profile.accepted_rows >= Some(remaining) {
+            let rounds = output.stats.rounds + 1;
+            *output = shards.run(*index, Task { remaining_rows: Some(remaining), ..task.clone() }).await?;
+            output.stats.rounds = rounds;
+        }
+        remaining = remaining.saturating_sub(output.profile.accepted_rows.unwrap_or(0));
+    }
+    Ok(())
+}
+
 fn total_profile(outputs: &BTreeMap<usize, ShardOutput>) -> Profile {
     let mut profile = Profile::default();
     for output in outputs.values() {
@@ -147,6 +170,9 @@ pub async fn aggregate(
             output.stats.rounds = round;
             outputs.insert(index, output);
         }
+        if let Some(limit) = plan.row_limit() {
+            Box::pin(keep_first_rows(shards, &task, limit, &mut outputs)).await?;
+        }
         let profile = total_profile(&outputs);
         let kinds = plan.resolve_types(&profile)?;
         outputs.retain(|_, output| output.profile.rows == 0 || output.kinds == kinds);
@@ -161,6 +187,10 @@ pub async fn aggregate(
             let merging = runner.clone();
             let job = move || merge(&merging, &plan, outputs, &profile, kinds);
             return Ok(AggregateResult { race, ..runner.pool().run_if(is_heavy, job).await? });
+        }
+        // A shard that runs again may have fewer rows by then, which the later shards must make up for.
+        if plan.row_limit().is_some() {
+            pending = (0..shards.count()).collect();
         }
         check_types(runner, &plan, &kinds).await?;
         task.kinds = kinds.into_iter().map(Some).collect();

@@ -162,7 +162,8 @@ impl PreparedQuery {
         // An index changes no answer, so each node uses those that it knows.
         let plan = parsed.plan.with_indexes(&parse::index_types(&keyspace.options.indexes));
         let plan = Arc::new(if may_stop_early { plan.with_ordered_keys() } else { plan });
-        let task = Task { plan, job, kinds: wire::kinds(&request.types)?, executor, level, at: None };
+        let task =
+            Task { plan, job, kinds: wire::kinds(&request.types)?, executor, level, at: None, remaining_rows: None };
         Ok(PreparedQuery { queries, resolved, request, scan, task, bindings, constant: parsed.constant })
     }
 
@@ -495,7 +496,9 @@ impl PreparedQuery {
         let keyspace = &self.resolved.keyspace.row.name;
         let start = route.row.range.start.clone();
         let snapshot = task.at.as_ref().map(SnapshotId::to_string).unwrap_or_default();
-        let request = proto::ShardTaskRequest { query: Some(request), snapshot, bindings: Some(self.bindings.clone()) };
+        let bindings = Some(self.bindings.clone());
+        let request =
+            proto::ShardTaskRequest { query: Some(request), snapshot, bindings, row_limit: task.remaining_rows };
         let replies = client.run_shard_task(keyspace, start, request, preferred, self.replica_timeout()).await;
         let replies = replies.map_err(|failure| match failure {
             failure if let Some(split) = QueryFailure::of_remote_split(shard, &failure) => split,

@@ -81,6 +81,16 @@ pub struct Task {
     pub level: ReadLevel,
     /// The snapshot to read instead of the present.
     pub at: Option<SnapshotId>,
+    /// What the shards before this one have left of the plan's row limit, if that is known.
+    pub remaining_rows: Option<u64>,
+}
+
+impl Task {
+    /// How many selected rows the shard reads; `None` = all.
+    #[must_use]
+    pub fn row_limit(&self) -> Option<u64> {
+        self.plan.row_limit().map(|limit| self.remaining_rows.unwrap_or(limit))
+    }
 }
 
 /// A predicate on keys, for bounds that a hash-sharded keyspace cannot express as a range.
@@ -323,8 +333,10 @@ impl ShardRunner {
         // Storage finds the first rows at once, unless it must search for those that meet a condition.
         let has_limit = task.plan.row_limit().is_some() || paths.key_limit.is_some();
         let has_condition = task.plan.condition_fields().next().is_some();
-        // A mirror cannot stop in the order of the keys, and so would judge other rows than storage does.
-        let must_search = has_condition && !has_index && paths.key_limit.is_none() && task.plan.row_limit() != Some(0);
+        // A mirror cannot stop in the order of the keys, and so would judge other rows than storage does. Nor can it
+        // count the rows of a snapshot's overlay in that order.
+        let is_order_needed = paths.key_limit.is_some() || task.at.is_some();
+        let must_search = has_condition && !has_index && !is_order_needed && task.row_limit() != Some(0);
         if is_fetched || (has_limit && !must_search) {
             return self.read(paths, source, fold).await;
         }
@@ -337,12 +349,12 @@ impl ShardRunner {
             }
         };
         drop(source);
-        if task.plan.row_limit().is_some() {
+        if let Some(limit) = task.row_limit() {
             let plan = task.plan.clone();
             let sharding = shard.sharding;
             let scan_order = move |key: &[u8]| sharding.placement_key(&Bytes::copy_from_slice(key));
             let view = rows.view;
-            rows.view = self.pool.run(move || view.select_first(&plan, scan_order)).await;
+            rows.view = self.pool.run(move || view.select_first(&plan, limit, scan_order)).await;
         }
         let mut output = self.fold_mirror(rows, fold, task.plan.rows_per_call()).await?;
         if has_index {

@@ -138,6 +138,9 @@ impl Fold {
         let is_first = self.profile.rows == 0;
         let profile = view.profile();
         self.profile.add(&profile);
+        if self.task.row_limit().is_some() {
+            *self.profile.accepted_rows.get_or_insert_default() += view.accepted_rows(&self.task.plan);
+        }
         if is_first {
             self.kinds = self.task.plan.types(&self.profile, &self.task.kinds);
         }
@@ -218,7 +221,8 @@ impl Sink for Fold {
         if rows.is_empty() && self.batch.is_none() {
             return Ok(true);
         }
-        let batch = self.batch.get_or_insert_with(|| Box::new(Batch::new(&self.task.plan)));
+        let new_batch = || Box::new(Batch::new(&self.task.plan).with_row_limit(self.task.row_limit()));
+        let batch = self.batch.get_or_insert_with(new_batch);
         for row in &rows {
             if batch.is_at_limit() {
                 break;
