@@ -158,7 +158,8 @@ fn task(texts: [&str; 3], schema: Option<&Schema>, level: ReadLevel) -> Result<T
     [clauses.aggregates, clauses.filter, clauses.group_by] = texts;
     let statement = Statement::of_clauses(clauses, Statement::TERMS_MAX, &Bindings::default())?;
     let plan = Arc::new(Plan::new(statement, &[], schema)?);
-    Ok(Task { plan, job: Job::Aggregate, kinds: Vec::new(), executor: KernelChoice::Cpu, level, at: None })
+    let executor = KernelChoice::Cpu;
+    Ok(Task { plan, job: Job::Aggregate, kinds: Vec::new(), executor, level, at: None, remaining_rows: None })
 }
 
 struct Dispatch<'a> {
