@@ -11,13 +11,12 @@
 //!
 //! **Invariant.** No row of the result is excluded, and the same rows are excluded whether the reader seeks or not.
 
-use super::{
-    RowKind,
-    condition::Verdict,
-    selection::{LIMITED_ROWS_MIN, Selector},
-};
+use super::{RowKind, condition::Verdict, selection::Selector};
 use crate::query::{KeyRange, Statement, key_ranges};
 use std::sync::Arc;
+
+/// Each shard reads at least this many rows.
+const LIMITED_ROWS_MIN: u64 = 1_000;
 
 /// Decides which rows of one shard a query needs, as they are read in its direction. From [`super::Plan::key_limit`].
 #[derive(Clone, Debug)]

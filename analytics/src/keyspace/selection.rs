@@ -18,9 +18,6 @@ use crate::{
     value::Value,
 };
 
-/// A query with an early `LIMIT` reads at least this many rows.
-pub(super) const LIMITED_ROWS_MIN: u64 = 1_000;
-
 /// Which rows a plan reads; by default all.
 #[derive(Debug, Default)]
 pub struct Selector {
@@ -28,6 +25,8 @@ pub struct Selector {
     ranges: Option<Vec<KeyRange>>,
     pub conditions: Vec<Condition>,
     pub row_limit: Option<u64>,
+    /// The filter passes no key with a higher text.
+    text_max: Option<String>,
 }
 
 impl Selector {
@@ -51,10 +50,10 @@ impl Selector {
         let needs_order = !statement.order.is_empty() || statement.has_offset;
         let row_limit = match statement.limit {
             Some(0) => Some(0),
-            Some(rows) if is_whole_filter && statement.selects_rows && !needs_order => Some(rows.max(LIMITED_ROWS_MIN)),
+            Some(rows) if is_whole_filter && statement.selects_rows && !needs_order => Some(rows),
             _ => None,
         };
-        Selector { ranges, conditions, row_limit }
+        Selector { ranges, conditions, row_limit, text_max: key_ranges::upper_bound(statement) }
     }
 
     pub fn has_ranges(&self) -> bool {
@@ -70,6 +69,20 @@ impl Selector {
         let Some(ranges) = &self.ranges else { return true };
         let started = &ranges[..ranges.partition_point(|range| *range.start <= *key)];
         started.last().is_some_and(|range| range.end.as_deref().is_none_or(|end| key < end))
+    }
+
+    /// The ranges also hold keys that the filter fails: some that are not UTF-8, and some above its upper bound. Such a
+    /// key must not count towards the row limit.
+    #[inline]
+    pub fn judge_key(&self, key: &[u8]) -> Verdict {
+        let is_below_bound = |text: &str| self.text_max.as_deref().is_none_or(|bound| text < bound);
+        if !self.selects_key(key) {
+            Verdict::Rejected
+        } else if self.row_limit.is_none() || !self.has_ranges() || str::from_utf8(key).is_ok_and(is_below_bound) {
+            Verdict::Accepted
+        } else {
+            Verdict::Open
+        }
     }
 
     /// The verdict on a row whose fields cannot be read, and might meet any condition.
@@ -136,9 +149,7 @@ impl Selector {
         }
         if self.has_ranges() {
             for (row, verdict) in verdicts.iter_mut().enumerate() {
-                if !self.selects_key(segment.keys.get(row)) {
-                    *verdict = Verdict::Rejected;
-                }
+                *verdict = self.judge_key(segment.keys.get(row)).min(*verdict);
             }
         }
         verdicts

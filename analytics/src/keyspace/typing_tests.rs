@@ -208,10 +208,10 @@ fn selected_row_beyond_the_sample_widens_the_result() {
 fn limit_stops_early_only_if_the_selection_is_the_whole_filter() {
     let plan = |clauses: &str| plan(&format!("SELECT x FROM ks {clauses}"), "", &Default::default());
     for (clauses, limit) in [
-        ("LIMIT 5", Some(1_000)),
+        ("LIMIT 5", Some(5)),
         ("WHERE _key LIKE 'k%' LIMIT 2000", Some(2_000)),
         ("LIMIT 10 OFFSET 0", None),
-        ("WHERE x IN (1, 2) AND y = 1 LIMIT 5", Some(1_000)),
+        ("WHERE x IN (1, 2) AND y = 1 LIMIT 5", Some(5)),
         ("WHERE x > 1 LIMIT 5", None),
         ("WHERE x = 1 AND y > 1 LIMIT 5", None),
         ("WHERE _key LIKE 'k%1' LIMIT 5", None),
@@ -223,7 +223,15 @@ fn limit_stops_early_only_if_the_selection_is_the_whole_filter() {
     for row in 0..1_200 {
         batch.push(&key(row), b"{}");
     }
-    assert_eq!(batch.take().profile().rows, 1_000);
+    assert_eq!(batch.take().profile().rows, 5);
+    for (filter, failing, passing) in [("_key < 'm'", "é".as_bytes(), b"a"), ("_key >= 'a'", b"\xff", b"b")] {
+        let plan = plan(&format!("WHERE {filter} LIMIT 1"));
+        let mut batch = Batch::new(&plan);
+        batch.push(failing, b"{}");
+        assert!(!batch.is_at_limit(), "{filter}");
+        batch.push(passing, b"{}");
+        assert!(batch.is_at_limit() && batch.take().accepted_rows(&plan) == 1, "{filter}");
+    }
     assert!(!plan("WHERE _key LIKE '%1%'").selects_rows());
     assert!(plan("WHERE _key LIKE 'k%1%'").selects_rows());
 }

@@ -230,9 +230,10 @@ impl Batch {
     /// If the batch already has [`CHUNK_ROWS`] rows.
     pub fn push_as(&mut self, key: &[u8], value: &[u8], kind: RowKind) {
         assert!(self.builder.rows < CHUNK_ROWS, "a full batch takes no more rows");
-        if !self.is_at_limit() && self.selector.selects_key(key) {
+        let of_key = self.selector.judge_key(key);
+        if !self.is_at_limit() && of_key != Verdict::Rejected {
             let located = self.decoder.locate(kind.readable(value));
-            let verdict = self.selector.judge_located(&self.decoder, &located, kind);
+            let verdict = self.selector.judge_located(&self.decoder, &located, kind).min(of_key);
             self.accepted_rows += u64::from(verdict == Verdict::Accepted);
             if verdict != Verdict::Rejected {
                 return self.builder.push_located(&self.decoder, key, &located, kind);

@@ -9,7 +9,7 @@ use kvorum_client::{
 use serde_json::json;
 use std::collections::BTreeSet;
 
-/// More than an early `LIMIT` reads of one shard.
+/// More than a sample.
 const USERS: i64 = 1_200;
 
 /// Makes half of the users more than one page.
@@ -67,7 +67,7 @@ async fn check_ranges(fixture: &Fixture) {
     let hashed = numbers_where(fixture, "hashed", filter).await;
     assert_eq!((integers(&hashed), access(&hashed)), (expected, ("scan".into(), 2, USERS as u64)));
     let first = fixture.client.keyspace("ranged").query("SELECT n LIMIT 3").await.unwrap();
-    assert_eq!((integers(&first), access(&first).2), (vec![0, 1, 2], 1_000 + 100));
+    assert_eq!((integers(&first), access(&first).2), (vec![0, 1, 2], 3 + 3));
     let line = "-k|ranged|scan|--where|_key IN ('u/0001', 'u/0003', 'u/1111')|--reverse|--keys-only|-o|raw|--explain";
     let scanned = fixture.run(line).await.ok();
     assert_eq!((scanned.out.as_str(), scanned.err.matches(" key ").count()), ("u/1111\nu/0003\nu/0001\n", 2));
