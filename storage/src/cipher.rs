@@ -1,4 +1,4 @@
-//! Authenticated encryption of stored values: AES-256-GCM under a node's data keys.
+//! A node's data keys, and the authenticated encryption of journal records and single values with AES-256-GCM.
 //!
 //! ```text
 //!   stored  │ ciphertext │ tag (16) │ key number u32 │ counter u64 │ 1 │
@@ -27,12 +27,21 @@ pub const OVERHEAD_BYTES: usize = TAG_BYTES + 4 + 8 + 1;
 /// An AES-256 key.
 pub type DataKey = [u8; 32];
 
+/// What is encrypted in a data directory, besides the entries of its journal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Coverage {
+    /// The engine's values. This is the format below feature version 7.
+    Values,
+    /// The engine's files, and the journal's records of snapshot installs, which have the bounds of a shard.
+    Files,
+}
+
 /// Where a value is stored. It decrypts nowhere else.
 #[derive(Clone, Copy)]
 pub(crate) enum Place<'a> {
     /// A row, by its key.
     Row(ColumnFamily, &'a [u8]),
-    /// A journal entry, by its group, index and term.
+    /// A journal entry, by its group, index and term; or the record of a snapshot install, by its group.
     Entry(&'a [u8]),
 }
 
@@ -67,15 +76,27 @@ pub struct Cipher {
     /// By number. The last one encrypts.
     keys: Vec<Key>,
     counter: AtomicU64,
+    coverage: Coverage,
 }
 
 impl Cipher {
     /// Encrypts with `fresh`, which must be random and never have encrypted before. Decrypts with it and with the keys
     /// of `earlier` runs, oldest first.
     #[must_use]
-    pub fn new(earlier: &[DataKey], fresh: DataKey) -> Self {
+    pub fn new(earlier: &[DataKey], fresh: DataKey, coverage: Coverage) -> Self {
         let keys = earlier.iter().chain([&fresh]).map(|bytes| Key { bytes: *bytes, expanded: OnceLock::new() });
-        Cipher { keys: keys.collect(), counter: AtomicU64::new(0) }
+        Cipher { keys: keys.collect(), counter: AtomicU64::new(0), coverage }
+    }
+
+    #[must_use]
+    pub fn coverage(&self) -> Coverage {
+        self.coverage
+    }
+
+    /// Oldest first.
+    #[cfg(feature = "rocks")]
+    pub(crate) fn data_keys(&self) -> impl Iterator<Item = &DataKey> {
+        self.keys.iter().map(|key| &key.bytes)
     }
 
     pub(crate) fn encrypt(&self, place: Place<'_>, value: &[u8]) -> Bytes {
@@ -142,14 +163,14 @@ pub(crate) mod tests {
     impl Runs {
         pub(crate) fn start(&self) -> Arc<Cipher> {
             let run = self.0.replace(self.0.get() + 1);
-            Arc::new(Cipher::new(&(0..run).map(|run| [run; 32]).collect::<Vec<_>>(), [run; 32]))
+            Arc::new(Cipher::new(&(0..run).map(|run| [run; 32]).collect::<Vec<_>>(), [run; 32], Coverage::Files))
         }
     }
 
     /// Ciphertext and tag were computed with OpenSSL.
     #[test]
     fn format_1_golden_bytes() {
-        let cipher = Cipher::new(&[[0; 32]], [1; 32]);
+        let cipher = Cipher::new(&[[0; 32]], [1; 32], Coverage::Values);
         cipher.encrypt(ROW, b"");
         #[rustfmt::skip]
         let fixture: &[u8] = &[
@@ -174,7 +195,7 @@ pub(crate) mod tests {
 
     #[test]
     fn moved_changed_or_cut_value_is_rejected() {
-        let cipher = Cipher::new(&[[0; 32]], [1; 32]);
+        let cipher = Cipher::new(&[[0; 32]], [1; 32], Coverage::Values);
         let stored = cipher.encrypt(ROW, b"value");
         for place in
             [Place::Row(ColumnFamily::Data, b"kez"), Place::Row(ColumnFamily::Meta, b"key"), Place::Entry(b"key")]

@@ -132,7 +132,7 @@ mod tests {
             (GroupId(1), MetaRecord::Purged { index: 2, log_id: "p".into() }),
             (GroupId(1), MetaRecord::Vote("v".into())),
             (GroupId(2), MetaRecord::Replica(7)),
-            (GroupId(2), MetaRecord::InstallBegin("i".into())),
+            (GroupId(2), MetaRecord::InstallBegin("marker".into())),
             (NODE_GROUP, MetaRecord::NodeState("n".into())),
             (NODE_GROUP, MetaRecord::Committed("c".into())),
         ];

@@ -6,6 +6,7 @@
 use crate::image::image;
 use kvorum_storage::{
     StorageError,
+    cipher::{Cipher, Coverage, DataKey},
     engine::{
         Batch, CachedRead, ColumnFamily, Direction, Engine, KeyRange,
         rocks::{RocksEngine, RocksOptions},
@@ -27,13 +28,23 @@ struct RocksFixture {
     boot: u32,
     /// `None` only during a restart.
     engine: Option<RocksEngine>,
+    /// The data keys of all starts so far, if the files are encrypted.
+    keys: Option<Vec<DataKey>>,
 }
 
 impl RocksFixture {
     fn new() -> Self {
-        let root = tempfile::tempdir().unwrap();
-        let engine = RocksEngine::open(&root.path().join("0"), &options()).unwrap();
-        RocksFixture { root, boot: 0, engine: Some(engine) }
+        RocksFixture::with_keys(None)
+    }
+
+    fn encrypted() -> Self {
+        RocksFixture::with_keys(Some(Vec::new()))
+    }
+
+    fn with_keys(keys: Option<Vec<DataKey>>) -> Self {
+        let mut fixture = RocksFixture { root: tempfile::tempdir().unwrap(), boot: 0, engine: None, keys };
+        fixture.reopen();
+        fixture
     }
 
     fn directory(&self) -> PathBuf {
@@ -56,12 +67,18 @@ impl Fixture for RocksFixture {
         image(&previous, &self.directory());
         self.engine = None;
         fs::remove_dir_all(previous).unwrap();
-        self.engine = Some(RocksEngine::open(&self.directory(), &options()).unwrap());
+        self.reopen();
     }
 
     fn reopen(&mut self) {
         self.engine = None;
-        self.engine = Some(RocksEngine::open(&self.directory(), &options()).unwrap());
+        let cipher = self.keys.as_mut().map(|keys| {
+            let fresh = [keys.len() as u8; 32];
+            let cipher = Cipher::new(keys, fresh, Coverage::Files);
+            keys.push(fresh);
+            cipher
+        });
+        self.engine = Some(RocksEngine::open_with(&self.directory(), &options(), cipher.as_ref()).unwrap());
     }
 
     fn break_disk(&mut self) {
@@ -90,6 +107,63 @@ fn put(key: &str, value: &str) -> Batch {
 #[test]
 fn rocks_passes_the_engine_suite() {
     suite::run_cases(RocksFixture::new);
+}
+
+#[test]
+fn rocks_with_encrypted_files_passes_the_engine_suite() {
+    suite::run_cases(RocksFixture::encrypted);
+}
+
+fn files_of(fixture: &RocksFixture, extension: &str) -> Vec<PathBuf> {
+    let paths = fs::read_dir(fixture.directory().join("db")).unwrap().map(|entry| entry.unwrap().path());
+    paths.filter(|path| path.extension().is_some_and(|found| found == extension)).collect()
+}
+
+#[test]
+fn encrypted_table_is_compressed_like_a_plain_one() {
+    let [plain, encrypted] = [RocksFixture::new(), RocksFixture::encrypted()].map(|fixture| {
+        for row in 0..5_000 {
+            let value = format!(r#"{{"id":{row},"status":"delivered","note":"leave it with the neighbours"}}"#);
+            fixture.engine().write(&put(&format!("order/{row}"), &value)).unwrap();
+        }
+        fixture.engine().flush().unwrap();
+        fs::read(&files_of(&fixture, "sst")[0]).unwrap()
+    });
+    let shows_a_key = |table: &[u8]| table.windows(6).any(|bytes| bytes == b"order/");
+    assert!(shows_a_key(&plain) && !shows_a_key(&encrypted));
+    assert!(encrypted.len() * 100 <= plain.len() * 101, "{} and {} bytes", encrypted.len(), plain.len());
+}
+
+/// RocksDB creates its write-ahead log although it is disabled, and never syncs it.
+#[test]
+fn encrypted_engine_opens_with_a_torn_header_in_its_empty_log() {
+    let mut fixture = RocksFixture::encrypted();
+    fixture.engine().write(&put("key", "value")).unwrap();
+    fixture.engine().flush().unwrap();
+    for length in [32, 7, 0] {
+        fixture.engine = None;
+        let logs = files_of(&fixture, "log");
+        assert!(!logs.is_empty());
+        for log in logs {
+            fs::write(log, vec![0; length]).unwrap();
+        }
+        fixture.reopen();
+        assert_eq!(fixture.engine().get(ColumnFamily::Data, b"key").unwrap().unwrap(), "value");
+    }
+}
+
+#[test]
+fn encrypted_engine_opens_with_no_other_keys() {
+    let mut fixture = RocksFixture::encrypted();
+    fixture.engine().write(&put("key", "value")).unwrap();
+    fixture.engine().flush().unwrap();
+    fixture.engine = None;
+    assert!(RocksEngine::open(&fixture.directory(), &options()).is_err());
+    let other = Cipher::new(&[], [9; 32], Coverage::Files);
+    let Err(error) = RocksEngine::open_with(&fixture.directory(), &options(), Some(&other)) else { panic!("opened") };
+    assert!(error.to_string().contains("`keyring` is older than the data"), "{error}");
+    fixture.reopen();
+    assert_eq!(fixture.engine().get(ColumnFamily::Data, b"key").unwrap().unwrap(), "value");
 }
 
 proptest! {

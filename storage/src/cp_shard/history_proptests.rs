@@ -31,7 +31,7 @@ use std::{collections::BTreeMap, sync::Arc};
 /// Ascending, and with the bytes that escaping treats specially.
 const KEYS: [&str; 4] = ["a", "a\0", "a\0\u{1}", "b"];
 
-/// The layers of a real node: a write buffer and row cache over encryption.
+/// A write buffer and row cache over encrypted values.
 #[derive(Default)]
 struct LayeredFixture {
     disk: MemDisk,

@@ -1,4 +1,4 @@
-//! Encryption at rest for an engine: values are encrypted, keys are not.
+//! The engine of a directory whose encryption [covers](crate::cipher::Coverage) only values, and not keys.
 //!
 //! It belongs below the write buffer and the row cache, so that a cached read decrypts nothing and a row is encrypted
 //! once per write-back.

@@ -14,8 +14,10 @@
 //! rather than prefixes, so every seek is in total order.
 
 mod database;
+mod encrypted_env;
 mod error;
 mod ffi;
+mod file_cipher;
 mod file_deleter;
 mod ingest;
 mod layout;
@@ -29,9 +31,10 @@ pub use options::RocksOptions;
 use super::{
     CachedRead, ColumnFamily, Edit, Engine, EngineStats, IngestWriter, Integrity, KeyRange, RowRef, StageManifest, View,
 };
-use crate::error::StorageError;
+use crate::{cipher::Cipher, error::StorageError};
 use bytes::Bytes;
 use database::Database;
+use file_cipher::FileCipher;
 use ingest::{RocksIngestWriter, StageDirectory};
 use options::Tuning;
 use rocksdb::{ErrorKind, ReadOptions, ReadTier, WriteBatch, properties};
@@ -61,10 +64,19 @@ impl RocksEngine {
     /// # Errors
     /// The directory is in use by another process, is not writable, or is corrupt.
     pub fn open(directory: &Path, options: &RocksOptions) -> Result<Self, StorageError> {
+        RocksEngine::open_with(directory, options, None)
+    }
+
+    /// Like [`RocksEngine::open`]; with a cipher, every file but RocksDB's log of warnings is encrypted.
+    ///
+    /// # Errors
+    /// Also if the engine was written with a cipher and is opened without one, or the reverse.
+    pub fn open_with(directory: &Path, options: &RocksOptions, cipher: Option<&Cipher>) -> Result<Self, StorageError> {
         ffi::return_freed_memory();
+        let env = cipher.map(FileCipher::new).map(encrypted_env::create);
         Ok(RocksEngine {
             stages: StageDirectory::open(directory)?,
-            databases: Arc::new(Databases::open(directory, Tuning::new(options))?),
+            databases: Arc::new(Databases::open(directory, Tuning::new(options, env))?),
             read_all: ReadOptions::default(),
             read_cached: read_options(ReadTier::BlockCache),
             read_persisted: read_options(ReadTier::Persisted),

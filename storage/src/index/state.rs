@@ -5,8 +5,8 @@
 //!   stage: 1 clearing, 2 building │ next placement key, 3 ready
 //! ```
 //!
-//! The hash is SipHash-2-4. Its key is in this value, which encryption at rest covers; the keys of index rows are not
-//! encrypted, and must not let a reader of the disk test a guessed term.
+//! The hash is SipHash-2-4. Its key is in this value, so that no one who sees only the keys of index rows can test a
+//! guessed term, and no writer can choose terms that collide.
 
 use super::{IndexCounts, IndexSpec, Indexing};
 use crate::{message, record, tagged};

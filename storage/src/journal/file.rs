@@ -182,7 +182,7 @@ impl Journal for FileJournal {
     }
 
     fn append_meta(&self, group: GroupId, mark: MetaRecord, done: Completion) -> Result<(), StorageError> {
-        self.submit(group, vec![RecordBody::Meta(mark)], done)
+        self.submit(group, vec![self.shared().meta_body(group, mark)], done)
     }
 
     fn entries(&self, group: GroupId, range: Range<u64>, bytes_max: usize) -> Result<Vec<LogRecord>, StorageError> {
@@ -190,7 +190,7 @@ impl Journal for FileJournal {
     }
 
     fn group(&self, group: GroupId) -> GroupState {
-        self.shared().state.lock().index.state(group)
+        self.shared().group(group)
     }
 
     fn groups(&self) -> Vec<GroupId> {

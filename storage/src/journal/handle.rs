@@ -3,7 +3,7 @@
 //! **Invariant.** Completions never run under the state lock, so they may call back into the journal.
 
 use super::{
-    BatchNumber, Completion, LogRecord,
+    BatchNumber, Completion, GroupState, MetaRecord, LogRecord,
     format::{
         record::{self, RecordBody},
         segment::{Epoch, Role, Segment},
@@ -13,7 +13,7 @@ use super::{
     state::{NoSpace, State, Waiter},
 };
 use crate::{
-    cipher::{Cipher, Place},
+    cipher::{Cipher, Coverage, Place},
     error::StorageError,
 };
 use bytes::Bytes;
@@ -53,11 +53,35 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    /// Turns a queued record into the one to write. Meta records hold no values and stay as they are.
+    /// Turns a queued record into the one to write. Meta records stay as [`Shared::meta_body`] has made them.
     pub(super) fn encrypt(&self, group: GroupId, content: &mut RecordBody) {
         if let (Some(cipher), RecordBody::Entry(record) | RecordBody::EntryCopy(record)) = (&self.cipher, content) {
             record.payload = cipher.encrypt(Place::Entry(entry_id(group, record).as_flattened()), &record.payload);
         }
+    }
+
+    fn install_cipher(&self) -> Option<&Cipher> {
+        self.cipher.as_deref().filter(|cipher| cipher.coverage() == Coverage::Files)
+    }
+
+    /// The record to queue. That of an install is the only meta record with keys of users, and is encrypted.
+    pub(super) fn meta_body(&self, group: GroupId, record: MetaRecord) -> RecordBody {
+        RecordBody::Meta(match (self.install_cipher(), record) {
+            (Some(cipher), MetaRecord::InstallBegin(bytes)) => {
+                MetaRecord::InstallBegin(cipher.encrypt(Place::Entry(&group.0.to_be_bytes()), &bytes))
+            }
+            (_, record) => record,
+        })
+    }
+
+    /// An install that does not decrypt is returned without its bytes, so that its owner fails to decode it.
+    pub(super) fn group(&self, group: GroupId) -> GroupState {
+        let mut state = self.state.lock().index.state(group);
+        if let Some(cipher) = self.install_cipher() {
+            let decrypt = |bytes| cipher.decrypt(Place::Entry(&group.0.to_be_bytes()), bytes).unwrap_or_default();
+            state.installing = state.installing.map(decrypt);
+        }
+        state
     }
 
     fn decrypt(&self, group: GroupId, record: LogRecord) -> Result<LogRecord, StorageError> {

@@ -154,7 +154,7 @@ impl Journal for MemJournal {
     }
 
     fn append_meta(&self, group: GroupId, mark: MetaRecord, done: Completion) -> Result<(), StorageError> {
-        self.submit(group, vec![RecordBody::Meta(mark)], done)
+        self.submit(group, vec![self.shared.meta_body(group, mark)], done)
     }
 
     fn entries(&self, group: GroupId, range: Range<u64>, bytes_max: usize) -> Result<Vec<LogRecord>, StorageError> {
@@ -162,7 +162,7 @@ impl Journal for MemJournal {
     }
 
     fn group(&self, group: GroupId) -> GroupState {
-        self.shared.state.lock().index.state(group)
+        self.shared.group(group)
     }
 
     fn groups(&self) -> Vec<GroupId> {

@@ -15,7 +15,7 @@
 use super::ColumnFamily;
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType,
-    DEFAULT_COLUMN_FAMILY_NAME, DataBlockIndexType, LogLevel, Options, WriteBufferManager,
+    DEFAULT_COLUMN_FAMILY_NAME, DataBlockIndexType, Env, LogLevel, Options, WriteBufferManager,
 };
 
 const MIB: usize = 1024 * 1024;
@@ -39,7 +39,7 @@ pub struct RocksOptions {
     pub stage_file_bytes: u64,
     /// File descriptors for table files; `None` keeps every file open.
     pub open_files_max: Option<u32>,
-    /// Whether table files are compressed. Trying to compress ciphertext only costs time.
+    /// Whether table files are compressed. Trying to compress encrypted values only costs time.
     pub is_compressed: bool,
 }
 
@@ -60,17 +60,28 @@ pub(super) struct Tuning {
     options: RocksOptions,
     cache: Cache,
     write_buffers: WriteBufferManager,
+    /// Set if files are encrypted.
+    env: Option<Env>,
 }
 
 impl Tuning {
-    pub(super) fn new(options: &RocksOptions) -> Self {
+    pub(super) fn new(options: &RocksOptions, env: Option<Env>) -> Self {
         let options = RocksOptions { memory_bytes: options.memory_bytes.max(8 * MIB), ..options.clone() };
         // The clock cache takes fewer locks but a quarter more resident memory with 250-byte rows.
         let cache = Cache::new_lru_cache(options.memory_bytes / 2);
         // The manager never stalls writes. Only RocksDB's file-count and byte limits do, and those stalls appear in the
         // stats.
         let write_buffers = WriteBufferManager::new_write_buffer_manager(options.memory_bytes / 2, false);
-        Tuning { options, cache, write_buffers }
+        Tuning { options, cache, write_buffers, env }
+    }
+
+    /// RocksDB's defaults, with the file system that every reader and writer of the engine's files must use.
+    pub(super) fn base(&self) -> Options {
+        let mut options = Options::default();
+        if let Some(env) = &self.env {
+            options.set_env(env);
+        }
+        options
     }
 
     pub(super) fn cache(&self) -> &Cache {
@@ -83,7 +94,7 @@ impl Tuning {
 
     /// Options of the database as a whole.
     pub(super) fn database(&self) -> Options {
-        let mut options = Options::default();
+        let mut options = self.base();
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         options.set_paranoid_checks(true);
@@ -121,7 +132,7 @@ impl Tuning {
 
     /// Options of one column family, for both database files and stage files.
     pub(super) fn column(&self, column: ColumnFamily) -> Options {
-        let mut options = Options::default();
+        let mut options = self.base();
         options.set_write_buffer_size(self.options.memory_bytes / 4);
         options.set_max_write_buffer_number(4);
         // A memtable allocates in blocks of this size. The default of 1 MiB per column family is too much for an idle

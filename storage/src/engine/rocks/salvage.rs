@@ -140,7 +140,7 @@ impl Databases {
         if let Some(file) = &next {
             let directory = copy.db().path();
             let path = directory.join(file.name.trim_start_matches('/'));
-            match verify::verify_file(&path, &directory.join(verify::SCRATCH), &copy.damage) {
+            match verify::verify_file(&path, &directory.join(verify::SCRATCH), &self.tuning, &copy.damage) {
                 Ok(()) | Err(StorageError::Damaged(_)) => {}
                 Err(error @ StorageError::Io { operation: "link", .. }) => {
                     tracing::warn!(%error, "without hard links, the copy of the damaged engine is not verified");
@@ -272,7 +272,7 @@ impl Integrity for Databases {
             return Ok(());
         }
         let path = database.db().path().join(file.name.trim_start_matches('/'));
-        verify::verify_file(&path, &self.directory.join(verify::SCRATCH), &database.damage)
+        verify::verify_file(&path, &self.directory.join(verify::SCRATCH), &self.tuning, &database.damage)
     }
 
     fn salvage_step(&self, may_copy: bool) -> Result<Option<usize>, StorageError> {

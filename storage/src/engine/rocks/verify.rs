@@ -3,9 +3,9 @@
 //! RocksDB's C API verifies only a whole database, at full speed. It also verifies a file before ingesting it, so the
 //! file is hard-linked into an empty scratch database. The link keeps it whole if a compaction deletes it meanwhile.
 
-use super::{database::Damage, error::from_message, ffi, ingest::io_error, layout};
+use super::{database::Damage, error::from_message, ffi, ingest::io_error, layout, options::Tuning};
 use crate::error::StorageError;
-use rocksdb::{DB, LogLevel, Options};
+use rocksdb::{DB, LogLevel};
 use std::{
     fs::{self, File},
     io,
@@ -15,13 +15,13 @@ use std::{
 /// The scratch directory, inside that of the engine.
 pub(super) const SCRATCH: &str = "scrub";
 
-pub(super) fn verify_file(path: &Path, scratch: &Path, damage: &Damage) -> Result<(), StorageError> {
+pub(super) fn verify_file(path: &Path, scratch: &Path, tuning: &Tuning, damage: &Damage) -> Result<(), StorageError> {
     layout::remove(scratch)?;
-    let verified = verify_in(path, scratch, damage);
+    let verified = verify_in(path, scratch, tuning, damage);
     verified.and(layout::remove(scratch))
 }
 
-fn verify_in(path: &Path, scratch: &Path, damage: &Damage) -> Result<(), StorageError> {
+fn verify_in(path: &Path, scratch: &Path, tuning: &Tuning, damage: &Damage) -> Result<(), StorageError> {
     fs::create_dir(scratch).map_err(|why| io_error("create", scratch, &why))?;
     let link = scratch.join("table");
     match fs::hard_link(path, &link) {
@@ -29,7 +29,7 @@ fn verify_in(path: &Path, scratch: &Path, damage: &Damage) -> Result<(), Storage
         linked => linked.map_err(|why| io_error("link", path, &why))?,
     }
     drop_cached_pages(&File::open(&link).map_err(|why| io_error("open", path, &why))?);
-    let mut options = Options::default();
+    let mut options = tuning.base();
     options.create_if_missing(true);
     options.set_disable_auto_compactions(true);
     options.set_log_level(LogLevel::Error);
