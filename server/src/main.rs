@@ -18,8 +18,9 @@ use kvorum_analytics::executor::check_device;
 use kvorum_server_core::{
     access::token::admin_token,
     build,
-    cluster_key::{self, ClusterKey, KeyError},
+    cluster_key::{self, ClusterKeys, KeyError},
     config::{self, Config, ConfigError},
+    datadir::{small_files::SmallFiles, storage_key::StorageKeys},
     observability::{logging::Logger, metrics},
     os::open_files,
 };
@@ -122,6 +123,10 @@ struct Arguments {
     #[arg(long, conflicts_with_all = ["join", "print_config"])]
     admin_token: bool,
 
+    /// Print the cluster key that this node uses, and exit. It decrypts a copy in an encrypted data directory.
+    #[arg(long, conflicts_with_all = ["join", "print_config", "admin_token"])]
+    print_cluster_key: bool,
+
     /// Print the effective configuration and exit.
     #[arg(long)]
     print_config: bool,
@@ -185,10 +190,13 @@ fn main() -> ExitCode {
         return print(&config.to_toml());
     }
     if arguments.admin_token {
-        return match key_of(&arguments, &config) {
-            Ok(key) => print(&format!("{}\n", admin_token(&key, run::wall_clock(0).now_ms()))),
+        return match keys_of(&arguments, &config) {
+            Ok(keys) => print(&format!("{}\n", admin_token(&keys.current(), run::wall_clock(0).now_ms()))),
             Err(error) => fail(1, &format!("{error}; --admin-token needs a node's --config, or --cluster-key FILE")),
         };
+    }
+    if arguments.print_cluster_key {
+        return keys_of(&arguments, &config).map_or_else(|error| fail(1, &error), |keys| print(&keys.to_text()));
     }
     let logger = match Logger::start(&config.log) {
         Ok(logger) => logger,
@@ -254,9 +262,17 @@ fn serve(arguments: Arguments, mut config: Config, logger: &Logger) -> Result<()
     })
 }
 
-fn key_of(arguments: &Arguments, config: &Config) -> Result<ClusterKey, KeyError> {
-    let given = arguments.cluster_key.as_ref().or(config.key_file.as_ref());
-    ClusterKey::read(given.unwrap_or(&config.node.data.join(cluster_key::FILE)))
+fn keys_of(arguments: &Arguments, config: &Config) -> Result<ClusterKeys, Fatal> {
+    let stored = config.node.data.join(cluster_key::FILE);
+    let file = arguments.cluster_key.as_ref().or(config.key_file.as_ref()).unwrap_or(&stored);
+    match ClusterKeys::read(file) {
+        // The command that gives the storage key may need credentials, so it runs only if it must.
+        Err(KeyError::Encrypted { .. }) => {
+            let files = SmallFiles::new(&config.node.data, StorageKeys::read(config).map_err(Fatal::of)?);
+            ClusterKeys::read_with(file, &files).map_err(Fatal::of)
+        }
+        keys => keys.map_err(Fatal::of),
+    }
 }
 
 fn print(text: &str) -> ExitCode {

@@ -740,6 +740,13 @@ impl Findings {
     }
 
     fn upgrade(&mut self, facts: &Facts) {
+        let awaits = |node: &&NodeSample| node.resources.as_ref().is_some_and(|it| it.awaits_file_encryption);
+        let waiting: Vec<u64> = facts.sample.nodes.iter().filter(awaits).map(node_id).collect();
+        if !waiting.is_empty() {
+            let message = format!("keys are readable on the encrypted disk of {}", named("node", &waiting));
+            let fix = "restart one node at a time, with room for a copy of its data; its log says why a copy failed";
+            self.warn("encryption", message, fix);
+        }
         let Some(upgrade) = self.known("upgrade", &facts.upgrade) else { return };
         let mut builds: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
         for status in facts.sample.nodes.iter().flat_map(|node| &node.status) {
@@ -838,7 +845,7 @@ mod tests {
     #[test]
     fn each_fault_gives_exactly_its_finding() {
         type Fault = fn(&mut Facts);
-        let faults: [(&str, Fault); 25] = [
+        let faults: [(&str, Fault); 26] = [
             ("", |it| set(it, "raft.clock_offset_max", "0.5s")),
             ("error node_down", |it| it.sample.nodes[0].status = None),
             ("error no_majority", |it| it.sample.metadata_available = false),
@@ -855,6 +862,7 @@ mod tests {
             ("", |it| set_metric(it, "kv_server_audit_failing 0")),
             ("warning restore", |it| it.sample.keyspaces[0].name = "restoring-k-0862575d".to_owned()),
             ("warning config_drift", |it| set(it, "encryption.key_file", "(set)")),
+            ("warning encryption", |it| resources(it).awaits_file_encryption = true),
             ("warning tls", |it| set(it, "node.insecure", "true")),
             ("", |it| it.backups = backups(DAY, false)),
             ("warning backup", |it| it.backups = backups(2 * DAY, false)),

@@ -31,7 +31,7 @@ use kvorum_launcher::{
     config::write_private,
     process::read_log,
 };
-use kvorum_server_core::cluster_key::{self, ClusterKey, ClusterKeys};
+use kvorum_server_core::cluster_key::{ClusterKey, ClusterKeys};
 use parking_lot::Mutex;
 use rand::{TryRng as _, rngs::SysRng};
 use rcgen::KeyPair;
@@ -156,13 +156,6 @@ impl Secure {
     /// As [`Node::start`]. The cluster key and the certificate stay as they are until the node has read them.
     pub fn start_node(&self, node: &mut Node, network: &dyn Network, kvd: &Path) -> Result<Option<ProcessIdentity>> {
         let mut rotation = self.rotation.lock();
-        // A joined node that missed a whole rotation refuses to start, and names this remedy.
-        let given = rotation.directory.join(CLUSTER_KEY);
-        let stored = node.data().join(cluster_key::FILE);
-        let keys = ClusterKeys::read(&given)?;
-        if ClusterKeys::read(&stored).is_ok_and(|stored| !stored.has_key_in_common(&keys)) {
-            fs::copy(&given, &stored).with_context(|| stored.display().to_string())?;
-        }
         let log = node.log();
         let log_bytes = fs::metadata(&log).map_or(0, |found| found.len() as usize);
         let process = node.start(network, kvd)?;

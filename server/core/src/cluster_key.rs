@@ -8,13 +8,19 @@
 //!        └─ gossip encryption     a derived key
 //! ```
 //!
-//! **Invariant.** The key is never sent or logged, and is written only to files that their owner alone can read.
+//! **Invariant.** The key is never sent or logged, and is written only to files that their owner alone can read. A node
+//! with `cluster.key_file` keeps no copy, and [`SmallFiles`] encrypts that of any other.
 //!
 //! During a rotation the file has several keys, one a line. The first is used, and all are accepted.
 
-use crate::datadir::atomic_file;
+use crate::datadir::{
+    atomic_file,
+    small_files::{DecryptError, SmallFiles},
+    storage_key::StorageKeys,
+};
 use arc_swap::ArcSwap;
 use hmac::{Hmac, KeyInit as _, Mac as _};
+use kvorum_consensus::metadata::ClusterMap;
 use rustix::process::{getegid, getgroups};
 use sha2::Sha256;
 use std::{
@@ -53,6 +59,12 @@ pub enum KeyError {
     Malformed(PathBuf),
     #[error("cluster key {} is accessible to other users: run `chmod 600 {}`", .0.display(), .0.display())]
     InsecurePermissions(PathBuf),
+    #[error(
+        "cluster key {} cannot be read: {why}. On the node that has stored it, `kvd --config FILE --print-cluster-key` \
+         prints it",
+        .file.display()
+    )]
+    Encrypted { file: PathBuf, why: DecryptError },
     /// A multi-node bootstrap was configured without a key.
     #[error(
         "cluster.key_file is missing: all initial members need the same file, create one with `kvd --new-cluster-key \
@@ -75,7 +87,7 @@ pub enum KeyError {
         stored: PathBuf,
     },
     /// A joined member's stored key is missing.
-    #[error("{} is missing: start with --cluster-key FILE, using the key of any other node of the cluster", .0.display())]
+    #[error("{} is missing: set cluster.key_file or pass --cluster-key FILE, with the key of any other node", .0.display())]
     StoredKeyMissing(PathBuf),
 }
 
@@ -181,13 +193,21 @@ impl From<ClusterKey> for ClusterKeys {
 }
 
 impl ClusterKeys {
-    /// Reads a key file.
+    /// Reads a key file that is not encrypted.
     ///
     /// # Errors
     /// The file is unreadable, accessible to other users, or malformed.
     pub fn read(file: &Path) -> Result<Self, KeyError> {
+        ClusterKeys::read_with(file, &SmallFiles::new(Path::new(""), StorageKeys::default()))
+    }
+
+    /// Reads a key file, which may be one that a node with the same storage key has stored.
+    ///
+    /// # Errors
+    /// As [`ClusterKeys::read`], or it does not decrypt.
+    pub fn read_with(file: &Path, files: &SmallFiles) -> Result<Self, KeyError> {
         let failed = |operation| move |why| KeyError::Io { file: file.to_owned(), operation, why };
-        let text = fs::read_to_string(file).map_err(failed("read it"))?;
+        let bytes = fs::read(file).map_err(failed("read it"))?;
         let metadata = fs::metadata(file).map_err(failed("stat it"))?;
         // Allow access by one of the process's groups: Kubernetes grants access to volumes that way.
         let mut groups = getgroups().unwrap_or_default().into_iter().chain([getegid()]);
@@ -195,6 +215,8 @@ impl ClusterKeys {
         if metadata.mode() & if is_own_group { MODE_OTHERS } else { MODE_GROUP | MODE_OTHERS } != 0 {
             return Err(KeyError::InsecurePermissions(file.to_owned()));
         }
+        let bytes = files.decrypt(bytes).map_err(|why| KeyError::Encrypted { file: file.to_owned(), why })?;
+        let text = String::from_utf8_lossy(&bytes);
         let keys: Option<Vec<ClusterKey>> = text.split_whitespace().map(ClusterKey::parse).collect();
         let keys = keys.filter(|keys| (1..=KEYS_MAX).contains(&keys.len()));
         Ok(ClusterKeys(Arc::new(ArcSwap::from_pointee(keys.ok_or_else(|| KeyError::Malformed(file.to_owned()))?))))
@@ -203,25 +225,47 @@ impl ClusterKeys {
     /// Loads the keys stored in a data directory, if any.
     ///
     /// # Errors
-    /// As [`ClusterKeys::read`].
-    pub fn load_stored(data: &Path) -> Result<Option<Self>, KeyError> {
-        let file = data.join(FILE);
+    /// As [`ClusterKeys::read_with`].
+    pub fn load_stored(files: &SmallFiles) -> Result<Option<Self>, KeyError> {
+        let file = files.directory().join(FILE);
         if !file.exists() {
             return Ok(None);
         }
         // The platform may have widened the permissions of the whole volume. If this fails, `read` checks the mode.
         let _ = fs::set_permissions(&file, PermissionsExt::from_mode(0o600));
-        ClusterKeys::read(&file).map(Some)
+        ClusterKeys::read_with(&file, files).map(Some)
     }
 
-    /// Durably stores the keys in a data directory.
+    /// Durably stores the keys in a data directory. `map` is the node's newest.
     ///
     /// # Errors
     /// An I/O error.
-    pub fn store(&self, data: &Path) -> Result<(), KeyError> {
-        let text: String = self.0.load().iter().map(ClusterKey::to_hex).collect();
-        let failed = |why| KeyError::Io { file: data.join(FILE), operation: "write it", why };
-        atomic_file::replace_secret(data, FILE, text.as_bytes()).map_err(failed)
+    pub fn store(&self, files: &SmallFiles, map: Option<&ClusterMap>) -> Result<(), KeyError> {
+        files.write(FILE, self.to_text().as_bytes(), map).map_err(stored_error(files, "write it"))
+    }
+
+    /// Durably deletes the keys that are stored in a data directory, unless that file is `configured`.
+    ///
+    /// # Errors
+    /// An I/O error.
+    pub fn delete_stored(files: &SmallFiles, configured: &Path) -> Result<(), KeyError> {
+        let stored = files.directory().join(FILE);
+        let delete = || {
+            atomic_file::remove_temporary(files.directory(), FILE)?;
+            if !stored.try_exists()? || is_same_file(&stored, configured) {
+                return Ok(());
+            }
+            fs::remove_file(&stored)?;
+            tracing::info!("the copy of the cluster key in the data directory is deleted");
+            File::open(files.directory())?.sync_all()
+        };
+        delete().map_err(stored_error(files, "delete it"))
+    }
+
+    /// The content of a key file.
+    #[must_use]
+    pub fn to_text(&self) -> String {
+        self.0.load().iter().map(ClusterKey::to_hex).collect()
     }
 
     /// The key in use.
@@ -242,11 +286,19 @@ impl ClusterKeys {
     }
 }
 
+fn stored_error(files: &SmallFiles, operation: &'static str) -> impl FnOnce(io::Error) -> KeyError {
+    move |why| KeyError::Io { file: files.directory().join(FILE), operation, why }
+}
+
+fn is_same_file(one: &Path, other: &Path) -> bool {
+    fs::canonicalize(one).is_ok_and(|one| fs::canonicalize(other).is_ok_and(|other| one == other))
+}
+
 /// Keeps the keys of a running node, and their copy in its data directory, equal to its key file.
 pub struct KeyFile {
     pub keys: ClusterKeys,
     file: PathBuf,
-    data: PathBuf,
+    files: SmallFiles,
     /// Whether the stored copy, if there is one, is known to equal `keys`.
     is_stored: bool,
 }
@@ -254,9 +306,9 @@ pub struct KeyFile {
 impl KeyFile {
     /// `keys` came from `given`, or without it from the data directory.
     #[must_use]
-    pub fn new(keys: ClusterKeys, given: Option<&Path>, data: &Path) -> Self {
-        let file = given.map_or_else(|| data.join(FILE), Path::to_owned);
-        KeyFile { keys, file, data: data.to_owned(), is_stored: false }
+    pub fn new(keys: ClusterKeys, given: Option<&Path>, files: SmallFiles) -> Self {
+        let file = given.map_or_else(|| files.directory().join(FILE), Path::to_owned);
+        KeyFile { keys, file, files, is_stored: false }
     }
 
     pub fn log(&self) {
@@ -274,7 +326,7 @@ impl KeyFile {
         if self.file.exists() && !self.file.is_file() {
             return Ok(());
         }
-        let read = ClusterKeys::read(&self.file)?;
+        let read = ClusterKeys::read_with(&self.file, &self.files)?;
         if read.accepted() != self.keys.accepted() {
             if !read.has_key_in_common(&self.keys) {
                 tracing::warn!("all cluster keys were replaced: only nodes that have a new one can be reached");
@@ -283,10 +335,13 @@ impl KeyFile {
             self.is_stored = false;
             self.log();
         }
-        if !self.is_stored && self.file != self.data.join(FILE) {
-            if ClusterKeys::load_stored(&self.data)?.is_some_and(|stored| stored.accepted() != read.accepted()) {
-                read.store(&self.data)?;
+        if !self.is_stored {
+            let is_copy = !is_same_file(&self.file, &self.files.directory().join(FILE));
+            if is_copy && ClusterKeys::load_stored(&self.files)?.is_some_and(|it| it.accepted() != read.accepted()) {
+                read.store(&self.files, None)?;
             }
+            // An operator who rotates the stored key replaces it with a plain file.
+            self.files.encrypt_anew(FILE).map_err(stored_error(&self.files, "encrypt it"))?;
             self.is_stored = true;
         }
         Ok(())
@@ -306,10 +361,12 @@ mod tests {
     #[test]
     fn key_is_stored_owner_only_and_read_back() {
         let root = tempfile::tempdir().unwrap();
-        assert!(ClusterKeys::load_stored(root.path()).unwrap().is_none());
-        ClusterKeys::from(key()).store(root.path()).unwrap();
+        let files = SmallFiles::new(root.path(), StorageKeys::default());
+        assert!(ClusterKeys::load_stored(&files).unwrap().is_none());
+        ClusterKeys::from(key()).store(&files, None).unwrap();
+        ClusterKeys::delete_stored(&files, &root.path().join(".").join(FILE)).unwrap();
         assert_eq!(fs::metadata(root.path().join(FILE)).unwrap().mode() & 0o777, 0o600);
-        assert_eq!(ClusterKeys::load_stored(root.path()).unwrap().unwrap().accepted(), [key()]);
+        assert_eq!(ClusterKeys::load_stored(&files).unwrap().unwrap().accepted(), [key()]);
         let file = root.path().join("new");
         key().write_new(&file).unwrap();
         assert_eq!(ClusterKey::read(&file).unwrap(), key());

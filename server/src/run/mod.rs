@@ -28,7 +28,7 @@ use kvorum_server_core::{
     config::Config,
     datadir::{
         disk_monitor::DiskMonitor,
-        displaced,
+        displaced, encryption,
         identity::{DataDirectory, Identity},
     },
     observability::otlp,
@@ -72,6 +72,7 @@ pub async fn run(
     if let Some(why) = displaced::reason(directory.path()) {
         return Err(Fatal::of(why));
     }
+    let directory = encryption::unlock(directory, &config).map_err(Fatal::of)?;
     let listeners = Listeners::bind(&config).await.map_err(Fatal::of)?;
     let gossip_port = listen::bind_gossip(config.node.listen_peer).await.map_err(Fatal::of)?;
     let clock = wall_clock(config.fault.clock_offset_ms);
@@ -92,7 +93,7 @@ pub async fn run(
     let identity = startup.identity.clone();
     log_startup(&config, &identity);
     let _exporter = otlp::start(&config.tracing, identity.cluster, identity.node).map_err(Fatal::of)?;
-    let key_file = KeyFile::new(startup.keys.clone(), options.key_file(&config), directory.path());
+    let key_file = KeyFile::new(startup.keys.clone(), options.key_file(&config), directory.files());
     let tls = startup.tls.clone();
     let hangups = signal(SignalKind::hangup()).map_err(Fatal::of)?;
 

@@ -95,7 +95,8 @@ impl Server {
         if let Some(why) = startup.map.as_ref().and_then(too_old) {
             return Err(Fatal::of(why));
         }
-        let storage = Storage::open(&config, directory.path()).map_err(|error| Fatal::of(disk.explain(&error)))?;
+        let storage = Storage::open(&config, directory, startup.map.as_ref());
+        let storage = storage.map_err(|error| Fatal::of(disk.explain(&error)))?;
         let listed = config.initial_members.iter().map(|member| (member.id, member.peer.clone()));
         let cluster_keys = startup.keys.clone();
         let peer_tls = &startup.tls.peer;
@@ -137,7 +138,7 @@ impl Server {
         let mut tasks = JoinSet::new();
         tasks.spawn(routes.clone().maintain(identity.node, frontend.node.liveness().clone()));
         hints::spawn_all(&frontend, &mut tasks);
-        let map_file = MapFile::new(directory.path(), identity.cluster);
+        let map_file = MapFile::of(directory.files(), identity.cluster);
         tasks.spawn(map_file::persist_updates(map_file, frontend.node.watch_map(), env.blocking.clone()));
         spawn_map_followers(&frontend, &env, peer_tls, &mut tasks);
         tasks.spawn(frontend.memory.clone().close_slow_connections());

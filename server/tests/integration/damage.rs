@@ -112,6 +112,34 @@ async fn scrub_finds_a_flipped_bit_and_the_node_rebuilds_its_replica() {
     assert_repaired(&mut cluster, "local").await;
 }
 
+#[tokio::test]
+async fn scrub_finds_damage_in_the_rows_and_in_the_header_of_an_encrypted_table() {
+    let encrypted = |_| "[encryption]\nkey_command = \"printf %064d 1\"\n".to_owned();
+    for offset in [100_000, 10] {
+        let mut cluster = Cluster::start_with(3, encrypted).await;
+        kvctl(&cluster, &["keyspace", "create", "t"]).await.ok();
+        write_rows(&cluster, 0).await;
+        let scan = ["-k", "t", "scan", "--level", "local", "--limit", "1000", "--keys-only"];
+        let first = [cluster.node(1).address()];
+        let has_applied = || async { (kvctl_at(&first, &scan).await.out.lines().count() >= ROWS).then_some(()) };
+        wait_until("node 1 to apply the rows", has_applied).await;
+        cluster.node(1).stop().await;
+        cluster.node(1).start();
+        cluster.node(1).ready().await;
+        for entry in fs::read_dir(cluster.node(1).data().join("engine/db")).unwrap() {
+            let path = entry.unwrap().path();
+            if path.extension().is_some_and(|it| it == "sst") && path.metadata().unwrap().len() > 200_000 {
+                flip_bit(&path, offset);
+            }
+        }
+        let scrub = kvctl(&cluster, &["scrub"]).await;
+        let is_found = scrub.code == 4 && scrub.out.contains("node 1: corruption in engine");
+        assert!(is_found || cluster.node(1).log_count("engine is replaced") == 1, "{scrub:?}");
+        assert_rows(&cluster, 0).await;
+        assert_repaired(&mut cluster, "local").await;
+    }
+}
+
 /// The first row shares its block with the cluster map.
 #[tokio::test]
 async fn write_to_a_damaged_row_succeeds_while_another_node_is_down() {

@@ -1,9 +1,14 @@
-//! Encryption at rest on real nodes: no file holds a value, switching it on, rotation and bad keys.
+//! Encryption at rest on real nodes: no file holds a key, value or secret; switching it on, rotation and bad keys.
 
-use crate::cluster::{
-    CLUSTER, Cluster, FAST_ELECTIONS, Kvd, copy_directory,
-    program::{kvctl, kvctl_at, kvctl_json},
-    small_config, wait_until,
+use crate::{
+    cluster::{
+        CLUSTER, Cluster, FAST_ELECTIONS, Kvd, copy_directory, kvd,
+        program::{kvctl, kvctl_at, kvctl_json},
+        small_config, wait_until,
+    },
+    compatibility::{FOURTH, read, start_on_released_data},
+    full_disk::SmallDisk,
+    released_version_6::assert_whole,
 };
 use serde_json::json;
 use std::{
@@ -11,7 +16,8 @@ use std::{
     fs,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
-    process::Command,
+    process::{Command, Output},
+    time::Duration,
 };
 
 /// In every value. It has no repetitions, so that compression would leave it visible.
@@ -86,7 +92,7 @@ async fn read_markers(endpoints: &[String], key: &str) {
 }
 
 #[tokio::test]
-async fn no_file_holds_a_value_after_flushes_kills_and_a_snapshot() {
+async fn no_file_holds_a_key_or_value_after_flushes_kills_and_a_snapshot() {
     let (mut cluster, configuration) = single_node();
     let endpoints = cluster.endpoints();
     let node = cluster.node(1);
@@ -102,8 +108,7 @@ async fn no_file_holds_a_value_after_flushes_kills_and_a_snapshot() {
     start(node, &configuration).await;
     write_markers(&endpoints, "logged").await;
     node.kill();
-    assert!(!contains(&node.data(), MARKER));
-    assert!(contains(&node.data().join("engine"), "flushed"), "keys stay readable");
+    assert!([MARKER, "flushed", "logged"].iter().all(|text| !contains(&node.data(), text)));
     start(node, &configuration).await;
     for keyspace in ["cp", "ap"] {
         assert!(run(&endpoints, &format!("-k {keyspace} watch flushed --from begin --count 1")).await.contains(MARKER));
@@ -128,7 +133,9 @@ async fn no_file_holds_a_value_after_flushes_kills_and_a_snapshot() {
     assert!(joiner.log_count("installing a snapshot") > 0);
     assert_eq!(joiner.log_count("printf"), 0, "the command may hold a credential");
     joiner.kill();
-    assert!(!contains(&joiner.data(), MARKER) && contains(&joiner.data().join("engine"), "flushed"));
+    let cluster_key = fs::read_to_string(cluster.key_file()).unwrap();
+    assert!([MARKER, "flushed", cluster_key.trim()].iter().all(|text| !contains(&joiner.data(), text)));
+    joiner.flags.clear();
     start(&mut joiner, &command).await;
     for key in ["flushed", "logged"] {
         read_markers(&endpoints, key).await;
@@ -195,6 +202,133 @@ async fn released_cluster_switches_on_node_by_node() {
         node.kill();
         assert!(!contains(&node.data(), MARKER), "node {}", node.id);
     }
+}
+
+/// A key of the archive, which nodes 1 and 2 have encrypted with that release.
+const RELEASED_KEY: &str = "article";
+
+/// Finalizes the upgrade of the last release's data, and waits until `doctor` names both encrypted nodes.
+async fn finalized_release() -> Cluster {
+    let cluster = start_on_released_data(FOURTH);
+    read(&cluster, "cluster upgrade finalize").await;
+    diagnosis(&cluster, |out| out.contains("encrypted disk of nodes 1")).await;
+    for node in &cluster.nodes[..2] {
+        let is_encrypted = || async { fs::read(node.data().join("map")).ok()?.starts_with(b"KVSF").then_some(()) };
+        wait_until("the finalized map on disk", is_encrypted).await;
+        assert!(contains(&node.data().join("engine"), RELEASED_KEY));
+    }
+    cluster
+}
+
+async fn diagnosis(cluster: &Cluster, is_expected: impl Fn(&str) -> bool) {
+    let token = cluster.root().join("admin.token").display().to_string();
+    let arguments = ["doctor", "--token-file", &token];
+    let arguments = if Path::new(&token).exists() { &arguments[..] } else { &arguments[..1] };
+    wait_until("the diagnosis", || async { is_expected(&kvctl(cluster, arguments).await.out).then_some(()) }).await;
+}
+
+#[tokio::test]
+async fn released_nodes_encrypt_their_files_after_finalizing_although_they_are_killed() {
+    let mut cluster = Box::pin(finalized_release()).await;
+    assert!(cluster.node(1).stop().await.success());
+    let node = cluster.node(2);
+    node.kill();
+    // Each start is killed at a later step of the copy, unless it gets further first.
+    for step in ["reencrypting", "reencrypting/source-run", "reencrypting/engine/db/CURRENT", "encrypted"] {
+        node.start();
+        while !node.data().join(step).exists() && node.log_count("coverage=Files") == 0 {
+            assert!(node.is_running(), "{}", node.log_tail());
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        node.kill();
+    }
+    assert!(node.log_count("encryption at rest is on") < 5, "no start was killed in time");
+    for id in [1, 2] {
+        cluster.node(id).start();
+    }
+    Box::pin(assert_whole(&cluster, "encrypted")).await;
+    diagnosis(&cluster, |out| !out.contains("encrypted disk")).await;
+    for node in &mut cluster.nodes[..2] {
+        assert!(node.is_running(), "its peers accept the copied journal");
+        node.kill();
+        assert!(!contains(&node.data(), RELEASED_KEY) && !contains(&node.data(), "sessions"), "node {}", node.id);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root: ./dev test runs it as root"]
+async fn released_node_without_room_for_a_copy_serves_and_encrypts_its_files_later_as_root() {
+    let disk = SmallDisk::mount(400).expect("root can mount a tmpfs");
+    let mut cluster = Box::pin(finalized_release()).await;
+    let node = cluster.node(1);
+    assert!(node.stop().await.success());
+    let data = disk.node_directory().join("data");
+    assert!(Command::new("cp").arg("-aT").args([node.data(), data.clone()]).status().unwrap().success());
+    fs::remove_dir_all(node.data()).unwrap();
+    std::os::unix::fs::symlink(&data, node.data()).unwrap();
+    let filler = fs::File::options().write(true).open(disk.fill()).unwrap();
+    filler.set_len(filler.metadata().unwrap().len() - (1 << 20)).unwrap();
+
+    node.start();
+    wait_until("the warning", || async { (node.log_count("keys stay readable") > 0).then_some(()) }).await;
+    diagnosis(&cluster, |out| out.contains("encrypted disk of nodes 1")).await;
+    assert!(!data.join("reencrypting").exists());
+    filler.set_len(0).unwrap();
+    let node = cluster.node(1);
+    node.kill();
+    node.start();
+    Box::pin(assert_whole(&cluster, "encrypted")).await;
+    cluster.node(1).kill();
+    assert!(!contains(&data, RELEASED_KEY));
+}
+
+fn run_kvd(arguments: &[&str]) -> Output {
+    kvd().args(arguments).output().unwrap()
+}
+
+#[tokio::test]
+async fn generated_cluster_key_and_map_are_encrypted_and_follow_the_storage_key() {
+    let root = tempfile::tempdir().unwrap();
+    let mut node = Kvd::new(1, root.path());
+    let endpoints = [node.address()];
+    let configuration = format!("{}{}", small_config(), key_file(&node, "1"));
+    let file = root.path().join("node.toml").display().to_string();
+    let mut printed = Vec::new();
+    for keys in ["1", "21", "2"] {
+        key_file(&node, keys);
+        start(&mut node, &configuration).await;
+        run(&endpoints, &format!("keyspace create k{keys} --split-at {MARKER}")).await;
+        assert!(node.stop().await.success());
+        printed.push(String::from_utf8(run_kvd(&["--config", &file, "--print-cluster-key"]).stdout).unwrap());
+    }
+    assert!(printed[0].len() == 65 && printed.iter().all(|key| *key == printed[0]), "{printed:?}");
+    assert!(!contains(&node.data(), printed[0].trim()) && !contains(&node.data(), MARKER));
+    assert_eq!(node.log_count("unreadable copy"), 0);
+    assert!(run_kvd(&["--config", &file, "--admin-token"]).status.success());
+    let stolen = run_kvd(&["--data-dir", node.data().to_str().unwrap(), "--admin-token"]);
+    assert!(!stolen.status.success() && String::from_utf8_lossy(&stolen.stderr).contains("it is encrypted"));
+}
+
+#[tokio::test]
+async fn node_with_a_key_file_deletes_its_copy_and_closes_its_directory() {
+    let mut cluster = Cluster::start(1).await;
+    let with_key_file = format!("{}[cluster]\nkey_file = {:?}\n", small_config(), cluster.key_file());
+    let mut joiner = cluster.prepare_joiner();
+    start(&mut joiner, &with_key_file).await;
+    assert!(!joiner.data().join("cluster.key").exists());
+
+    cluster.join().await;
+    let node = cluster.node(2);
+    assert!(node.stop().await.success());
+    assert!(node.data().join("cluster.key").exists());
+    let directories = ["", "engine", "journal"].map(|name| node.data().join(name));
+    for directory in &directories {
+        fs::set_permissions(directory, fs::Permissions::from_mode(0o755)).unwrap();
+    }
+    node.flags.clear();
+    start(node, &with_key_file).await;
+    assert!(!node.data().join("cluster.key").exists());
+    assert_eq!(directories.map(|it| it.metadata().unwrap().permissions().mode() & 0o777), [0o700; 3]);
 }
 
 /// The states that a crash can leave are put together from the directory before and after.

@@ -51,7 +51,7 @@ impl SmallDisk {
     }
 
     /// Fills all free space with one file.
-    fn fill(&self) -> PathBuf {
+    pub fn fill(&self) -> PathBuf {
         let path = self.node_directory().join("data/filler");
         let mut filler = File::create(&path).unwrap();
         for bytes in [MIB as usize, 4096, 1] {

@@ -94,7 +94,7 @@ fn steps(node: &NewNode<'_>, cacert: Option<&Path>) -> Vec<Step> {
     }
     steps.push(by_hand(
         &["cluster.key"],
-        "a copy, with mode 0600, of another node's cluster.key_file, or else of cluster.key in its data directory",
+        "with mode 0600, what `kvd --config FILE --print-cluster-key` prints on another node",
     ));
     if node.is_encrypted() {
         let how = match node.setting("encryption.key_command") {

@@ -7,32 +7,41 @@
 //! **Invariant.** A reader sees the old or the new contents, never a mixture, and the new ones once the call has
 //! returned.
 
+use super::permissions;
 use std::{
     fs::{self, File},
     io::{self, Write as _},
     os::unix::fs::OpenOptionsExt as _,
-    path::Path,
+    path::{Path, PathBuf},
 };
 
-/// World-readable.
-const MODE_PUBLIC: u32 = 0o644;
 /// Readable by the owner only.
-const MODE_SECRET: u32 = 0o600;
+const MODE: u32 = 0o600;
 
-/// Atomically creates or replaces `name` in `directory`.
+/// Atomically creates or replaces `name` in `directory`. Only its owner may read it.
 ///
 /// # Errors
 /// An I/O error.
 pub(crate) fn replace(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    write(directory, name, bytes, MODE_PUBLIC)
+    // A temporary file left by an interrupted attempt may have a different mode.
+    let temporary = remove_temporary(directory, name)?;
+    let mut file = File::options().write(true).create_new(true).mode(MODE).open(&temporary)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    fs::rename(&temporary, directory.join(name))?;
+    File::open(directory)?.sync_all()
 }
 
-/// Like `replace`, for a file that only its owner may read.
+/// Removes what an interrupted [`replace`] of `name` has left, and returns the path of that file.
 ///
 /// # Errors
 /// An I/O error.
-pub(crate) fn replace_secret(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    write(directory, name, bytes, MODE_SECRET)
+pub(crate) fn remove_temporary(directory: &Path, name: &str) -> io::Result<PathBuf> {
+    let temporary = directory.join(format!("{name}.new"));
+    match fs::remove_file(&temporary) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(temporary),
+    }
 }
 
 /// Renames a file within a directory. The rename is durable once the next [`replace`] there has returned.
@@ -43,7 +52,7 @@ pub(crate) fn rename(directory: &Path, from: &str, to: &str) -> io::Result<()> {
     fs::rename(directory.join(from), directory.join(to))
 }
 
-/// Creates a directory and its missing ancestors, and syncs the name of each.
+/// Creates a directory and its missing ancestors, syncs the name of each, and closes it to other users.
 ///
 /// # Errors
 /// An I/O error.
@@ -51,22 +60,9 @@ pub(crate) fn create_directory(path: &Path) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     let missing = path.ancestors().take_while(|ancestor| !ancestor.exists()).count();
     fs::create_dir_all(&path)?;
+    permissions::restrict(&path);
     for parent in path.ancestors().skip(1).take(missing) {
         File::open(parent)?.sync_all()?;
     }
     Ok(())
-}
-
-fn write(directory: &Path, name: &str, bytes: &[u8], mode: u32) -> io::Result<()> {
-    let new = directory.join(format!("{name}.new"));
-    // A temporary file left by an interrupted attempt may have a different mode.
-    match fs::remove_file(&new) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let mut file = File::options().write(true).create_new(true).mode(mode).open(&new)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&new, directory.join(name))?;
-    File::open(directory)?.sync_all()
 }

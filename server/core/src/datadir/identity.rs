@@ -17,7 +17,7 @@
 //! Copied directories are detected by the peers, in `consensus`. Membership changes after bootstrap are recorded in the
 //! cluster map.
 
-use super::atomic_file;
+use super::{atomic_file, small_files::SmallFiles, storage_key::StorageKeys};
 use kvorum_api::{ClusterId, NodeId, StartCount};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -156,12 +156,13 @@ pub struct IdentityClaim {
 #[derive(Debug)]
 pub struct DataDirectory {
     path: PathBuf,
+    storage_keys: StorageKeys,
     // Locked as long as it is open.
     _lock: File,
 }
 
 impl DataDirectory {
-    /// Creates the directory if it is missing, and locks it.
+    /// Creates the directory if it is missing, closes it to other users, and locks it.
     ///
     /// # Errors
     /// It cannot be created or written, or another process holds the lock.
@@ -171,7 +172,7 @@ impl DataDirectory {
         let lock = File::options().create(true).truncate(false).write(true).open(path.join(LOCK));
         let lock = lock.map_err(failed("write in it"))?;
         match lock.try_lock() {
-            Ok(()) => Ok(DataDirectory { path: path.to_owned(), _lock: lock }),
+            Ok(()) => Ok(DataDirectory { path: path.to_owned(), storage_keys: StorageKeys::default(), _lock: lock }),
             Err(TryLockError::WouldBlock) => Err(IdentityError::Locked(path.to_owned())),
             Err(TryLockError::Error(why)) => Err(failed("lock it")(why)),
         }
@@ -180,6 +181,15 @@ impl DataDirectory {
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    pub(super) fn with_storage_keys(self, storage_keys: StorageKeys) -> Self {
+        DataDirectory { storage_keys, ..self }
+    }
+
+    #[must_use]
+    pub fn files(&self) -> SmallFiles {
+        SmallFiles::new(&self.path, self.storage_keys.clone())
     }
 
     /// Reads the directory's membership state.

@@ -1,22 +1,16 @@
-//! The file `keyring`: a node's data keys, encrypted with the operator's storage key.
+//! The file `keyring`: a node's data keys, oldest first, in an [envelope](super::envelope) with the magic `KVKR`.
 //!
-//! ```text
-//!   magic "KVKR" · format 1 · nonce (24) · XChaCha20-Poly1305 of the data keys, oldest first · CRC-32 of all before
-//! ```
-//!
-//! The nonce is random, and long enough for any number of nodes and starts to share a storage key. The checksum tells a
-//! damaged file from a wrong key.
+//! Its format is the [`Coverage`] of the engine and journal beside it: 1 for values, and 2 for files.
 //!
 //! **Invariant.** Every start adds a random data key, which is durable before it encrypts anything. So no two runs
 //! encrypt with one key, even those of a directory and its copy.
 
-use super::{atomic_file, storage_key::StorageKey};
-use chacha20poly1305::{
-    KeyInit as _, XChaCha20Poly1305,
-    aead::{Aead as _, Payload},
+use super::{
+    atomic_file,
+    envelope::{self, Envelope, Header, random},
+    storage_key::StorageKey,
 };
-use kvorum_storage::cipher::{Cipher, DataKey};
-use rand::{TryRng as _, rngs::SysRng};
+use kvorum_storage::cipher::{Cipher, Coverage, DataKey};
 use std::{
     fs, io,
     path::{Path, PathBuf},
@@ -25,13 +19,12 @@ use std::{
 
 pub(super) const FILE: &str = "keyring";
 
-/// The magic and the format.
-const HEADER: &[u8; 5] = b"KVKR\x01";
-const NONCE_BYTES: usize = 24;
+const HEADER_OF_VALUES: Header = *b"KVKR\x01";
+const HEADER_OF_FILES: Header = *b"KVKR\x02";
 
 /// Why the data keys are not available.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum KeyringError {
+pub enum KeyringError {
     #[error("cannot {operation} {}: {why}", .file.display())]
     Io { file: PathBuf, operation: &'static str, why: io::Error },
     #[error(
@@ -51,11 +44,18 @@ pub(super) enum KeyringError {
     WrongKey(PathBuf),
 }
 
-/// The data keys of a directory, oldest first.
-#[derive(Default)]
-pub(super) struct Keyring(Vec<DataKey>);
+/// The data keys of a directory.
+pub(super) struct Keyring {
+    /// Oldest first.
+    keys: Vec<DataKey>,
+    pub(super) coverage: Coverage,
+}
 
 impl Keyring {
+    pub(super) fn new(coverage: Coverage) -> Self {
+        Keyring { keys: Vec::new(), coverage }
+    }
+
     /// Decrypts the keyring in `directory` with whichever of `keys` fits.
     pub(super) fn load(directory: &Path, keys: &[StorageKey]) -> Result<Self, KeyringError> {
         let file = directory.join(FILE);
@@ -64,48 +64,57 @@ impl Keyring {
             Err(why) if why.kind() == io::ErrorKind::NotFound => return Err(KeyringError::Missing(file)),
             Err(why) => return Err(KeyringError::Io { file, operation: "read", why }),
         };
-        let Some((nonce, msg)) = split(&bytes) else { return Err(KeyringError::Damaged(file)) };
-        let decrypt = |key: &StorageKey| {
-            XChaCha20Poly1305::new(key.into()).decrypt(nonce.into(), Payload { msg, aad: HEADER }).ok()
-        };
-        let plain = keys.iter().find_map(decrypt).ok_or(KeyringError::WrongKey(file))?;
-        Ok(Keyring(plain.as_chunks().0.to_vec()))
+        let Some((envelope, coverage)) = parse(&bytes) else { return Err(KeyringError::Damaged(file)) };
+        let plain = envelope.decrypt(keys).ok_or(KeyringError::WrongKey(file))?;
+        Ok(Keyring { keys: plain.as_chunks().0.to_vec(), coverage })
+    }
+
+    /// How many runs have used it.
+    pub(super) fn runs(&self) -> usize {
+        self.keys.len()
     }
 
     /// Adds a data key, durably stores the keyring under `key`, and returns the cipher of this run.
     pub(super) fn begin_run(mut self, directory: &Path, key: &StorageKey) -> Result<Arc<Cipher>, KeyringError> {
         let failed = |operation| move |why| KeyringError::Io { file: directory.join(FILE), operation, why };
-        let (fresh, nonce) = random().and_then(|fresh| Ok((fresh, random()?))).map_err(failed("make a key for"))?;
-        let cipher = Cipher::new(&self.0, fresh);
-        self.0.push(fresh);
-        atomic_file::replace_secret(directory, FILE, &self.encode(key, nonce)).map_err(failed("write"))?;
+        let fresh = random().map_err(failed("make a key for"))?;
+        let nonce = random().map_err(failed("make a nonce for"))?;
+        let cipher = Cipher::new(&self.keys, fresh, self.coverage);
+        self.keys.push(fresh);
+        atomic_file::replace(directory, FILE, &self.encode(key, nonce)).map_err(failed("write"))?;
         Ok(Arc::new(cipher))
     }
 
-    fn encode(&self, key: &StorageKey, nonce: [u8; NONCE_BYTES]) -> Vec<u8> {
-        let payload = Payload { msg: self.0.as_flattened(), aad: HEADER };
-        let encrypted = XChaCha20Poly1305::new(key.into()).encrypt(&nonce.into(), payload);
-        let mut bytes = [&HEADER[..], &nonce, &encrypted.expect("a keyring is short")].concat();
-        bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
-        bytes
+    fn encode(&self, key: &StorageKey, nonce: [u8; 24]) -> Vec<u8> {
+        let header = match self.coverage {
+            Coverage::Values => HEADER_OF_VALUES,
+            Coverage::Files => HEADER_OF_FILES,
+        };
+        envelope::encrypt(header, key, nonce, self.keys.as_flattened())
     }
 }
 
-/// The nonce and the ciphertext of an intact file.
-fn split(bytes: &[u8]) -> Option<(&[u8; NONCE_BYTES], &[u8])> {
-    let (body, _) = bytes.split_last_chunk().filter(|(body, crc)| crc32fast::hash(body).to_be_bytes() == **crc)?;
-    body.strip_prefix(HEADER)?.split_first_chunk()
+/// What is encrypted in `directory`; `None` if it has no readable keyring.
+pub(super) fn coverage(directory: &Path) -> Option<Coverage> {
+    parse(&fs::read(directory.join(FILE)).ok()?).map(|(_, coverage)| coverage)
 }
 
-fn random<const N: usize>() -> io::Result<[u8; N]> {
-    let mut bytes = [0; N];
-    SysRng.try_fill_bytes(&mut bytes).map_err(|why| io::Error::other(why.to_string()))?;
-    Ok(bytes)
+fn parse(bytes: &[u8]) -> Option<(Envelope<'_>, Coverage)> {
+    let envelope = Envelope::parse(bytes)?;
+    match *envelope.header {
+        HEADER_OF_VALUES => Some((envelope, Coverage::Values)),
+        HEADER_OF_FILES => Some((envelope, Coverage::Files)),
+        _ => None,
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn keyring(coverage: Coverage) -> Keyring {
+        Keyring { keys: vec![[1; 32]], coverage }
+    }
 
     /// Ciphertext and tag were computed with libsodium.
     #[test]
@@ -117,24 +126,32 @@ mod tests {
             232, 96, 130, 53, 132, 43, 215, 34, 194, 142, 10, 33, 133, 83, 63, 81,
             142, 94, 224, 57,
         ];
-        let fixture = [&HEADER[..], &[3; 24], rest].concat();
+        let fixture = [&HEADER_OF_VALUES[..], &[3; 24], rest].concat();
         let root = tempfile::tempdir().unwrap();
-        assert_eq!(Keyring(vec![[1; 32]]).encode(&[2; 32], [3; 24]), fixture);
+        assert_eq!(keyring(Coverage::Values).encode(&[2; 32], [3; 24]), fixture);
         fs::write(root.path().join(FILE), &fixture).unwrap();
-        assert_eq!(Keyring::load(root.path(), &[[9; 32], [2; 32]]).unwrap().0, [[1; 32]]);
+        assert_eq!(Keyring::load(root.path(), &[[9; 32], [2; 32]]).unwrap().keys, [[1; 32]]);
         for at in 0..fixture.len() {
             let mut changed = fixture.clone();
             changed[at] ^= 1;
-            assert!(split(&changed).is_none() && split(&fixture[..at]).is_none());
+            assert!(parse(&changed).is_none() && parse(&fixture[..at]).is_none());
         }
+    }
+
+    #[test]
+    fn format_2_differs_in_its_header_and_tag() {
+        let [values, files] = [Coverage::Values, Coverage::Files].map(|it| keyring(it).encode(&[2; 32], [3; 24]));
+        assert_eq!(files[..61], [&b"KVKR\x02"[..], &values[5..61]].concat());
+        assert_ne!(files[61..77], values[61..77]);
+        assert_eq!(parse(&files).unwrap().1, Coverage::Files);
     }
 
     #[test]
     fn copies_of_a_directory_go_on_with_different_keys() {
         let root = tempfile::tempdir().unwrap();
         let [one, other] = [(); 2].map(|()| {
-            Keyring(vec![[1; 32]]).begin_run(root.path(), &[2; 32]).unwrap();
-            Keyring::load(root.path(), &[[2; 32]]).unwrap().0
+            keyring(Coverage::Files).begin_run(root.path(), &[2; 32]).unwrap();
+            Keyring::load(root.path(), &[[2; 32]]).unwrap().keys
         });
         assert!(one[0] == other[0] && one[1] != other[1]);
     }

@@ -6,26 +6,30 @@
 //! ```
 //!
 //! It lets a node find its shards and peers at startup while no metadata replica is reachable. The map's encoding
-//! belongs to `consensus`.
+//! belongs to `consensus`. [`SmallFiles`] encrypts both files.
 //!
 //! **Invariant.** A torn or corrupt file is skipped with a warning, and the previous one is used. A node catches
 //! up from any revision that names a node which is still in the cluster.
 
-use super::atomic_file;
+use super::{
+    atomic_file,
+    small_files::{DecryptError, SmallFiles},
+    storage_key::StorageKeys,
+};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use kvorum_api::ClusterId;
 use kvorum_consensus::metadata::ClusterMap;
 use kvorum_storage::Blocking;
 use std::{
     fs, io,
-    path::{Path, PathBuf},
+    path::Path,
     sync::Arc,
     time::Duration,
 };
 use tokio::{sync::watch, time::sleep};
 
-const FILE: &str = "map";
-const FILE_PREVIOUS: &str = "map.previous";
+pub(super) const FILE: &str = "map";
+pub(super) const FILE_PREVIOUS: &str = "map.previous";
 
 const MAGIC: &[u8; 4] = b"KVMP";
 const FORMAT: u8 = 1;
@@ -46,14 +50,20 @@ struct StoredMap {
 /// The map files of one data directory.
 #[derive(Clone, Debug)]
 pub struct MapFile {
-    directory: PathBuf,
+    files: SmallFiles,
     cluster: ClusterId,
 }
 
 impl MapFile {
+    /// For a directory without encryption.
     #[must_use]
     pub fn new(directory: &Path, cluster: ClusterId) -> Self {
-        MapFile { directory: directory.to_owned(), cluster }
+        MapFile::of(SmallFiles::new(directory, StorageKeys::default()), cluster)
+    }
+
+    #[must_use]
+    pub fn of(files: SmallFiles, cluster: ClusterId) -> Self {
+        MapFile { files, cluster }
     }
 
     /// Returns the newest readable map, if any. Unreadable files are logged and skipped.
@@ -62,7 +72,7 @@ impl MapFile {
         [FILE, FILE_PREVIOUS].into_iter().find_map(|name| {
             let found = self.read(name).and_then(|found| found.map(decode_map).transpose());
             found.unwrap_or_else(|why| {
-                let file = self.directory.join(name);
+                let file = self.files.directory().join(name);
                 tracing::warn!(file = %file.display(), %why, "skipping an unreadable copy of the cluster map");
                 None
             })
@@ -70,12 +80,12 @@ impl MapFile {
     }
 
     fn read(&self, name: &str) -> Result<Option<StoredMap>, ReadError> {
-        let bytes = match fs::read(self.directory.join(name)) {
+        let bytes = match fs::read(self.files.directory().join(name)) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error.into()),
         };
-        let stored = decode(Bytes::from(bytes))?;
+        let stored = decode(self.files.decrypt(bytes)?.into())?;
         match stored.cluster == self.cluster {
             true => Ok(Some(stored)),
             false => Err(ReadError::OtherCluster { found: stored.cluster, own: self.cluster }),
@@ -89,10 +99,10 @@ impl MapFile {
     pub fn save(&self, map: &ClusterMap) -> io::Result<()> {
         // A corrupt current file must not replace a good previous one.
         if matches!(self.read(FILE), Ok(Some(_))) {
-            atomic_file::rename(&self.directory, FILE, FILE_PREVIOUS)?;
+            atomic_file::rename(self.files.directory(), FILE, FILE_PREVIOUS)?;
         }
         let stored = StoredMap { cluster: self.cluster, revision: map.revision, map: map.encode() };
-        atomic_file::replace(&self.directory, FILE, &encode(&stored))
+        self.files.write(FILE, &encode(&stored), Some(map))
     }
 }
 
@@ -125,6 +135,8 @@ pub async fn persist_updates(map_file: MapFile, mut maps: watch::Receiver<Arc<Cl
 enum ReadError {
     #[error(transparent)]
     Io(#[from] io::Error),
+    #[error(transparent)]
+    Decrypt(#[from] DecryptError),
     #[error(transparent)]
     Map(#[from] kvorum_storage::StorageError),
     #[error("it belongs to cluster {found}, but this node to {own}")]

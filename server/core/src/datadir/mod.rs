@@ -3,9 +3,12 @@
 pub(crate) mod atomic_file;
 pub mod disk_monitor;
 pub mod displaced;
-mod encryption;
+pub mod encryption;
+mod envelope;
 pub mod identity;
 mod keyring;
 pub mod map_file;
+mod permissions;
+pub mod small_files;
 pub mod storage;
-mod storage_key;
+pub mod storage_key;

@@ -5,14 +5,20 @@
 //!   engine ──▶ applied position of every shard ──▶ highest batch ──▶ journal resumes above it
 //! ```
 
-use super::encryption;
+use super::{atomic_file, encryption, identity::DataDirectory};
 use crate::config::Config;
 use kvorum_api::ShardId;
-use kvorum_consensus::{NO_OWNER, metadata::METADATA_KEYSPACE};
+use kvorum_consensus::{
+    NO_OWNER,
+    metadata::{ClusterMap, METADATA_KEYSPACE},
+};
 #[cfg(feature = "rocks")]
-use kvorum_storage::engine::{
-    Buffer, BufferOptions, Encrypted,
-    rocks::{RocksEngine, RocksOptions},
+use kvorum_storage::{
+    cipher::Coverage,
+    engine::{
+        Buffer, BufferOptions, Encrypted,
+        rocks::{RocksEngine, RocksOptions},
+    },
 };
 use kvorum_storage::{
     ColumnFamily, CpShard, Engine, Journal, StorageError,
@@ -22,7 +28,10 @@ use kvorum_storage::{
     journal::{BatchNumber, FileJournal, JournalOptions},
     keys::MetaKind,
 };
-use std::{path::Path, sync::Arc};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 pub(super) const ENGINE: &str = "engine";
 pub(super) const JOURNAL: &str = "journal";
@@ -42,12 +51,14 @@ pub struct Storage {
 
 impl Storage {
     /// Opens both. Blocks during engine recovery and journal replay, and while existing data is encrypted, which can
-    /// take long.
+    /// take long. `map` is the newest that the node has.
     ///
     /// # Errors
     /// An I/O error, corruption with its location, or a storage key that is missing or wrong.
-    pub fn open(config: &Config, directory: &Path) -> Result<Self, StorageError> {
-        let storage = Storage::open_with(config, directory, encryption::prepare(config, directory)?, BatchNumber(0))?;
+    pub fn open(config: &Config, directory: &DataDirectory, map: Option<&ClusterMap>) -> Result<Self, StorageError> {
+        let cipher = encryption::prepare(config, &directory.files(), map)?;
+        let directory = directory.path();
+        let storage = Storage::open_with(config, directory, cipher, BatchNumber(0))?;
         if storage.has_lost_engine()? {
             return Err(StorageError::Engine(format!(
                 "{} is empty, but the journal continues from rows that were stored there: put that directory back, or \
@@ -82,6 +93,11 @@ impl Storage {
         cipher: Option<Arc<Cipher>>,
         batch_min: BatchNumber,
     ) -> Result<Self, StorageError> {
+        // Either may be a link or a mount point, which the mode of the data directory does not protect.
+        for path in [ENGINE, JOURNAL].map(|name| directory.join(name)) {
+            let failed = |why| StorageError::io("create", path.display().to_string(), &why);
+            atomic_file::create_directory(&path).map_err(failed)?;
+        }
         let engine = open_engine(config, &directory.join(ENGINE), cipher.clone())?;
         let options = JournalOptions {
             segment_bytes: config.storage.journal_segment,
@@ -93,6 +109,12 @@ impl Storage {
         let journal = FileJournal::open_with(&directory.join(JOURNAL), options, cipher)?;
         Ok(Storage { engine, journal })
     }
+}
+
+/// Whether storage was ever opened in `directory`, or that is unknown.
+pub(super) fn has_data(directory: &Path) -> bool {
+    let exists = |path: PathBuf| path.try_exists().unwrap_or(true);
+    exists(directory.join(ENGINE).join("db")) || exists(directory.join(JOURNAL).join("lock"))
 }
 
 #[cfg(feature = "rocks")]
@@ -109,12 +131,14 @@ fn open_engine(
         ..buffer
     };
     let open_files_max = crate::os::open_files::OpenFiles::of_process().tables;
-    let options =
-        RocksOptions { memory_bytes, open_files_max, is_compressed: cipher.is_none(), ..RocksOptions::default() };
-    let mut engine: Arc<dyn Engine> = Arc::new(RocksEngine::open(directory, &options)?);
-    if let Some(cipher) = cipher {
-        engine = Arc::new(Encrypted::new(engine, cipher));
-    }
+    let options = RocksOptions { memory_bytes, open_files_max, ..RocksOptions::default() };
+    let engine: Arc<dyn Engine> = match cipher {
+        Some(cipher) if cipher.coverage() == Coverage::Values => {
+            let engine = RocksEngine::open(directory, &RocksOptions { is_compressed: false, ..options })?;
+            Arc::new(Encrypted::<Arc<dyn Engine>>::new(Arc::new(engine), cipher))
+        }
+        cipher => Arc::new(RocksEngine::open_with(directory, &options, cipher.as_deref())?),
+    };
     Ok(Arc::new(Buffer::with_writeback_thread(engine, buffer)))
 }
 

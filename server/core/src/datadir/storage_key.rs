@@ -2,15 +2,16 @@
 //!
 //! **Invariant.** No error contains any of the text that was read.
 
-use crate::config::StorageKeySource;
+use crate::config::{Config, StorageKeySource};
 use rustix::process::{Pid, Signal, getegid, getgroups, kill_process_group};
 use std::{
+    fmt,
     fs::File,
     io::{self, Read},
     os::unix::{fs::MetadataExt as _, process::CommandExt as _},
     path::{Path, PathBuf},
     process::{Command, ExitStatus, Stdio},
-    sync::mpsc,
+    sync::{Arc, mpsc},
     thread,
     time::Duration,
 };
@@ -21,12 +22,33 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// More than this is not a list of keys.
 const TEXT_BYTES_MAX: u64 = 64 << 10;
 
-/// A key that encrypts the keyring.
+/// A key that encrypts the keyring and the other small files.
 pub(super) type StorageKey = [u8; 32];
+
+/// The storage keys of a node, the current one first; none if encryption is off. `Debug` does not print them.
+#[derive(Clone, Default)]
+pub struct StorageKeys(pub(super) Arc<[StorageKey]>);
+
+impl StorageKeys {
+    /// Blocks while the command runs.
+    ///
+    /// # Errors
+    /// The configured source gives no key.
+    pub fn read(config: &Config) -> Result<Self, StorageKeyError> {
+        let keys = config.storage_key.as_ref().map(read).transpose()?;
+        Ok(StorageKeys(keys.unwrap_or_default().into()))
+    }
+}
+
+impl fmt::Debug for StorageKeys {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("StorageKeys(secret)")
+    }
+}
 
 /// Why there is no storage key.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum StorageKeyError {
+pub enum StorageKeyError {
     #[error("storage key {} cannot be read ({why}): correct encryption.key_file", .file.display())]
     Unreadable { file: PathBuf, why: io::Error },
     #[error("storage key {} is accessible to other users: run `chmod 600 {}`", .0.display(), .0.display())]
@@ -41,8 +63,8 @@ pub(super) enum StorageKeyError {
     TimedOut(Duration),
 }
 
-/// Returns at least one key. Blocks while the command runs.
-pub(super) fn read(source: &StorageKeySource) -> Result<Vec<StorageKey>, StorageKeyError> {
+/// Returns at least one key.
+fn read(source: &StorageKeySource) -> Result<Vec<StorageKey>, StorageKeyError> {
     let (text, setting) = match source {
         StorageKeySource::File(file) => (read_file(file)?, "encryption.key_file"),
         StorageKeySource::Command(command) => (run(command, COMMAND_TIMEOUT)?, "encryption.key_command"),

@@ -129,9 +129,11 @@ pub async fn resolve(
         now_ms: clock.now_ms(),
     };
     let identity = directory.record_start(&claim).map_err(Fatal::of)?;
-    if is_new && !options.join.is_empty() {
+    if let Some(configured) = &config.key_file {
+        ClusterKeys::delete_stored(&directory.files(), configured).map_err(Fatal::of)?;
+    } else if is_new && !options.join.is_empty() {
         // Store the key so that later starts need neither `--join` nor `--cluster-key`.
-        keys.store(directory.path()).map_err(Fatal::of)?;
+        keys.store(&directory.files(), map.as_ref()).map_err(Fatal::of)?;
     }
     let tls = NodeTls { peer: peer_tls(Some(identity.node)).map_err(Fatal::of)?, client: client_tls };
     tls.peer.set_map(Arc::new(map.clone().unwrap_or_default()));
@@ -168,7 +170,7 @@ async fn resume_member(
     tls: &PeerTls,
     clock: &Clock,
 ) -> Result<(StartupRole, Option<ClusterMap>), Fatal> {
-    let map_file = MapFile::new(directory.path(), member.cluster);
+    let map_file = MapFile::of(directory.files(), member.cluster);
     let map = map_file.load();
     if member.is_initial_member {
         refuse_other_cluster(config, options, directory, &member, map.as_ref())?;
@@ -183,7 +185,8 @@ async fn resume_member(
             tracing::warn!(
                 directory = %directory.path().display(),
                 "no readable copy of the cluster map: if this node does not become ready because the metadata is now \
-                 on nodes that joined later, stop it and copy the file `map` from another node's data directory"
+                 on nodes that joined later, stop it and copy the file `map` from another node's data directory. If \
+                 that is encrypted, add that node's storage key as a further line for one start"
             );
         }
         let role = StartupRole::InitialMember {
@@ -275,7 +278,7 @@ async fn join_cluster(
     let role = StartupRole::Joined { cluster: grant.cluster, node: grant.node };
     // Persist the map before the identity: a member without a map would need `--join` again.
     let map = decode_map(&grant)?;
-    let map_file = MapFile::new(directory.path(), grant.cluster);
+    let map_file = MapFile::of(directory.files(), grant.cluster);
     map_file.save(&map).map_err(|error| Fatal::of(format!("cannot write the cluster map: {error}")))?;
     Ok((role, Some(map)))
 }
@@ -352,9 +355,10 @@ fn keys(
     directory: &DataDirectory,
     state: &DirectoryState,
 ) -> Result<ClusterKeys, Fatal> {
-    let stored = ClusterKeys::load_stored(directory.path()).map_err(Fatal::of)?;
+    let files = directory.files();
+    let stored = ClusterKeys::load_stored(&files).map_err(Fatal::of)?;
     if let Some(file) = options.key_file(config) {
-        let given = ClusterKeys::read(file).map_err(Fatal::of)?;
+        let given = ClusterKeys::read_with(file, &files).map_err(Fatal::of)?;
         if stored.is_some_and(|stored| !stored.has_key_in_common(&given)) {
             return Err(Fatal::of(KeyError::Mismatch {
                 given: file.to_owned(),
@@ -376,7 +380,7 @@ fn keys(
         _ if config.initial_members.len() > 1 => Err(Fatal::of(KeyError::MissingForBootstrap)),
         DirectoryState::Empty | DirectoryState::Joining | DirectoryState::Member { .. } => {
             let keys = ClusterKeys::from(new_key()?);
-            keys.store(directory.path()).map_err(Fatal::of)?;
+            keys.store(&files, None).map_err(Fatal::of)?;
             Ok(keys)
         }
     }

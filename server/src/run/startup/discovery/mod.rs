@@ -76,7 +76,7 @@ pub async fn complete(
         return Box::pin(unlisted::complete(config, options, directory, listener, clock)).await;
     }
     if let DirectoryState::Member { cluster, node, initial_member_count } = state {
-        match MapFile::new(directory.path(), cluster).load() {
+        match MapFile::of(directory.files(), cluster).load() {
             Some(map) => resume(&mut config, directory, &map, node)?,
             None if initial_member_count > 0 => assume_members(&mut config, node),
             None => {
@@ -86,7 +86,7 @@ pub async fn complete(
         }
         return Ok((config, options));
     }
-    let tls = discovery_tls(&config, listed_keys(&config, &options)?)?;
+    let tls = discovery_tls(&config, listed_keys(&config, &options, directory)?)?;
     let number = directory.directory_number(random_number()?, clock.now_ms()).map_err(Fatal::of)?;
     let own = probe::own_reply(&config, number);
     let (claims, received) = watch::channel(None);
@@ -98,14 +98,14 @@ pub async fn complete(
     }
 }
 
-fn listed_keys(config: &Config, options: &Options) -> Result<ClusterKeys, Fatal> {
+fn listed_keys(config: &Config, options: &Options, directory: &DataDirectory) -> Result<ClusterKeys, Fatal> {
     let file = options.key_file(config).ok_or_else(|| {
         Fatal::of(
             "cluster.peers needs cluster.key_file (or --cluster-key FILE), the same on all nodes: create it with `kvd \
              --new-cluster-key FILE`",
         )
     })?;
-    ClusterKeys::read(file).map_err(Fatal::of)
+    ClusterKeys::read_with(file, &directory.files()).map_err(Fatal::of)
 }
 
 fn discovery_tls(config: &Config, keys: ClusterKeys) -> Result<PeerTls, Fatal> {

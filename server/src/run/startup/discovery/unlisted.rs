@@ -25,8 +25,8 @@ pub(super) async fn complete(
     clock: &Clock,
 ) -> Result<(Config, Options), Fatal> {
     let keys = match options.key_file(&config) {
-        Some(file) => Some(ClusterKeys::read(file).map_err(Fatal::of)?),
-        None => ClusterKeys::load_stored(directory.path()).map_err(Fatal::of)?,
+        Some(file) => Some(ClusterKeys::read_with(file, &directory.files()).map_err(Fatal::of)?),
+        None => ClusterKeys::load_stored(&directory.files()).map_err(Fatal::of)?,
     };
     let has_key = keys.is_some();
     let is_on_loopback = config.node.listen_peer.ip().is_loopback();
@@ -97,8 +97,8 @@ impl EmptyNode<'_> {
         let removal = if has_id { "remove node.id and [[cluster.nodes]], and " } else { "" };
         let flags = match decision {
             Decision::Join(members) => format!("--join {}", members.join(",")),
-            _ => "--join HOST:PORT --cluster-key FILE, which are the peer address of another node and the cluster.key \
-                  in its data directory"
+            _ => "--join HOST:PORT --cluster-key FILE, which are the peer address of another node and what \
+                  `kvd --print-cluster-key` prints there"
                 .to_owned(),
         };
         Err(Fatal::of(format!(

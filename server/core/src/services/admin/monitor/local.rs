@@ -3,10 +3,11 @@
 use super::counters::{self, series, sums};
 use crate::{
     config::{self, Config},
+    datadir::encryption,
     os::{open_files::OpenFiles, process},
     services::{admin::node_status::node_status, context::ServerContext, scrape},
 };
-use kvorum_api::{proto, text};
+use kvorum_api::{Feature, proto, text};
 use std::{collections::BTreeMap, fs, path::Path};
 
 /// The sections whose values are reported. Of any other, a sample says only whether a key is set.
@@ -32,8 +33,12 @@ pub async fn sample(context: &ServerContext, details: bool) -> proto::NodeSample
     let page = if details { scrape::page(context, &BTreeMap::new()) } else { context.recorder.render() };
     let directory = context.config.node.data.clone();
     let engine = context.engine.clone();
-    let measure =
-        move || proto::NodeResources { data_bytes: engine.stats().disk_bytes, ..of_host(&directory, details) };
+    let may_encrypt_files = node.map().has(Feature::EncryptedFiles);
+    let measure = move || proto::NodeResources {
+        data_bytes: engine.stats().disk_bytes,
+        awaits_file_encryption: may_encrypt_files && encryption::has_readable_keys(&directory),
+        ..of_host(&directory, details)
+    };
     let mut resources = context.blocking.run(measure).await;
     resources.data_bytes += context.journal.status().bytes;
     if let Some(free) = series(&page, "kv_server_disk_free_bytes").next() {
