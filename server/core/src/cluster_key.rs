@@ -86,7 +86,7 @@ pub enum KeyError {
         /// The file in the data directory.
         stored: PathBuf,
     },
-    /// A joined member's stored key is missing.
+    /// The stored key of a node with peers is missing.
     #[error("{} is missing: set cluster.key_file or pass --cluster-key FILE, with the key of any other node", .0.display())]
     StoredKeyMissing(PathBuf),
 }
@@ -201,7 +201,8 @@ impl ClusterKeys {
         ClusterKeys::read_with(file, &SmallFiles::new(Path::new(""), StorageKeys::default()))
     }
 
-    /// Reads a key file, which may be one that a node with the same storage key has stored.
+    /// Reads a key file, and decrypts it if it is the one in the data directory. No other would follow a rotation of the
+    /// storage key.
     ///
     /// # Errors
     /// As [`ClusterKeys::read`], or it does not decrypt.
@@ -215,7 +216,9 @@ impl ClusterKeys {
         if metadata.mode() & if is_own_group { MODE_OTHERS } else { MODE_GROUP | MODE_OTHERS } != 0 {
             return Err(KeyError::InsecurePermissions(file.to_owned()));
         }
-        let bytes = files.decrypt(bytes).map_err(|why| KeyError::Encrypted { file: file.to_owned(), why })?;
+        let is_stored = is_same_file(file, &files.directory().join(FILE));
+        let bytes = if is_stored { files.decrypt(bytes) } else { SmallFiles::require_plain(bytes) };
+        let bytes = bytes.map_err(|why| KeyError::Encrypted { file: file.to_owned(), why })?;
         let text = String::from_utf8_lossy(&bytes);
         let keys: Option<Vec<ClusterKey>> = text.split_whitespace().map(ClusterKey::parse).collect();
         let keys = keys.filter(|keys| (1..=KEYS_MAX).contains(&keys.len()));
@@ -254,6 +257,12 @@ impl ClusterKeys {
             atomic_file::remove_temporary(files.directory(), FILE)?;
             if !stored.try_exists()? || is_same_file(&stored, configured) {
                 return Ok(());
+            }
+            // The operator may have just made this file from the stored one. Not every mount can be synced.
+            for path in fs::canonicalize(configured).iter().flat_map(|file| file.ancestors().take(2)) {
+                if path.is_file() || path.is_dir() {
+                    let _ = File::open(path).and_then(|file| file.sync_all());
+                }
             }
             fs::remove_file(&stored)?;
             tracing::info!("the copy of the cluster key in the data directory is deleted");
@@ -340,11 +349,10 @@ impl KeyFile {
             if is_copy && ClusterKeys::load_stored(&self.files)?.is_some_and(|it| it.accepted() != read.accepted()) {
                 read.store(&self.files, None)?;
             }
-            // An operator who rotates the stored key replaces it with a plain file.
-            self.files.encrypt_anew(FILE).map_err(stored_error(&self.files, "encrypt it"))?;
             self.is_stored = true;
         }
-        Ok(())
+        // An operator who rotates the stored key replaces it with a plain file.
+        self.files.encrypt_anew(FILE).map_err(stored_error(&self.files, "encrypt it"))
     }
 }
 

@@ -310,6 +310,15 @@ async fn generated_cluster_key_and_map_are_encrypted_and_follow_the_storage_key(
 }
 
 #[tokio::test]
+async fn founder_with_peers_generates_no_second_key() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.join().await;
+    let node = cluster.node(1);
+    assert!(node.stop().await.success());
+    assert_refused(node, small_config(), &["cluster.key is missing", "cluster.key_file"]).await;
+}
+
+#[tokio::test]
 async fn node_with_a_key_file_deletes_its_copy_and_closes_its_directory() {
     let mut cluster = Cluster::start(1).await;
     let with_key_file = format!("{}[cluster]\nkey_file = {:?}\n", small_config(), cluster.key_file());

@@ -141,7 +141,8 @@ pub(super) fn prepare(
     let cipher = Keyring::load(directory, keys)?.begin_run(directory, &keys[0])?;
     identity::set_encrypted(directory, true)?;
     for name in [cluster_key::FILE, map_file::FILE, map_file::FILE_PREVIOUS] {
-        files.encrypt_anew(name).map_err(failed("encrypt", &directory.join(name)))?;
+        let encrypted = atomic_file::remove_temporary(directory, name).and_then(|_| files.encrypt_anew(name));
+        encrypted.map_err(failed("encrypt", &directory.join(name)))?;
     }
     let earlier_storage_keys = keys.len() - 1;
     tracing::info!(earlier_storage_keys, coverage = ?cipher.coverage(), "encryption at rest is on");
@@ -260,10 +261,11 @@ fn replace_originals(directory: &Path, keys: &[StorageKey]) -> Result<(), Encryp
     if !exists(&copied)? {
         return Ok(());
     }
+    // Without a usable keyring for the copy, the originals are the last way to the data.
     if exists(&copied.join(keyring::FILE))? {
+        Keyring::load(&copied, keys)?;
         move_out(directory, keyring::FILE)?;
     }
-    // The originals are the last way to the data for an operator who has lost the key.
     Keyring::load(directory, keys)?;
     for name in [ENGINE, JOURNAL] {
         if exists(&copied.join(name))? {

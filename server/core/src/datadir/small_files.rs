@@ -27,6 +27,8 @@ const HEADER: Header = *b"KVSF\x01";
 pub enum DecryptError {
     #[error("it is encrypted, and needs encryption.key_file or encryption.key_command")]
     NoKey,
+    #[error("it is an encrypted copy from a data directory")]
+    Copied,
     #[error("the storage key does not decrypt it")]
     WrongKey,
     #[error("it is encrypted and damaged")]
@@ -69,34 +71,38 @@ impl SmallFiles {
         Envelope::parse(&bytes).ok_or(DecryptError::Damaged)?.decrypt(&self.keys.0).ok_or(DecryptError::WrongKey)
     }
 
-    /// Durably replaces a file. `map` is as for [`SmallFiles::coverage`].
-    pub(crate) fn write(&self, name: &str, content: &[u8], map: Option<&ClusterMap>) -> io::Result<()> {
-        match self.keys.0.first().filter(|_| self.coverage(map) == Coverage::Files) {
-            Some(key) => {
-                let bytes = envelope::encrypt(HEADER, key, envelope::random()?, content);
-                atomic_file::replace(&self.directory, name, &bytes)
-            }
-            None => atomic_file::replace(&self.directory, name, content),
-        }
+    /// The content of a file that lies outside the directory.
+    pub(crate) fn require_plain(bytes: Vec<u8>) -> Result<Vec<u8>, DecryptError> {
+        if bytes.starts_with(&HEADER) { Err(DecryptError::Copied) } else { Ok(bytes) }
     }
 
-    /// In a directory whose files are encrypted, rewrites one that is plain or under an earlier storage key.
+    /// Durably replaces a file. `map` is as for [`SmallFiles::coverage`].
+    pub(crate) fn write(&self, name: &str, content: &[u8], map: Option<&ClusterMap>) -> io::Result<()> {
+        if self.keys.0.is_empty() || self.coverage(map) == Coverage::Values {
+            return atomic_file::replace(&self.directory, name, content);
+        }
+        self.write_encrypted(name, content)
+    }
+
+    fn write_encrypted(&self, name: &str, content: &[u8]) -> io::Result<()> {
+        let bytes = envelope::encrypt(HEADER, &self.keys.0[0], envelope::random()?, content);
+        atomic_file::replace(&self.directory, name, &bytes)
+    }
+
+    /// Rewrites a file that is under an earlier storage key, or is plain in a directory whose files are encrypted.
     pub(crate) fn encrypt_anew(&self, name: &str) -> io::Result<()> {
         let path = self.directory.join(name);
-        if keyring::coverage(&self.directory) != Some(Coverage::Files) {
-            return Ok(());
-        }
-        atomic_file::remove_temporary(&self.directory, name)?;
         // The target of a link belongs to the operator.
-        if path.is_symlink() || !path.try_exists()? {
+        if self.keys.0.is_empty() || path.is_symlink() || !path.try_exists()? {
             return Ok(());
         }
         let bytes = fs::read(path)?;
-        let current_key = self.keys.0.get(..1).unwrap_or_default();
-        if Envelope::parse(&bytes).is_some_and(|envelope| envelope.decrypt(current_key).is_some()) {
+        let is_current = Envelope::parse(&bytes).is_some_and(|envelope| envelope.decrypt(&self.keys.0[..1]).is_some());
+        let may_encrypt = || bytes.starts_with(&HEADER) || self.coverage(None) == Coverage::Files;
+        if is_current || !may_encrypt() {
             return Ok(());
         }
         // The reader of a file reports it if it does not decrypt.
-        self.decrypt(bytes).map_or(Ok(()), |content| self.write(name, &content, None))
+        self.decrypt(bytes).map_or(Ok(()), |content| self.write_encrypted(name, &content))
     }
 }

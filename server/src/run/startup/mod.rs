@@ -101,7 +101,9 @@ pub async fn resolve(
     clock: &Clock,
 ) -> Result<StartupInfo, Fatal> {
     let state = directory.state().map_err(Fatal::of)?;
-    let keys = keys(config, options, directory, &state)?;
+    let known_keys = known_keys(config, options, directory, &state)?;
+    let is_key_generated = known_keys.is_none();
+    let keys = known_keys.map_or_else(|| new_key().map(ClusterKeys::from), Ok)?;
     let (client, peer) = addresses(config);
     let client = without_wildcard(client, "node.advertise_client");
     let peer = without_wildcard(peer, "node.advertise_peer");
@@ -128,8 +130,11 @@ pub async fn resolve(
         directory_if_new: random_number()?,
         now_ms: clock.now_ms(),
     };
+    if is_key_generated {
+        keys.store(&directory.files(), map.as_ref()).map_err(Fatal::of)?;
+    }
     let identity = directory.record_start(&claim).map_err(Fatal::of)?;
-    if let Some(configured) = &config.key_file {
+    if let Some(configured) = config.key_file.as_deref().filter(|file| options.key_file(config) == Some(file)) {
         ClusterKeys::delete_stored(&directory.files(), configured).map_err(Fatal::of)?;
     } else if is_new && !options.join.is_empty() {
         // Store the key so that later starts need neither `--join` nor `--cluster-key`.
@@ -348,13 +353,13 @@ fn without_wildcard(address: String, field: &str) -> String {
     socket.to_string()
 }
 
-/// Returns the cluster keys: the configured file, else the stored keys, else a new one for a single-node bootstrap.
-fn keys(
+/// Returns the cluster keys of the given file, or else the stored ones. `None` for a lone node, which generates a key.
+fn known_keys(
     config: &Config,
     options: &Options,
     directory: &DataDirectory,
     state: &DirectoryState,
-) -> Result<ClusterKeys, Fatal> {
+) -> Result<Option<ClusterKeys>, Fatal> {
     let files = directory.files();
     let stored = ClusterKeys::load_stored(&files).map_err(Fatal::of)?;
     if let Some(file) = options.key_file(config) {
@@ -365,24 +370,21 @@ fn keys(
                 stored: directory.path().join(cluster_key::FILE),
             }));
         }
-        return Ok(given);
+        return Ok(Some(given));
     }
-    if let Some(stored) = stored {
+    if stored.is_some() {
         return Ok(stored);
     }
+    let has_peers = |cluster| MapFile::of(files.clone(), cluster).load().is_some_and(|map| map.nodes.len() > 1);
+    let missing = || Fatal::of(KeyError::StoredKeyMissing(directory.path().join(cluster_key::FILE)));
     match state {
         DirectoryState::Empty | DirectoryState::Joining if !options.join.is_empty() => {
             Err(Fatal::of(KeyError::MissingToJoin))
         }
-        DirectoryState::Member { initial_member_count: 0, .. } => {
-            Err(Fatal::of(KeyError::StoredKeyMissing(directory.path().join(cluster_key::FILE))))
-        }
+        DirectoryState::Member { initial_member_count: 0, .. } => Err(missing()),
         _ if config.initial_members.len() > 1 => Err(Fatal::of(KeyError::MissingForBootstrap)),
-        DirectoryState::Empty | DirectoryState::Joining | DirectoryState::Member { .. } => {
-            let keys = ClusterKeys::from(new_key()?);
-            keys.store(&files, None).map_err(Fatal::of)?;
-            Ok(keys)
-        }
+        DirectoryState::Member { cluster, .. } if has_peers(*cluster) => Err(missing()),
+        DirectoryState::Empty | DirectoryState::Joining | DirectoryState::Member { .. } => Ok(None),
     }
 }
 
