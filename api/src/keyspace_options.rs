@@ -129,9 +129,6 @@ keyspace_options! {
     read_only: bool,
     /// The replicas of each zone, as in `eu=3,us=3` (AP). Only a conversion changes them.
     zone_replicas: String,
-    /// Whether it refuses leases and locks that would store a pinned key outside its region. It is listed only while it
-    /// is on.
-    strict_regions: bool,
     /// Whether it has one replica only until the cluster has three nodes. In a request, `true` sets the count aside.
     default_replicas: bool,
     /// Its numbers as a Redis database. They belong to its name, and so outlast a drop.
@@ -191,16 +188,6 @@ pub const OPTIONS: &[KeyspaceOption] = &[
         default: "false",
         modes: Modes::All,
         help: "Refuse writes, until `alter --read-only=false`",
-        configuration: None,
-    },
-    KeyspaceOption {
-        name: "strict_regions",
-        flag: "strict-regions",
-        kind: OptionKind::Boolean,
-        value_name: "BOOL",
-        default: "false",
-        modes: Modes::All,
-        help: "Refuse leases and locks that would store a pinned key outside its region",
         configuration: None,
     },
     KeyspaceOption {

@@ -182,7 +182,6 @@ impl OptionsSpec {
         self.columnar = named.columnar;
         self.row_cache = named.row_cache;
         self.write_order = named.write_order;
-        self.is_resident = named.strict_regions;
         self.schema = named.schema;
         self.redis_db = named.redis_db;
     }
@@ -194,7 +193,6 @@ impl OptionsSpec {
         named.columnar = self.columnar;
         named.row_cache = self.row_cache;
         named.write_order = self.write_order;
-        named.strict_regions = self.is_resident;
         named.schema.clone_from(&self.schema);
         named.redis_db.clone_from(&self.redis_db);
         named
@@ -223,7 +221,6 @@ impl KeyspaceOptions {
             .row_cache(self.row_cache)
             .write_order(self.write_order)
             .read_only(self.convert.is_read_only)
-            .strict_regions(self.zones.is_resident)
     }
 
     /// The rows of [`OPTIONS`] that a conversion to `mode` keeps during the copy. All else has its default.

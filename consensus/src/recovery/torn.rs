@@ -95,11 +95,11 @@ pub(super) fn find(
             let Some(keyspace) = map.shards.get(shard).and_then(|row| map.keyspaces.get(&row.keyspace)) else {
                 continue;
             };
-            // The list is stored in every region.
-            if keyspace.options.zones.is_resident && map.region_of(*shard).is_some() {
-                continue;
-            }
             for key in &trace.keys {
+                // The list is stored in every region.
+                if keyspace.options.layout.region_of_key(key).is_some() {
+                    continue;
+                }
                 key_bytes += key.len() + size_of::<ShardId>();
                 if key_bytes <= KEY_BYTES_MAX {
                     keys.insert((*shard, keyspace.sharding.key(key)));

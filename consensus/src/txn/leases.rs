@@ -164,6 +164,19 @@ impl Leases {
         }
     }
 
+    /// One of `prefixes` under which some lease has a key, if there is any. The keyspace must be sharded by range.
+    pub async fn prefix_in_use(&self, prefixes: &[Bytes]) -> Result<Option<Bytes>, TxnError> {
+        let mut rest = LeaseId(0).attachments();
+        rest.bounds.end = LeaseId(u64::MAX).attachments().bounds.end;
+        loop {
+            let page = self.next_attachments(&mut rest).await?;
+            let used = prefixes.iter().find(|prefix| page.iter().any(|it| it.placed_key.starts_with(prefix)));
+            if used.is_some() || page.len() < KEYS_PER_TRANSACTION {
+                return Ok(used.cloned());
+            }
+        }
+    }
+
     /// Reads the first attachments of `rest`, and moves its start past them.
     async fn next_attachments(&self, rest: &mut Span) -> Result<Vec<Attachment>, TxnError> {
         let (_, scanned) = self.run(vec![Step::Scan(rest.clone(), KEYS_PER_TRANSACTION as u32)]).await?;
@@ -275,10 +288,10 @@ impl Leases {
         self.coordinator.router.map().has(feature)
     }
 
-    /// Refuses a name that the lease table must not hold, because that lies outside the name's region.
+    /// Refuses a lock whose keys the lease table must not hold, because that lies outside their region.
     pub(super) fn check_residency(&self, name: &[u8]) -> Result<(), TxnError> {
         let map = self.coordinator.router.map();
-        Ok(self.shards(&map)?.check_lease_residency(name)?)
+        Ok(self.shards(&map)?.check_lease_residency(&lock_keys::prefix(name))?)
     }
 
     pub(super) fn sharding(&self) -> Result<Sharding, TxnError> {

@@ -370,6 +370,15 @@ impl<'a> Lock<'a> {
         Ok(None)
     }
 
+    /// Whether a transaction on the lock may be logged in the lease table's shard, as one that fails is too. Outside
+    /// the name's region that needs a row of the lease for the lock, which shows that the name is there already.
+    async fn may_be_logged(&self, lease: LeaseId) -> Result<bool, TxnError> {
+        if self.leases.check_residency(self.name).is_ok() {
+            return Ok(true);
+        }
+        Ok(self.leases.read(lease.claimed_row(self.name)).await?.is_some())
+    }
+
     /// The checks that the lease holds the lock with `key`. They read only the lease table, which users cannot change.
     fn holder_checks(&self, lease: LeaseId, key: &Bytes) -> Result<Vec<Step>, TxnError> {
         Ok(vec![
@@ -391,6 +400,9 @@ impl<'a> Lock<'a> {
         seen: Option<Version>,
         value: Bytes,
     ) -> Result<bool, TxnError> {
+        if !self.may_be_logged(from).await? {
+            return Ok(false);
+        }
         let key = lock_keys::holder_key(self.name, token);
         let mut steps = self.holder_checks(from, &key)?;
         if to != from {
@@ -408,6 +420,9 @@ impl<'a> Lock<'a> {
     /// Deletes the claim and the holder's key, and keeps the lease, which remembers `token` until it ends. `false` if
     /// the lease no longer holds the lock.
     pub async fn unlock(&self, lease: LeaseId, token: u64) -> Result<bool, TxnError> {
+        if !self.may_be_logged(lease).await? {
+            return Ok(false);
+        }
         let key = lock_keys::holder_key(self.name, token);
         let placed = self.leases.sharding()?.placement_key(&key);
         let own_row = lease.claimed_row(self.name);

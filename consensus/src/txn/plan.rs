@@ -95,15 +95,13 @@ impl<'a> Shards<'a> {
         self.rows[0].shard
     }
 
-    /// With strict regions, refuses a key or a lock's name that the lease table would store outside its region.
+    /// Refuses a key that the lease table would store outside its region.
     pub(super) fn check_lease_residency(&self, key: &[u8]) -> Result<(), Refused> {
-        let options = &self.keyspace.options;
-        if options.zones.is_resident
-            && let Some(region) = options.layout.regions.iter().find(|region| key.starts_with(&region.prefix))
+        if let Some(region) = self.keyspace.options.layout.region_of_key(key)
             && !residency::is_within(self.map, self.lease_home(), region)
         {
             let problem = format!(
-                "{} has --strict-regions, and keeps its leases and locks outside the region {region}: use a keyspace \
+                "{} keeps its leases and locks in its first shard, outside the region {region}: use a keyspace \
                  that is pinned as a whole (`kvctl keyspace create NAME --region ={}`), or a time to live",
                 self.keyspace.name,
                 region.zones.join(",")

@@ -22,7 +22,7 @@ use std::{
 
 /// Whether a shard is pinned to zones that the region allows.
 pub(super) fn is_within(map: &ClusterMap, shard: ShardId, region: &Region) -> bool {
-    map.region_of(shard).is_some_and(|own| own.zones.iter().all(|zone| region.has_zone(zone)))
+    map.region_of(shard).is_some_and(|own| own.is_within(region))
 }
 
 /// The first request id of a client that is as unique as `id`.

@@ -94,6 +94,12 @@ impl Region {
     pub fn has_zone(&self, zone: &str) -> bool {
         self.zones.iter().any(|own| own == zone)
     }
+
+    /// Whether `other` allows each of its zones.
+    #[must_use]
+    pub fn is_within(&self, other: &Region) -> bool {
+        self.zones.iter().all(|zone| other.has_zone(zone))
+    }
 }
 
 impl fmt::Display for Region {
@@ -121,10 +127,16 @@ impl LayoutOptions {
         key.slice(..kept_prefix(key, &self.keep_together).len())
     }
 
+    /// The region that pins `key`.
+    #[must_use]
+    pub fn region_of_key(&self, key: &[u8]) -> Option<&Region> {
+        self.regions.iter().find(|region| key.starts_with(&region.prefix))
+    }
+
     /// The region that holds all of `range`.
     #[must_use]
     pub fn region_of(&self, range: &PlacementRange) -> Option<&Region> {
-        let region = self.regions.iter().find(|region| range.start.starts_with(&region.prefix))?;
+        let region = self.region_of_key(&range.start)?;
         if region.range().intersection(range) == *range { Some(region) } else { None }
     }
 

@@ -1,4 +1,4 @@
-//! Zone options of a keyspace: how many replicas each zone holds, and what must stay in its zone.
+//! Zone options of a keyspace: how many replicas each zone holds, and whether reads stay in their zone.
 //!
 //! **Invariant.** The counts are positive, in the order of their zones, and add up to the keyspace's replicas.
 
@@ -13,7 +13,7 @@ pub struct ZoneOptions {
     pub replicas: Vec<(String, u32)>,
     /// Whether the default read level, which is `Quorum`, means `local_quorum`.
     pub reads_locally: bool,
-    /// Whether leases and locks that would store a pinned key outside its region are refused.
+    /// Whether the nodes of 0.1.1 keep pinned keys out of the lease table. Later nodes always do, and only store it.
     pub is_resident: bool,
 }
 

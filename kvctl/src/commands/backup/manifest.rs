@@ -77,8 +77,6 @@ pub struct KeyspaceBackup {
     /// The replicas of each zone, as in `eu=3,us=3`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone_replicas: Option<String>,
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub has_strict_regions: bool,
     /// Whether its one replica was not chosen. Before feature version 7, the cluster could not tell.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub has_default_replicas: Option<bool>,

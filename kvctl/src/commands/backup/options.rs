@@ -12,7 +12,7 @@ use kvorum_api::{
 use std::collections::BTreeMap;
 
 /// The options that have another place in a manifest, and `read_only`, which a restore does not set.
-const NOT_STORED_BY_NAME: [&str; 6] = ["columnar", "schema", "row_cache", "write_order", "read_only", "strict_regions"];
+const NOT_STORED_BY_NAME: [&str; 5] = ["columnar", "schema", "row_cache", "write_order", "read_only"];
 
 /// The value of [`KeyspaceBackup::options`] for a keyspace with these options.
 pub fn stored(options: &proto::KeyspaceOptions) -> BTreeMap<String, String> {
@@ -76,7 +76,7 @@ mod tests {
     #[test]
     fn options_with_another_place_add_nothing_to_a_manifest() {
         let options = KeyspaceOptions::default().columnar(true).schema("day:date").write_order(WriteOrder::Clock);
-        let options = options.row_cache(kvorum_api::RowCachePolicy::WriteAround).read_only(true).strict_regions(true);
+        let options = options.row_cache(kvorum_api::RowCachePolicy::WriteAround).read_only(true);
         let options = options.zone_replicas("eu=3").default_replicas(true);
         let backup = KeyspaceBackup { options: stored(&options.into()), ..KeyspaceBackup::default() };
         let json = serde_json::to_string(&backup).unwrap();

@@ -419,7 +419,6 @@ impl Run {
             if let Some(options) = options.get(&keyspace.name) {
                 keyspace.is_ordered_by_clock = options.write_order == Some(WriteOrder::Clock);
                 keyspace.zone_replicas.clone_from(&options.zone_replicas);
-                keyspace.has_strict_regions = options.strict_regions == Some(true);
                 keyspace.has_default_replicas = options.default_replicas;
             }
             keyspace.is_protected = drops.protected.contains(&keyspace.name);

@@ -25,8 +25,7 @@ use std::{error::Error as _, ffi::OsString, os::unix::ffi::OsStringExt as _, syn
 const SPLIT_SIZE_DEFAULT: u64 = 512 << 20;
 
 /// The options that a dump has beside a related setting, each with that setting. The others follow `leases`.
-const PLACES: [(&str, &str); 3] =
-    [("strict-regions", "region"), ("write-order", "write-ack"), ("read-only", "default-ttl")];
+const PLACES: [(&str, &str); 2] = [("write-order", "write-ack"), ("read-only", "default-ttl")];
 
 static CREATE: LazyLock<Command> = LazyLock::new(command::<Create>);
 static ALTER: LazyLock<Command> = LazyLock::new(command::<Alter>);

@@ -7,7 +7,7 @@ use kvorum_client::admin::{Admin, KeyspaceOptions};
 use serde_json::{Value, json};
 
 /// The options that [`text`] and [`add_to`] show in a form of their own.
-const SHOWN_APART: [&str; 4] = ["columnar", "schema", "read_only", "strict_regions"];
+const SHOWN_APART: [&str; 3] = ["columnar", "schema", "read_only"];
 
 /// One flag for each row of [`OPTIONS`].
 #[derive(Debug, Default)]
@@ -67,7 +67,6 @@ impl OptionFlags {
     pub fn to_create_options(&self, replicas: Option<&Replicas>) -> KeyspaceOptions {
         let mut options = self.to_options();
         options.read_only.take_if(|is_on| !*is_on);
-        options.strict_regions.take_if(|is_on| !*is_on);
         options.zone_replicas = replicas.and_then(|replicas| replicas.by_zone.clone());
         options
     }
@@ -101,9 +100,6 @@ pub fn text(options: &KeyspaceOptions) -> String {
     if let Some(counts) = &options.zone_replicas {
         text += &format!(", replicas by zone {}", escaped(counts.as_bytes()));
     }
-    if options.strict_regions == Some(true) {
-        text += ", strict regions";
-    }
     if options.read_only == Some(true) {
         text += ", read-only";
     }
@@ -125,10 +121,8 @@ pub fn add_to(mut keyspace: Value, options: &KeyspaceOptions) -> Value {
     if let Some(counts) = &options.zone_replicas {
         keyspace["options"]["zone_replicas"] = json!(counts);
     }
-    for (name, flag) in [("read_only", options.read_only), ("strict_regions", options.strict_regions)] {
-        if flag == Some(true) {
-            keyspace["options"][name] = json!(true);
-        }
+    if options.read_only == Some(true) {
+        keyspace["options"]["read_only"] = json!(true);
     }
     keyspace
 }

@@ -1,12 +1,16 @@
-//! What stays in a zone: the values of a region, and a client's calls at `local_quorum`.
+//! What stays in a zone: the keys and values of a region, and a client's calls at `local_quorum`.
 
 use super::{STEADY, admin::start_in_zones, client_of, run};
 use crate::cluster::{Cluster, WAIT_TIMEOUT, wait_until};
-use kvorum_api::NodeId;
+use kvorum_api::{
+    NodeId,
+    proto::{UnlockRequest, leases_client::LeasesClient},
+};
 use kvorum_client::{Client, Condition, Effect, Options, RequestId, WriteAck, txn::TxnError};
 use std::{fs, path::Path, time::Duration};
 
 const SECRET: &str = "q7Zp1xKw9LmB3vRt8YcN5hJd2GsF6aUe";
+const SECRET_KEY: &str = "eu/q7Zp1xKw9LmB3vRt8YcN5hJd2GsF6aUe";
 const SECRET_NUMBER: i64 = 0x1d3b_5f79_2c4e_6a81;
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -32,7 +36,7 @@ fn is_stored_in(path: &Path, bytes: &[u8]) -> bool {
 async fn values_of_a_region_stay_there_and_it_serves_alone() {
     let mut cluster = three_zones().await;
     run(&cluster, "keyspace create users --replicas 1 --region eu/=eu --region us/=us").await.ok();
-    run(&cluster, "keyspace create locks --replicas 1 --region =eu --strict-regions").await.ok();
+    run(&cluster, "keyspace create locks --replicas 1 --region =eu").await.ok();
     let client = client_of(&cluster);
     let users = client.keyspace("users");
     users.put("eu/record", SECRET).await.unwrap();
@@ -49,15 +53,13 @@ async fn values_of_a_region_stay_there_and_it_serves_alone() {
     assert_eq!(scanned.results[0].entries.len(), 3);
 
     let lease = users.grant_lease(HOUR).await.unwrap().id;
-    users.put("eu/online", "1").lease(lease).await.unwrap();
-    run(&cluster, "keyspace alter users --strict-regions").await.ok();
-    let refused = wait_until("the rule", || async { users.put("eu/online", "1").lease(lease).await.err() }).await;
+    let refused = users.put(SECRET_KEY, "1").lease(lease).await.unwrap_err();
     assert!(refused.to_string().contains("--region =eu"), "{refused}");
     users.put("unpinned", "1").lease(lease).await.unwrap();
     users.revoke_lease(lease).await.unwrap();
 
     let locks = client.keyspace("locks");
-    locks.put("ready", "1").await.unwrap();
+    locks.lock(SECRET_KEY).await.unwrap().release().await.unwrap();
     assert!(is_stored_in(&cluster.node(1).data(), SECRET.as_bytes()));
     for node in [2, 3] {
         cluster.node(node).kill();
@@ -69,6 +71,32 @@ async fn values_of_a_region_stay_there_and_it_serves_alone() {
     let mut scan = users.scan().prefix("eu/").await.unwrap();
     while scan.next().await.unwrap().is_some() {}
     locks.lock("job").await.unwrap().release().await.unwrap();
+}
+
+#[tokio::test]
+async fn lease_table_in_another_region_gets_no_pinned_key() {
+    let mut cluster = three_zones().await;
+    run(&cluster, "keyspace create users --replicas 1 --region eu/=eu --region us/=us").await.ok();
+    let users = client_of(&cluster).keyspace("users");
+    let lease = users.grant_lease(HOUR).await.unwrap().id;
+    for name in [SECRET_KEY, "eu"] {
+        let refused = users.lock(name).await.unwrap_err();
+        assert!(refused.to_string().contains("--region =eu"), "{refused}");
+    }
+    let mut leases = LeasesClient::connect(format!("http://{}", cluster.node(1).address())).await.unwrap();
+    let unlock = UnlockRequest { keyspace: "users".into(), name: SECRET_KEY.into(), lease: lease.get(), token: 1 };
+    assert!(!leases.unlock(unlock).await.unwrap().into_inner().released);
+
+    users.put("ap/online", "1").lease(lease).await.unwrap();
+    let pin = "keyspace alter users --region eu/=eu --region us/=us --region ap/=ap";
+    run(&cluster, pin).await.refused(&["leases or locks have keys under"]);
+    users.revoke_lease(lease).await.unwrap();
+    run(&cluster, pin).await.ok();
+
+    for node in [1, 2, 3] {
+        cluster.node(node).kill();
+        assert!(!is_stored_in(&cluster.node(node).data(), SECRET.as_bytes()), "on node {node}");
+    }
 }
 
 #[tokio::test]

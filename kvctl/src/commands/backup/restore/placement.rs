@@ -54,9 +54,6 @@ pub async fn options(
         Box::pin(cluster.client.admin().require(feature)).await?;
     }
     options.merge(proto::KeyspaceOptions::from(named).encode_to_vec().as_slice())?;
-    if backup.has_strict_regions && !args.without_regions {
-        options.strict_regions = Some(true);
-    }
     let Some(text) = &backup.zone_replicas else { return Ok(options) };
     if args.replicas.is_none() {
         let nodes = cluster.client.admin().nodes().await?;

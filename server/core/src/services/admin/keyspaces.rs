@@ -7,8 +7,12 @@ use crate::{
     services::{describe, query::shard::check_merge_rule, row_cache, snapshot::moment::refresh_map},
 };
 use kvorum_analytics::keyspace::parse_schema;
-use kvorum_api::{AdminError, Feature, KeyspaceOptions, MergeRule, RedisNumbers, placement::zone_counts, proto};
-use kvorum_consensus::metadata::{ClusterMap, ConvertCommand, DropCommand, KeyspaceRow, KeyspaceSpec, MetadataCommand};
+use kvorum_api::{
+    AdminError, Feature, KeyspaceOptions, MergeRule, Mode, RedisNumbers, Sharding, placement::zone_counts, proto,
+};
+use kvorum_consensus::metadata::{
+    ClusterMap, ConvertCommand, DropCommand, KeyspaceRow, KeyspaceSpec, MetadataCommand, Region,
+};
 
 pub async fn list(call: &AdminCall, request: proto::ListKeyspacesRequest) -> Result<proto::ListKeyspacesReply, Error> {
     let frontend = call.frontend();
@@ -58,6 +62,9 @@ pub async fn alter(
         let after = row.options.bound.with(bound.max_bytes, bound.default_ttl_ms);
         Box::pin(bounds::check(call.frontend(), row, after, call.deadline())).await?;
     }
+    if let Some(regions) = &spec.options.layout.regions {
+        Box::pin(check_no_leased_keys(call, &request.name, regions)).await?;
+    }
     // An empty command is refused, which is right only if the request has nothing else.
     if spec == KeyspaceSpec::default() && !further_commands(&request)?.is_empty() {
         call.frontend().keyspace(&request.name).await?;
@@ -65,6 +72,35 @@ pub async fn alter(
     }
     let alter = MetadataCommand::AlterKeyspace { name: request.name.clone(), spec };
     change(call, Some(alter), &request).await
+}
+
+/// Refuses a new region while a lease has keys in it, because the lease table would keep them outside the region.
+async fn check_no_leased_keys(call: &AdminCall, name: &str, regions: &[Region]) -> Result<(), Error> {
+    let frontend = call.frontend();
+    refresh_map(frontend, call.deadline().time_left()).await;
+    let table = frontend.router.table();
+    // The metadata leader refuses an unknown keyspace, and a prefix in one that is sharded by hash.
+    let Ok(keyspace) = table.keyspace(name) else { return Ok(()) };
+    let row = &keyspace.row;
+    let mut prefixes = Vec::new();
+    for region in regions {
+        let is_new = row.options.layout.regions.iter().all(|old| old.prefix != region.prefix);
+        // The empty prefix pins the lease table too.
+        if is_new && !region.prefix.is_empty() {
+            prefixes.push(region.prefix.clone());
+        }
+    }
+    if prefixes.is_empty() || row.mode != Mode::Cp || row.sharding != Sharding::Range {
+        return Ok(());
+    }
+    let leases = frontend.node.transactions().leases(row.id, call.deadline().time_left());
+    let Some(prefix) = leases.prefix_in_use(&prefixes).await? else { return Ok(()) };
+    let problem = format!(
+        "leases or locks have keys under \"{}\", which the keyspace's first shard would keep outside the region: first \
+         end them (`kvctl lease list -k {name}`), and move them to a keyspace that is pinned as a whole",
+        prefix.escape_ascii()
+    );
+    Err(AdminError::Invalid { field: "region", problem }.into())
 }
 
 /// `placing_call` is the further name under which a Rego policy judges a request with a placement.
@@ -215,7 +251,6 @@ pub fn options(map: &ClusterMap, row: &KeyspaceRow) -> proto::KeyspaceOptions {
     let mut named = map.named_options(row);
     named.retain_valid(*mode, *merge);
     named.read_only.take_if(|is_on| !*is_on);
-    named.strict_regions.take_if(|is_on| !*is_on);
     named.zone_replicas = Some(options.zones.replicas_text()).filter(|text| !text.is_empty());
     named.default_replicas = map.has(Feature::DefaultReplicas).then_some(options.has_default_replicas);
     named.into()
