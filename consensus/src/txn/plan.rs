@@ -121,8 +121,14 @@ impl<'a> Shards<'a> {
             let shared = row.range.intersection(range);
             self.sharding == Sharding::Hash || shared.contains(&shared.start) || row.range.contains(&range.start)
         };
-        let span = || Span { table: Table::Data, sharding: self.sharding, bounds: range.clone() };
-        self.rows.iter().filter(overlaps).map(move |row| (row.shard, span()))
+        self.rows.iter().filter(overlaps).map(move |row| (row.shard, self.span_in(row, range)))
+    }
+
+    /// A shard logs its span, and a bound in another shard may be a key of another region, so that bound is cut off.
+    fn span_in(&self, row: &ShardRow, range: &PlacementRange) -> Span {
+        let is_cut = self.sharding == Sharding::Range && !self.keyspace.options.layout.regions.is_empty();
+        let bounds = if is_cut { row.range.intersection(range) } else { range.clone() };
+        Span { table: Table::Data, sharding: self.sharding, bounds }
     }
 
     /// `is_final` says that no later action writes the same key, which would detach it from a lease.

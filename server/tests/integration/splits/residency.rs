@@ -49,7 +49,7 @@ async fn values_of_a_region_stay_there_and_it_serves_alone() {
     let failing = client.transaction().check("users", "eu/record", Condition::Absent).put("users", "us/views", "0");
     let Err(TxnError::NotCommitted(failed)) = failing.await else { panic!("the record exists") };
     assert_eq!(failed.current.unwrap().value, SECRET);
-    let scanned = client.transaction().scan("users", "eu/".."us0").await.unwrap();
+    let scanned = client.transaction().scan("users", SECRET_KEY.."us0").await.unwrap();
     assert_eq!(scanned.results[0].entries.len(), 3);
 
     let lease = users.grant_lease(HOUR).await.unwrap().id;
