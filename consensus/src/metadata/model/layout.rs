@@ -187,6 +187,23 @@ impl ClusterMap {
         self.keyspaces.get(&row.keyspace)?.options.layout.region_of(&row.range)
     }
 
+    /// Why the keyspace `target` must not store dead letters of the keys of `source` under `prefix`, and the fix.
+    /// `None` if it would take none of them out of its region.
+    #[must_use]
+    pub fn dead_letter_region_problem(&self, source: KeyspaceId, prefix: &[u8], target: &str) -> Option<String> {
+        let whole = self.keyspace(target)?.options.layout.region_of_key(b"");
+        let regions = &self.keyspaces.get(&source)?.options.layout.regions;
+        let left = regions.iter().find(|region| {
+            let overlaps = prefix.starts_with(&region.prefix) || region.prefix.starts_with(prefix);
+            overlaps && whole.is_none_or(|own| !own.is_within(region))
+        })?;
+        Some(format!(
+            "keyspace {target:?} would store dead letters outside the region {left}: use one that is pinned as a \
+             whole (`kvctl keyspace create NAME --region ={}`), and a consumer with a --prefix for each region",
+            left.zones.join(",")
+        ))
+    }
+
     /// The zone in which a shard should be led. A region that excludes the keyspace's leader zone overrides it.
     #[must_use]
     pub fn leader_zone_of(&self, shard: ShardId) -> Option<&str> {

@@ -57,7 +57,7 @@ impl PlanBuilder<'_> {
         check_keyspace(keyspace)?;
         check_room(self.map, keyspace)?;
         if let Some(name) = &request.dead_letter {
-            check_dead_letter(self.map, keyspace, name)?;
+            check_dead_letter(self.map, keyspace, &request.prefix, name)?;
         }
         let row = ConsumerRow {
             id: ConsumerId(self.counters.serial + 1),
@@ -98,7 +98,7 @@ impl PlanBuilder<'_> {
             spec.dead_letter = Some(target.to_owned());
             spec.validate()?;
             check_keyspace(keyspace)?;
-            check_dead_letter(self.map, keyspace, target)?;
+            check_dead_letter(self.map, keyspace, &row.prefix, target)?;
         }
         if row.dead_letter.as_deref() != Some(target) {
             self.put(Row::Consumer(ConsumerRow { dead_letter: Some(target.to_owned()), ..row }));
@@ -217,7 +217,7 @@ fn check_room(map: &ClusterMap, keyspace: &KeyspaceRow) -> Result<(), AdminError
     Err(invalid("consumer", format!("{full}, which is the limit: drop one with `kvctl consumer drop`")))
 }
 
-fn check_dead_letter(map: &ClusterMap, source: &KeyspaceRow, name: &str) -> Result<(), AdminError> {
+fn check_dead_letter(map: &ClusterMap, source: &KeyspaceRow, prefix: &[u8], name: &str) -> Result<(), AdminError> {
     let Some(target) = map.keyspace(name) else {
         let problem = format!("there is no keyspace {name:?}: first create it with `kvctl keyspace create`");
         return Err(invalid("dead_letter", problem));
@@ -225,6 +225,9 @@ fn check_dead_letter(map: &ClusterMap, source: &KeyspaceRow, name: &str) -> Resu
     check_not_converting(map, target, "dead_letter")?;
     if target.merge != MergeRule::Lww {
         let problem = format!("keyspace {name:?} merges by {}: name one that stores plain values", target.merge);
+        return Err(invalid("dead_letter", problem));
+    }
+    if let Some(problem) = map.dead_letter_region_problem(source.id, prefix, name) {
         return Err(invalid("dead_letter", problem));
     }
     let mut seen = BTreeSet::from([target.id]);

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::metadata::{
     ClusterMap, ClusterVersion, ConsumerChange, ConsumerRequest, ConsumerRow, DropCommand, KeyspaceSpec,
-    MetadataCommand, RecoveredShard, Recovery, RecoveryRow, Row, RunCause, SinkRef, SplitMode, plan::plan,
+    MetadataCommand, RecoveredShard, Recovery, RecoveryRow, Region, Row, RunCause, SinkRef, SplitMode, plan::plan,
     wire::MetadataRequest,
 };
 use kvorum_api::{
@@ -117,6 +117,27 @@ fn dead_letters_need_a_keyspace_and_form_no_cycle() {
     add(&mut map, with_dead_letter("k", "other"));
     add(&mut map, with_dead_letter("other", "third"));
     assert_refused(&map, &create(with_dead_letter("third", "k")), "without end");
+}
+
+#[test]
+fn dead_letters_of_pinned_keys_stay_in_their_region() {
+    let pinned = |prefix: &'static str, zone: &str| {
+        let mut spec = with_values();
+        spec.options.layout.regions = Some(vec![Region { prefix: prefix.into(), zones: vec![zone.to_owned()] }]);
+        spec
+    };
+    let mut map = cluster_with(&[0, 0, 0, 1, 1, 1], pinned("eu/", "z0"));
+    add_keyspace(&mut map, "anywhere", with_values());
+    add_keyspace(&mut map, "far", pinned("", "z1"));
+    add_keyspace(&mut map, "near", pinned("", "z0"));
+    for (prefix, target) in [("", "anywhere"), ("eu/de/", "anywhere"), ("eu/", "far")] {
+        let request = ConsumerRequest { prefix: prefix.into(), ..with_dead_letter("k", target) };
+        assert_refused(&map, &create(request), "--region =z0");
+    }
+    assert_eq!(map.dead_letter_region_problem(KEYSPACE, b"us/", "anywhere"), None);
+    let id = add(&mut map, with_dead_letter("k", "near")).id;
+    let change = ConsumerChange::SetDeadLetter { id, keyspace: "far".to_owned() };
+    assert_refused(&map, &MetadataCommand::Consumer(change), "outside the region eu/=z0");
 }
 
 #[test]

@@ -366,6 +366,14 @@ impl Worker {
             );
             return Err(SinkProblem { is_stopped: true, message });
         };
+        // The regions of either keyspace may have changed since the consumer was checked.
+        let region_problem = {
+            let map = frontend.node.map();
+            map.consumers.get(id).and_then(|row| map.dead_letter_region_problem(row.keyspace, &row.prefix, keyspace))
+        };
+        if let Some(problem) = region_problem {
+            return Err(SinkProblem { is_stopped: true, message: format!("{rejected}. The {problem}") });
+        }
         let letter = DeadLetter { consumer: &source.consumer, sink: &self.outlet.name, error: why, event };
         if let Err(error) = letter.store(frontend, keyspace).await {
             let message = format!("{rejected}. Writing it to the keyspace {keyspace:?} failed: {}", error.message());
