@@ -5,8 +5,8 @@ use super::split_tests::{
     with_mode,
 };
 use crate::metadata::{
-    ClusterMap, KeyspaceSpec, LayoutSpec, MetadataCommand, NodeState, OperatorResult, OperatorSpec, Region,
-    SPLIT_BYTES_DEFAULT, ShardRow, SplitCommand, SplitMode, SplitNotice,
+    ClusterMap, KeyspaceSpec, LayoutSpec, MetadataCommand, NodeState, OperatorResult, OperatorSpec, RecoveredShard,
+    Recovery, RecoveryRow, Region, SPLIT_BYTES_DEFAULT, ShardRow, SplitCommand, SplitMode, SplitNotice,
     scheduler::{
         ClusterStats, balance,
         dry_run::dry_run,
@@ -14,7 +14,7 @@ use crate::metadata::{
     },
 };
 use bytes::Bytes;
-use kvorum_api::{Mode, NodeId, Sharding};
+use kvorum_api::{LogPosition, Mode, NodeId, ReplicaId, Sharding};
 use proptest::{collection::vec, prelude::*};
 use std::collections::BTreeSet;
 
@@ -294,4 +294,25 @@ proptest! {
             prop_assert!(map.leader_zone_of(row.shard).is_none_or(|zone| zone == map.zone_of(row.preferred_leader)));
         }
     }
+}
+
+#[test]
+fn recovery_begins_no_empty_shard_outside_its_region() {
+    let mut map = cluster_with(&[0, 0, 0, 1], KeyspaceSpec { replicas: Some(1), ..with_layout(regions(&["=z1"])) });
+    let empty = RecoveredShard {
+        shard: FIRST,
+        source: None,
+        successor: ReplicaId(0),
+        last: LogPosition::default(),
+        committed: 0,
+        written_ms: 0,
+        voters: 1,
+        lost: 1,
+    };
+    let row = RecoveryRow { lost: [NodeId(4)].into(), shards: vec![empty], ..RecoveryRow::default() };
+    let recover = MetadataCommand::Recover(Box::new(Recovery { row, ..Recovery::default() }));
+    assert_refused(&map, &recover, "no node is up in the region =z1");
+    run(&mut map, &alter(with_layout(regions(&["=z0"]))));
+    run(&mut map, &recover);
+    assert_eq!(map.zone_of(map.replicas_of(FIRST)[0].node), "z0");
 }

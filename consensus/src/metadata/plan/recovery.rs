@@ -87,6 +87,10 @@ impl PlanBuilder<'_> {
         abandon_splits(&mut map, &row.shards);
         for recovered_shard in &mut row.shards {
             assign_successor(&mut map, recovered_shard, step, &lost)?;
+            // Without the metadata group, no node can be added and no region altered, so a refusal would be final.
+            if request.metadata.is_empty() {
+                check_region(&map, recovered_shard)?;
+            }
         }
         end_operators(&mut map, &row.shards, now_ms);
         recover_ap_shards(&mut map, &gone, now_ms);
@@ -251,6 +255,24 @@ fn assign_successor(
         ShardRow { preferred_leader: node, is_leader_pinned: false, ..row }
     };
     map.shards.insert(shard, ShardRow { incarnation, initial_members, replicas, stage, ..row });
+    Ok(())
+}
+
+/// Refuses a shard that begins empty outside its region, because new rows would be stored there.
+fn check_region(map: &ClusterMap, recovered_shard: &RecoveredShard) -> Result<(), AdminError> {
+    let shard = recovered_shard.shard;
+    let is_serving = map.shards.get(&shard).is_some_and(ShardRow::is_serving);
+    if is_serving
+        && recovered_shard.source.is_none()
+        && let Some(region) = map.region_of(shard)
+        && map.replicas_of(shard).iter().any(|replica| !region.has_zone(map.zone_of(replica.node)))
+    {
+        let problem = format!(
+            "no node is up in the region {region}, where shard {shard} must begin empty: add a node there, or change \
+             the region with `kvctl keyspace alter --region`, and repeat the recovery"
+        );
+        return Err(invalid("region", problem));
+    }
     Ok(())
 }
 
