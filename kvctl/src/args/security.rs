@@ -140,7 +140,7 @@ pub enum Auth {
     /// Create, list and revoke tokens
     #[command(subcommand)]
     Token(Token),
-    /// Refuse a client certificate from now on
+    /// Refuse a client certificate from now on, and revoke the tokens that were created with it
     RevokeCert {
         /// The certificate, in PEM
         file: PathBuf,
@@ -197,7 +197,7 @@ pub enum User {
         #[arg(long, value_name = "FILE")]
         new_password_file: Option<PathBuf>,
     },
-    /// Remove a user and its tokens
+    /// Remove a user, its tokens, and the tokens that it created for others
     Remove { name: String },
     /// List the users
     List,

@@ -128,7 +128,13 @@ async fn create_token(auth: &Auth, output: &Output, flags: CreateToken, keyspace
         (actions, _) => actions,
     };
     let scope = grants(actions, keyspace, flags.prefix.as_ref())?;
+    let caller = auth.who_am_i().await?;
     let token = auth.create_token(flags.for_user.as_deref(), flags.ttl, scope).await?;
+    if caller.expires_ms == Some(token.description.expires_ms) {
+        let expires = time_text(token.description.expires_ms);
+        let method = escaped(caller.method.as_bytes());
+        print_stderr(&format!("warning: the token ends before --ttl, at {expires}, with the {method} that created it"));
+    }
     if output.format == OutputFormat::Json {
         let mut document = print::token_json(&token.description);
         document["token"] = json!(token.secret);

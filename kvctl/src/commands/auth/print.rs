@@ -21,9 +21,18 @@ fn cell(text: &str) -> String {
 }
 
 pub fn changed(output: &Output, reply: &ChangeAuthReply, text: &str) -> anyhow::Result<()> {
-    let document = json!({ "map_revision": reply.map_revision, "unconfirmed_nodes": reply.unconfirmed_nodes });
+    let document = json!({
+        "map_revision": reply.map_revision,
+        "unconfirmed_nodes": reply.unconfirmed_nodes,
+        "revoked_tokens": reply.revoked_tokens.iter().map(token_json).collect::<Value>(),
+    });
     // Grants in the text are escaped already, and names are validated by the server.
     print(output, document, &text.replace(char::is_control, "?"))?;
+    if output.format != OutputFormat::Json && !output.quiet {
+        for token in &reply.revoked_tokens {
+            print_stderr(&format!("token {} of user {} has ended", cell(&token.id), cell(&token.user)));
+        }
+    }
     warn_unconfirmed(&reply.unconfirmed_nodes);
     Ok(())
 }

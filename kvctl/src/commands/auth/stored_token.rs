@@ -13,7 +13,8 @@ struct Rule {
 pub struct StoredToken {
     #[prost(message, required, tag = 1)]
     pub description: TokenDescription,
-    /// The id of the token that created this one, and with which it is revoked; empty = none.
+    /// What created this token, and with which it is revoked: a token's id, or a word for a password or certificate,
+    /// a space and its user. Empty = none.
     #[prost(string, tag = 3)]
     pub parent: String,
 }
@@ -22,5 +23,10 @@ impl StoredToken {
     /// `None` for a rule of another kind.
     pub fn of(rule: &[u8]) -> Option<Self> {
         Rule::decode(rule).ok()?.token
+    }
+
+    /// The user whose password or certificate created this token.
+    pub fn creator(&self) -> Option<&str> {
+        Some(self.parent.split_once(' ')?.1)
     }
 }

@@ -4,7 +4,8 @@
 
 use super::{
     grant::Need,
-    rows::{Rules, Token, User},
+    rows::{PASSWORD, Rules, Token, User},
+    token::hex,
 };
 use crate::config::KEYSPACE_NAME_BYTES_MAX;
 use bytes::Bytes;
@@ -14,7 +15,7 @@ use kvorum_api::{
     proto::{Grant, RoleDescription, UserDescription, change_auth_request::Change},
 };
 use prost::Message as _;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The built-in role with the admin grant on the cluster.
 pub const ADMIN_ROLE: &str = "admin";
@@ -133,11 +134,14 @@ impl Rules {
             Change::AddUser(user) => self.add_user(&user.name, &user.roles, user.password)?,
             Change::RemoveUser(name) => {
                 self.users.remove(&name).ok_or_else(|| not_found("user", &name))?;
-                let own =
-                    self.tokens.extract_if(.., |_, token| token.description.user == name).map(|(id, _)| id).collect();
-                self.revoke_descendants(own);
+                self.revoke_tokens(|token| {
+                    token.description.user == name || token.creator().is_some_and(|(_, user)| user == name)
+                });
             }
-            Change::SetPassword(change) => self.set_password(&change.user, change.password)?,
+            Change::SetPassword(change) => {
+                self.set_password(&change.user, change.password)?;
+                self.revoke_tokens(|token| token.creator() == Some((PASSWORD, change.user.as_str())));
+            }
             Change::AssignRole(change) => self.assign(&change.user, &change.role)?,
             Change::UnassignRole(change) => {
                 let roles = &mut self.user(&change.user)?.description.roles;
@@ -158,6 +162,7 @@ impl Rules {
             }
             Change::RevokeCertificate(row) => {
                 self.revoked_certificates.insert(row.sha256, row.expires_ms);
+                self.revoke_tokens_of_revoked_certificates();
                 check_count("revoked certificates", self.revoked_certificates.len(), ACCESS_ROWS_MAX)?;
             }
             Change::SetKeyspaceQuota(quota) if quota.bytes_max == 0 => drop(self.quotas.remove(&quota.keyspace)),
@@ -287,14 +292,22 @@ impl Rules {
     }
 
     fn revoke_token(&mut self, id: &str) -> Result<(), AdminError> {
-        self.tokens
-            .remove(id)
-            .ok_or_else(|| not_found("token with the id", &id.chars().take(16).collect::<String>()))?;
-        self.revoke_descendants(vec![id.to_owned()]);
+        if !self.tokens.contains_key(id) {
+            return Err(not_found("token with the id", &id.chars().take(16).collect::<String>()));
+        }
+        self.revoke_tokens(|token| token.description.id == id);
         Ok(())
     }
 
-    fn revoke_descendants(&mut self, mut parents: Vec<String>) {
+    pub(super) fn revoke_tokens_of_revoked_certificates(&mut self) {
+        let revoked: BTreeSet<String> = self.revoked_certificates.keys().map(|sha256| hex(sha256)).collect();
+        self.revoke_tokens(|token| token.creator().is_some_and(|(credential, _)| revoked.contains(credential)));
+    }
+
+    /// Removes the tokens that `is_revoked` selects, and all that were created with them.
+    fn revoke_tokens(&mut self, is_revoked: impl Fn(&Token) -> bool) {
+        let mut parents: Vec<String> =
+            self.tokens.extract_if(.., |_, token| is_revoked(token)).map(|(id, _)| id).collect();
         while let Some(parent) = parents.pop() {
             parents.extend(self.tokens.extract_if(.., |_, token| token.parent == parent).map(|(id, _)| id));
         }

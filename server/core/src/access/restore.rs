@@ -1,6 +1,7 @@
 //! Merges the access rules of a backup into those of a cluster.
 //!
-//! **Invariant.** Nothing that the cluster has is changed, and access control is switched neither on nor off.
+//! **Invariant.** Nothing that the cluster has is changed, except by the backup's revocations of certificates. Access
+//! control is switched neither on nor off.
 
 use super::rows::Rules;
 use kvorum_api::proto::RestoreAccessReply;
@@ -34,6 +35,7 @@ impl Rules {
             self.quotas.entry(keyspace.clone()).or_insert(*bytes_max);
         }
         self.revoked_certificates.extend(backup.revoked_certificates.clone());
+        self.revoke_tokens_of_revoked_certificates();
         reply
     }
 

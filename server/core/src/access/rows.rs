@@ -4,12 +4,15 @@
 //!
 //! **Invariant.** No secret is stored: a password as its argon2 hash, a token as its SHA-256.
 
-use super::{Need, grant::is_monitor};
+use super::{Credential, Need, grant::is_monitor, token::hex};
 use bytes::Bytes;
 use kvorum_api::proto::{KeyspaceQuota, RevokedCertificate, RoleDescription, TokenDescription, UserDescription};
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeMap;
+
+/// Stands for the password in a token's `parent`.
+pub(super) const PASSWORD: &str = "password";
 
 /// All access rows, by name.
 #[derive(Clone, Default, PartialEq)]
@@ -39,9 +42,28 @@ pub struct Token {
     pub description: TokenDescription,
     #[prost(bytes = "vec", tag = 2)]
     pub sha256: Vec<u8>,
-    /// The token that created this one, and with which it is revoked; empty = none.
+    /// The credential that created this token, and with which it is revoked: a token's id, `password USER`, or a
+    /// certificate's SHA-256 in hexadecimal, a space and its user. Empty = none.
     #[prost(string, tag = 3)]
     pub parent: String,
+}
+
+impl Token {
+    /// The `parent` of a token that is created with `credential`.
+    #[must_use]
+    pub fn parent_for(credential: &Credential) -> String {
+        match credential {
+            Credential::Token { id, .. } => id.clone(),
+            Credential::Password { user, .. } => format!("{PASSWORD} {user}"),
+            Credential::Certificate(certificate) => format!("{} {}", hex(&certificate.sha256), certificate.name),
+            Credential::Anonymous | Credential::Node(_) | Credential::ClusterKey(_) => String::new(),
+        }
+    }
+
+    /// The password or certificate that created this token, and the user who had signed in with it.
+    pub(super) fn creator(&self) -> Option<(&str, &str)> {
+        self.parent.split_once(' ')
+    }
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

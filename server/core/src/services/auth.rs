@@ -65,7 +65,8 @@ async fn commit(
             Ok(reply) => {
                 let behind = node.metadata().nodes_behind(reply.revision, time_left()).await;
                 let unconfirmed_nodes = behind.into_iter().map(|node| node.0).collect();
-                return Ok(proto::ChangeAuthReply { map_revision: reply.revision, unconfirmed_nodes });
+                let revoked_tokens = revoked_tokens(&policy.rules, &rules, access.now_ms());
+                return Ok(proto::ChangeAuthReply { map_revision: reply.revision, unconfirmed_nodes, revoked_tokens });
             }
             Err(AdminError::Exists { .. }) if !time_left().is_zero() => {
                 if node.catch_up_with_map(time_left()).await.is_err() {
@@ -79,6 +80,12 @@ async fn commit(
             Err(error) => return Err(error.into()),
         }
     }
+}
+
+/// The unexpired tokens that a change has removed.
+fn revoked_tokens(before: &Rules, after: &Rules, now_ms: u64) -> Vec<proto::TokenDescription> {
+    let tokens = before.tokens.values().map(|token| &token.description);
+    tokens.filter(|token| token.expires_ms > now_ms && !after.tokens.contains_key(&token.id)).cloned().collect()
 }
 
 pub async fn change(call: &AdminCall, request: proto::ChangeAuthRequest) -> Result<proto::ChangeAuthReply, Error> {
@@ -211,20 +218,21 @@ fn new_token(
         return Err(invalid("user", "is not a user: name one, or add it with `kvctl auth user add`").into());
     }
     check_grants(&request.scope)?;
-    let expires_ms = now_ms + request.ttl_ms;
+    let credential = &authorizer.caller.credential;
+    let mut expires_ms = now_ms + request.ttl_ms;
+    // The cluster key does not expire with the token that proves it, and must be able to replace lost credentials.
+    if !matches!(credential, Credential::ClusterKey(_)) {
+        expires_ms = expires_ms.min(authorizer.expires_ms.unwrap_or(u64::MAX));
+    }
     let scope = request.scope.clone();
     let description = proto::TokenDescription { id: String::new(), user: user.to_owned(), expires_ms, scope };
-    let mut row = Token { description, ..Token::default() };
-    let parent = match &authorizer.caller.credential {
+    let mut row = Token { description, parent: Token::parent_for(credential), ..Token::default() };
+    let parent = match credential {
         Credential::Token { id, .. } => {
             rules.tokens.get(id).ok_or_else(|| authorizer.forbid("has a revoked token")).map(Some)?
         }
         _ => None,
     };
-    if parent.is_some() || !authorizer.allows(ADMIN) {
-        row.description.expires_ms = expires_ms.min(authorizer.expires_ms.unwrap_or(u64::MAX));
-    }
-    row.parent = parent.map(|parent| parent.description.id.clone()).unwrap_or_default();
     if authorizer.allows(ADMIN) {
         let held = rules.grants_of(user);
         if let Some(need) =

@@ -93,3 +93,35 @@ fn node_add_prints_all_that_a_node_needs(mut home: Home) {
     block_until("the new node", || (home.run("node status 2").code == 0).then_some(()));
     assert!(directory.join("data/keyring").exists(), "its data is encrypted");
 }
+
+#[test]
+fn token_ends_with_the_certificate_password_or_user_that_created_it() {
+    let home = Home::with_cluster(1);
+    home.write("password", "correct horse\n");
+    home.write("other-password", "battery staple\n");
+    home.ok("auth user add shop");
+    for user in ["ann", "bob"] {
+        home.ok(&format!("auth user add {user} --roles admin --new-password-file password"));
+        home.ok(&format!("cert issue {user} --dir pki"));
+    }
+    let create = |flags: &str| home.ok(&format!("auth token create --ttl 1h --for shop {flags}")).out.trim().to_owned();
+    let by_certificate = create("--cert pki/ann.pem --key-file pki/ann.key");
+    let by_token = create(&format!("--token {by_certificate}"));
+    let by_password = create("--user ann --password-file password");
+    let by_bob = create("--cert pki/bob.pem --key-file pki/bob.key");
+    let tokens = [by_certificate, by_token, by_password, by_bob];
+    let codes = || tokens.each_ref().map(|token| home.run(&format!("auth whoami --token {token}")).code);
+    assert_eq!(codes(), [0, 0, 0, 0]);
+
+    let revoked = home.ok("auth revoke-cert pki/ann.pem");
+    assert_eq!(revoked.err.matches("of user shop has ended").count(), 2, "{revoked:?}");
+    assert_eq!(codes(), [8, 8, 0, 0]);
+    home.ok("auth user password ann --new-password-file other-password");
+    assert_eq!(codes(), [8, 8, 8, 0]);
+    home.ok("auth user remove bob");
+    assert_eq!(codes(), [8, 8, 8, 8]);
+
+    let long = home.ok("auth token create --ttl 3650d --for shop -o json");
+    assert_eq!(long.json()["expires_ms"], home.ok("auth whoami -o json").json()["expires_ms"]);
+    assert!(long.err.contains("with the certificate that created it"), "{long:?}");
+}

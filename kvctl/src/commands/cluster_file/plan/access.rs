@@ -204,18 +204,19 @@ impl Planner<'_> {
         }
     }
 
-    /// Removing a user revokes the tokens that were created with its tokens, for any user.
+    /// Removing a user revokes the tokens that were created with its credentials, for any user.
     fn check_tokens(&mut self) {
         let Input { file, state, .. } = self.input;
         for token in state.tokens.values().filter(|token| !is_unlisted(&file.users, &token.description.user)) {
             let ancestors = successors(Some(token), |token| state.tokens.get(&token.parent)).take(state.tokens.len());
-            let mut creators = ancestors.map(|token| &token.description.user);
+            let mut creators =
+                ancestors.flat_map(|token| [Some(token.description.user.as_str()), token.creator()]).flatten();
             let Some(creator) = creators.find(|user| is_unlisted(&file.users, user)) else { continue };
             let TokenDescription { id, user, expires_ms, .. } = &token.description;
             let loss = format!("removing user {} revokes token {id} of user {}", quoted(creator), quoted(user));
             let caller = &state.caller;
             if caller.method == "token" && caller.user == *user && caller.expires_ms == Some(*expires_ms) {
-                let fix = "use a token that was created with a certificate or a password";
+                let fix = "use a token that was created by a user whom the file lists";
                 self.plan.problems.add(None, format!("--prune would lock out its caller, as {loss}: {fix}"));
             } else {
                 self.plan.warnings.push(loss);
