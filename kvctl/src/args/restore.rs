@@ -32,6 +32,8 @@ pub struct RestoreBackup {
     /// Restore the keyspaces without their --region rules, so that their rows may be on any node
     #[arg(long)]
     pub without_regions: bool,
+    #[command(flatten)]
+    pub access: RestoreAccess,
     /// Succeed although rows or settings of the backup are left out, with a warning for each
     #[arg(long)]
     pub allow_partial: bool,
@@ -41,6 +43,17 @@ pub struct RestoreBackup {
     /// Bytes of rows to write per second at most [default: no limit]
     #[arg(long, value_name = "SIZE", value_parser = parse::size)]
     pub rate: Option<u64>,
+}
+
+// What a restore may do to access control.
+#[derive(Debug, Args)]
+pub struct RestoreAccess {
+    /// Restore although access control was on in the backup and is off here, so that every client can read the data
+    #[arg(long)]
+    pub without_access_control: bool,
+    /// Add the missing users, roles and their tokens also to the cluster that made the backup, which had removed them
+    #[arg(long, conflicts_with = "name")]
+    pub with_users: bool,
 }
 
 /// Unix milliseconds.

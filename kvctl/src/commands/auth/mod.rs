@@ -3,6 +3,7 @@
 //! **Invariant.** A grant's scope comes from the command line alone. A default or an empty argument never widens it.
 
 pub mod print;
+pub mod stored_rule;
 pub mod stored_token;
 
 use crate::{

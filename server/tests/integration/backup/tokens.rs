@@ -36,3 +36,23 @@ async fn tokens_come_back_to_the_same_user_of_a_new_cluster_and_others_are_named
     assert!(run.err.contains("may have been revoked") && run.err.contains(&admin_id), "{run:?}");
     assert!(!is_accepted(&source, &admin_token).await && is_accepted(&source, &shop_token).await);
 }
+
+#[tokio::test]
+async fn removed_user_comes_back_to_its_own_cluster_only_on_request() {
+    let (cluster, client) = start(1).await;
+    let place = destination(&cluster);
+    client.auth().add_user("former", &[], None).await.unwrap();
+    let (_, token) = new_token(&cluster, "former").await;
+    kvctl(&cluster, &["backup", "create", &place]).await.ok();
+    client.auth().remove_user("former").await.unwrap();
+
+    let run = kvctl(&cluster, &["backup", "restore", &place]).await.ok();
+    assert!(run.err.contains("has removed them: former"), "{run:?}");
+    assert!(client.auth().describe().await.unwrap().users.is_empty());
+    assert!(!is_accepted(&cluster, &token).await);
+
+    kvctl(&cluster, &["backup", "restore", &place, "--with-users", "-k", "default"]).await.refused(&["leave out -k"]);
+    client.admin().drop_keyspace("default").await.unwrap();
+    kvctl(&cluster, &["backup", "restore", &place, "--with-users"]).await.ok();
+    assert!(is_accepted(&cluster, &token).await);
+}

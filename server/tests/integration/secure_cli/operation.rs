@@ -125,3 +125,21 @@ fn token_ends_with_the_certificate_password_or_user_that_created_it() {
     assert_eq!(long.json()["expires_ms"], home.ok("auth whoami -o json").json()["expires_ms"]);
     assert!(long.err.contains("with the certificate that created it"), "{long:?}");
 }
+
+#[test]
+fn protected_data_is_not_restored_while_access_control_is_off() {
+    let home = Home::with_cluster(1);
+    home.ok("put salaries/ada 90000");
+    home.ok("backup create backups");
+    home.ok("auth disable");
+    let restore = "backup restore backups -k default --as";
+    home.fails(&format!("{restore} copy"), 2, "run `kvctl auth enable` first");
+    home.fails("backup restore backups", 2, "run `kvctl auth enable` first");
+    let keyspaces = home.ok("keyspace list").out;
+    assert!(!keyspaces.contains("copy") && !keyspaces.contains("restoring"), "{keyspaces}");
+
+    home.ok(&format!("{restore} open --without-access-control"));
+    home.ok("auth enable");
+    home.ok(&format!("{restore} copy"));
+    assert_eq!(home.ok("-k copy get salaries/ada").out, "90000\n");
+}

@@ -122,6 +122,7 @@ impl<'a> Restore<'a> {
             && let Ok(choice) = request.choice(inventory, &saved.backup, saved.time_ms)
             && let Some(checkpoint) = earlier.take()
         {
+            access::check(request, choice.chain[0], &catalog)?;
             let restore = Restore { cluster, request, output, choice, checkpoint, active_nodes };
             names::check(cluster, &catalog.keyspaces, &restore.names()).await?;
             let time = time_text(saved.time_ms);
@@ -134,6 +135,7 @@ impl<'a> Restore<'a> {
             return Ok(restore);
         }
         let chosen = chosen?;
+        access::check(request, chosen.chain[0], &catalog)?;
         target::check(&chosen, request.args)?;
         shortfall::allow(request.args, request.left_out(inventory, &chosen).as_slice())?;
         let names = chosen.keyspaces.iter().map(|(_, name)| (*name, None)).collect();
@@ -301,14 +303,10 @@ impl<'a> Restore<'a> {
 
     /// Users come first, so that a client that finds the data can use it.
     async fn publish(&self) -> anyhow::Result<Published> {
-        let manifest = self.choice.chain[0];
-        let mut restored = access::AccessReport::default();
-        if self.request.only.is_none() && self.request.args.name.is_none() && !manifest.access.is_empty() {
-            let is_other_cluster = self.checkpoint.saved.lock().is_other_cluster;
-            restored = access::restore(self.cluster, manifest, is_other_cluster).await?;
-            if restored.tokens > 0 {
-                note(self.output, "note: revoke again the restored tokens that were revoked after the backup");
-            }
+        let is_other_cluster = self.checkpoint.saved.lock().is_other_cluster;
+        let restored = access::restore(self.cluster, self.request, self.choice.chain[0], is_other_cluster).await?;
+        if restored.users > 0 || restored.tokens > 0 {
+            note(self.output, "note: remove again the users and tokens that were removed after the backup");
         }
         names::give(self.cluster, &self.names()).await?;
         let admin = self.cluster.client.admin();
