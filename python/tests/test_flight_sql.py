@@ -14,6 +14,7 @@ import polars
 import pyarrow as pa
 import pytest
 from adbc_driver_flightsql import dbapi
+from pyarrow import flight
 
 # Two million rows take a minute to load, so only `./dev engines` has them.
 USERS = 2_000_000 if "KVORUM_TEST_ENGINES" in os.environ else 10_000
@@ -201,6 +202,9 @@ def test_passwords_tokens_and_grants_apply(kvctl, tmp_path):
             for keyspace in ("default", "nowhere"):
                 with pytest.raises(dbapi.Error, match="UNAUTHORIZED"):
                     fetch(anna, f'SELECT * FROM "{keyspace}"')
+    with flight.connect(f"grpc+tls://{address}", tls_root_certs=(files / "ca.pem").read_bytes()) as client:
+        session = flight.FlightCallOptions(headers=[client.authenticate_basic_token("anna", password)])
+        assert [b"reports"] in [info.descriptor.path for info in client.list_flights(options=session)]
     for options in ({"username": "anna", "password": "wrong"}, {}):
         with pytest.raises(dbapi.Error, match="UNAUTHENTICATED"), sign_in(options) as stranger:
             fetch(stranger, count)

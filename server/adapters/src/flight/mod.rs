@@ -27,6 +27,7 @@ use crate::rpc::{self, FLIGHT_PATH, REQUEST_BYTES_MAX};
 use command::{GetRequest, Read};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use holds::TicketHolds;
+use http_body::Body as _;
 use kvorum_server_core::{
     access::Caller,
     error::Error,
@@ -40,9 +41,11 @@ use proto::{Action, FlightData, FlightDescriptor, FlightInfo, Opaque};
 use sql::{Command, Execution};
 use std::{
     convert::Infallible,
-    future::ready,
+    future::{poll_fn, ready},
+    pin::Pin,
     sync::Arc,
     task::{Context, Poll},
+    time::Duration,
 };
 use tonic::{
     Extensions, Request, Response, Status, Streaming,
@@ -55,6 +58,9 @@ use tower::{Service, service_fn};
 
 /// Bytes of a descriptor or a ticket.
 const COMMAND_BYTES_MAX: usize = 1 << 20;
+
+/// How long a handshake waits for the end of its request.
+const HANDSHAKE_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Serves `arrow.flight.protocol.FlightService`.
 #[derive(Clone)]
@@ -169,7 +175,7 @@ impl FlightService {
                 grpc.client_streaming(service_fn(move |request| self.clone().put(request).boxed()), request).await
             }
             "DoAction" => answer(request, act).await,
-            "Handshake" => handshake(request.headers()),
+            "Handshake" => handshake(self.caller(request.extensions()), request).await,
             _ => {
                 let served =
                     "only Handshake, ListFlights, GetFlightInfo, GetSchema, DoGet, DoPut and DoAction are served";
@@ -183,15 +189,27 @@ fn act(request: Request<Action>) -> Result<Replies<Opaque>, Error> {
     Ok(stream::iter(sql::act(request.get_ref())?).map(Ok).boxed())
 }
 
-/// Returns the header that the client must send from now on. There are no sessions, so that is the one it has sent,
-/// which the access layer has checked.
-fn handshake(headers: &http::HeaderMap) -> http::Response<Body> {
+/// Returns the header that the client must send from now on. The access layer has checked the one that it has sent.
+async fn handshake(caller: Arc<Caller>, request: http::Request<Body>) -> http::Response<Body> {
+    let (head, mut body) = request.into_parts();
+    // Arrow's C++ client fails if the call ends before it has closed its side.
+    let closed = async { while let Some(Ok(_)) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {} };
+    let _ = tokio::time::timeout(HANDSHAKE_WAIT_MAX, closed).await;
     let mut response: http::Response<Body> = Status::ok("").into_http();
-    if let Some(mut credential) = headers.get(AUTHORIZATION).cloned() {
+    if let Some(sent) = head.headers.get(AUTHORIZATION) {
+        let mut credential = session_header(&caller, sent).unwrap_or_else(|| sent.clone());
         credential.set_sensitive(true);
         response.headers_mut().insert(AUTHORIZATION, credential);
     }
     response
+}
+
+/// The C++ and Java clients take only a `Bearer` header. A session token gets no new one, or it would never end.
+fn session_header(caller: &Caller, sent: &http::HeaderValue) -> Option<http::HeaderValue> {
+    if !sent.as_bytes().get(..5)?.eq_ignore_ascii_case(b"basic") {
+        return None;
+    }
+    http::HeaderValue::from_str(&format!("Bearer {}", caller.session_token()?)).ok()
 }
 
 /// Serves a method with one request. On the wire, a single reply is a stream of one.

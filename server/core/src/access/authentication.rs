@@ -13,7 +13,7 @@ use crate::{
     tls::{ClientCertificate, ClientConnection, TlsIdentity},
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD_NO_PAD as BASE64};
-use kvorum_api::proto::Grant;
+use kvorum_api::{Feature, proto::Grant};
 use parking_lot::Mutex;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 use tokio::time::timeout;
@@ -113,6 +113,8 @@ impl Caller {
             return Err(self.deny(unauthenticated("the authorization header is malformed: write `Bearer TOKEN`")));
         } else if text.starts_with("kvkey_") {
             Credential::ClusterKey(text.to_owned())
+        } else if text.starts_with(token::SESSION_PREFIX) {
+            self.check_session(text)?
         } else {
             let id = token::id_of(text).filter(|id| id.len() == 16).unwrap_or_default();
             Credential::Token { id: id.to_owned(), sha256: token::sha256(text) }
@@ -138,6 +140,33 @@ impl Caller {
         let user = policy.rules.users.contains_key(user).then(|| user.to_owned());
         self.record_denial(Event { user, credential: "password".to_owned(), ..self.event("denial", &denial) });
         Err(denial)
+    }
+
+    /// Only Flight takes a session token. Other calls could turn it into a new password or a token that outlives it.
+    fn check_session(&self, text: &str) -> Result<Credential, Denial> {
+        if !self.call.starts_with("Flight/") {
+            return Err(self.deny(unauthenticated("a session token is only for Arrow Flight: send the password")));
+        }
+        let (_, policy) = self.access.policy();
+        let keys = (self.access.cluster_keys)();
+        match token::session_password(text, &keys, &policy.rules, self.access.now_ms()) {
+            Some((user, hash)) => Ok(Credential::Password { user, hash }),
+            None if self.access.is_stale() => Err(Denial::Stale),
+            None => Err(self.deny(unauthenticated("the session has ended: sign in again"))),
+        }
+    }
+
+    /// A token that stands for the caller's password in Arrow Flight. `None` for another credential, and while a node
+    /// may run that would refuse it.
+    #[must_use]
+    pub fn session_token(&self) -> Option<String> {
+        let Credential::Password { user, hash } = &self.credential else { return None };
+        let (map, _) = self.access.policy();
+        if !map.has(Feature::FlightSessions) {
+            return None;
+        }
+        let keys = (self.access.cluster_keys)();
+        Some(token::session_token(keys.first()?, user, hash, self.access.now_ms()))
     }
 
     /// Checks the credential against the current policy.

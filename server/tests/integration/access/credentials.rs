@@ -160,3 +160,31 @@ async fn change_before_the_cluster_has_formed_says_so() {
     let status = auth.change(proto::ChangeAuthRequest { change }).await.unwrap_err();
     assert!(status.message().contains("has not formed yet"), "{status:?}");
 }
+
+#[tokio::test]
+async fn flight_turns_a_password_into_a_token_that_ends_with_it() {
+    let secured = Secured::start(1, "").await;
+    let auth = secured.admin.auth();
+    auth.add_user("ann", &["admin"], Some("correct horse")).await.unwrap();
+    let handshake = async |header: &str| {
+        let mut grpc = tonic::client::Grpc::new(secured.ca.channel(secured.cluster.nodes[0].ports.client, None));
+        grpc.ready().await.unwrap();
+        let mut request = Request::new(stream::iter([Bytes::new()]));
+        request.metadata_mut().insert("authorization", header.parse().unwrap());
+        let path = "/arrow.flight.protocol.FlightService/Handshake".parse().unwrap();
+        let response = grpc.streaming(request, path, RawCodec).await.unwrap();
+        response.metadata().get("authorization").unwrap().to_str().unwrap().to_owned()
+    };
+    let basic = password("ann", "correct horse").header.unwrap();
+    let bearer = handshake(&basic).await;
+    assert!(bearer.starts_with("Bearer "), "{bearer}");
+    assert_eq!(handshake(&bearer).await, bearer, "a session does not renew itself");
+
+    let session = Who { certificate: None, header: Some(bearer) };
+    let list = "/arrow.flight.protocol.FlightService/ListFlights";
+    let mut flights = secured.open(0, &session, list, Bytes::new()).await.unwrap();
+    assert!(flights.message().await.unwrap().is_some());
+    assert_eq!(refusal(secured.call::<()>(&session, "Auth/WhoAmI", ()).await).reason, "UNAUTHENTICATED");
+    auth.set_password("ann", Some("battery staple")).await.unwrap();
+    assert_eq!(refusal(secured.open(0, &session, list, Bytes::new()).await.map(drop)).reason, "UNAUTHENTICATED");
+}
