@@ -45,6 +45,7 @@ macro_rules! features {
 features! {
     BacklogPolicies = 7, "a change of a consumer's --on-full";
     BacklogSizes = 7, "the size of a consumer's backlog in its status";
+    BackupGrant = 7, "the backup grant";
     BatchedRenewals = 7, "one renewal for all transactions of a coordinator";
     ClientLists = 7, "lists of the clients that a converted keyspace's old shards know";
     ContinuousBackups = 7, "keyspaces that remember that their backup is continuous";

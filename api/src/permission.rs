@@ -24,11 +24,14 @@ pub enum Permission {
     Admin = 3,
     /// The cluster's health, without keys or values. Only on the cluster.
     Monitor = 4,
+    /// Making backups, which hold every key and the hashes of passwords. It includes [`Permission::Monitor`], and
+    /// changes nothing. Only on the cluster.
+    Backup = 5,
 }
 
 impl Permission {
     /// The permissions that this release knows.
-    pub const ALL: &[Permission] = &[Self::Read, Self::Write, Self::Admin, Self::Monitor];
+    pub const ALL: &[Permission] = &[Self::Read, Self::Write, Self::Admin, Self::Monitor, Self::Backup];
 
     /// Its name in commands, JSON and Rego.
     #[must_use]
@@ -38,7 +41,14 @@ impl Permission {
             Self::Write => "write",
             Self::Admin => "admin",
             Self::Monitor => "monitor",
+            Self::Backup => "backup",
         }
+    }
+
+    /// Whether it applies to no single keyspace.
+    #[must_use]
+    pub const fn is_cluster_only(self) -> bool {
+        matches!(self, Self::Monitor | Self::Backup)
     }
 
     /// The permission of that name.
@@ -74,6 +84,6 @@ mod tests {
     #[test]
     fn numbers_are_those_of_the_protocol() {
         let actions: Vec<Action> = Permission::ALL.iter().map(|permission| permission.on("", "").action()).collect();
-        assert_eq!(actions, [Action::Read, Action::Write, Action::Admin, Action::Monitor]);
+        assert_eq!(actions, [Action::Read, Action::Write, Action::Admin, Action::Monitor, Action::Backup]);
     }
 }

@@ -157,6 +157,8 @@ pub enum Action {
     Admin,
     /// See the cluster's health, but no key or value; only on the cluster
     Monitor,
+    /// Make backups, and change nothing; includes monitor; only on the cluster
+    Backup,
 }
 
 #[derive(Debug, Args)]

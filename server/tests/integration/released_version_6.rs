@@ -94,6 +94,8 @@ async fn released_data_of_feature_version_6_opens_whole_before_and_after_finaliz
     let cluster = start_on_released_data(FOURTH);
     Box::pin(assert_whole(&cluster, "before")).await;
 
+    read(&cluster, "auth role add nightly").await;
+    kvctl(&cluster, &["auth", "grant", "nightly", "backup"]).await.refused(&["the backup grant", "finalize"]);
     create_keyspace(&cluster, "lone", &["--replicas", "1"]).await;
     let listed = ["keyspace likes from read level session to quorum", "keyspace lone from 1 replica to 3"];
     let status = wait_until("every node to announce its build", || async {

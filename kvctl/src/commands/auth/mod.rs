@@ -164,8 +164,9 @@ async fn revoke_certificate(auth: &Auth, file: &Path) -> anyhow::Result<ChangeAu
 }
 
 fn role_grants(flags: &Grants, keyspace: Option<&str>) -> Result<Vec<Grant>, Usage> {
-    // The monitor grant has no other scope, so leaving it out widens nothing.
-    let is_on_cluster = flags.cluster || keyspace.is_none() && flags.actions == [Action::Monitor];
+    // Such grants have no other scope, so leaving it out widens nothing.
+    let is_cluster_only = flags.actions.iter().all(|action| permission(*action).is_cluster_only());
+    let is_on_cluster = flags.cluster || keyspace.is_none() && is_cluster_only;
     if is_on_cluster == keyspace.is_some() {
         return Err(Usage("a grant is on one keyspace or on the cluster: give either -k KEYSPACE or --cluster".into()));
     }
@@ -176,22 +177,25 @@ fn grants(actions: &[Action], keyspace: Option<&str>, prefix: Option<&OsString>)
     let problem = match (keyspace, prefix) {
         (Some(""), _) => "-k is empty: name a keyspace",
         (Some(_), _) if actions.contains(&Action::Monitor) => "monitor applies to the whole cluster: leave out -k",
+        (Some(_), _) if actions.contains(&Action::Backup) => "backup applies to the whole cluster: leave out -k",
         (None, Some(_)) => "--prefix is within one keyspace: also give -k KEYSPACE",
         (_, Some(prefix)) if prefix.is_empty() => "--prefix is empty: leave it out if you mean the whole keyspace",
         (_, Some(_)) if actions.contains(&Action::Admin) => "admin does not apply to a prefix: write read,write",
         _ => {
             let prefix = prefix.map_or(&[][..], |prefix| prefix.as_bytes());
-            let grant = |action: &Action| {
-                let action = match action {
-                    Action::Read => Permission::Read,
-                    Action::Write => Permission::Write,
-                    Action::Admin => Permission::Admin,
-                    Action::Monitor => Permission::Monitor,
-                };
-                action.on(keyspace.unwrap_or_default(), prefix.to_vec())
-            };
+            let grant = |action: &Action| permission(*action).on(keyspace.unwrap_or_default(), prefix.to_vec());
             return Ok(actions.iter().map(grant).collect());
         }
     };
     Err(Usage(problem.to_owned()))
+}
+
+fn permission(action: Action) -> Permission {
+    match action {
+        Action::Read => Permission::Read,
+        Action::Write => Permission::Write,
+        Action::Admin => Permission::Admin,
+        Action::Monitor => Permission::Monitor,
+        Action::Backup => Permission::Backup,
+    }
 }

@@ -331,6 +331,8 @@ impl Reader {
             "admin does not apply to a prefix: write [read, write]"
         } else if actions.contains(&Permission::Monitor) && !is_cluster {
             "monitor applies to the cluster only: give it a grant of its own, with \"cluster: true\""
+        } else if actions.contains(&Permission::Backup) && !is_cluster {
+            "backup applies to the cluster only: give it a grant of its own, with \"cluster: true\""
         } else {
             return actions.into_iter().map(|action| action.on(keyspace, prefix.clone())).collect();
         };

@@ -22,6 +22,7 @@ const HANDLER: Judge = Judge::Handler;
 const STREAM: Judge = Judge::Stream;
 const SUBSCRIPTIONS: Judge = Judge::Subscriptions;
 const MONITOR: Judge = Judge::Cluster(Permission::Monitor);
+const BACKUP: Judge = Judge::Cluster(Permission::Backup);
 const ADMIN: Judge = Judge::Cluster(Permission::Admin);
 
 /// The handler that decodes a `$request` and passes it to `$function`.
@@ -176,9 +177,9 @@ pub static METHODS: &[Method] = &[
     method("Diagnostics/ListEventRecords", MONITOR, unary!(proto::ListEventsRequest, diagnostics::list_event_records)),
     method("Diagnostics/ViewGossip", MONITOR, unary!(proto::GossipViewRequest, gossip::view)),
 
-    method("Backup/Catalog", ADMIN, unary!(proto::BackupCatalogRequest, backup::catalog)),
+    method("Backup/Catalog", BACKUP, unary!(proto::BackupCatalogRequest, backup::catalog)),
     method("Backup/Read", STREAM, streaming!(proto::BackupReadRequest, super::backup::read)),
-    method("Backup/Record", ADMIN, unary!(proto::BackupTimes, backup::record)),
+    method("Backup/Record", BACKUP, unary!(proto::BackupTimes, backup::record)),
     method("Backup/Last", MONITOR, unary!(proto::LastBackupsRequest, backup::last)),
     method("Backup/BeginRestore", ADMIN, unary!(proto::BeginRestoreRequest, backup::begin_restore)),
     method("Backup/Load", ADMIN, unary!(proto::LoadRequest, backup::load)),

@@ -10,7 +10,7 @@
 
 use super::{
     Caller, Credential, Current, Denial, KeyspaceQuota, Need, Resource, Share,
-    grant::{is_monitor, reveals_value},
+    grant::{is_backup, is_monitor, reveals_value},
     policy::Principal,
 };
 use crate::text::quoted;
@@ -34,9 +34,15 @@ fn covers_data_of(grant: &Grant, keyspace: &str) -> bool {
     !is_monitor(grant) && (grant.keyspace.is_empty() || grant.keyspace == keyspace)
 }
 
-/// Policies know a health call as `read` on the cluster, unless the monitor grant allows it.
+/// Policies know a health call as `read` on the cluster and a backup as `admin`, unless a narrower grant allows it.
 fn need_for_rego<'a>(need: Need<'a>, grants: &[Grant]) -> Need<'a> {
-    if need == Need::MONITOR && !grants.iter().any(is_monitor) { Need::cluster(Permission::Read) } else { need }
+    if need == Need::MONITOR && !grants.iter().any(|grant| is_monitor(grant) || is_backup(grant)) {
+        Need::cluster(Permission::Read)
+    } else if need == Need::BACKUP && !grants.iter().any(is_backup) {
+        Need::cluster(Permission::Admin)
+    } else {
+        need
+    }
 }
 
 impl Authorizer<'_> {

@@ -3,7 +3,7 @@
 //! **Invariant.** While access control is on, some user has the admin grant on the cluster.
 
 use super::{
-    grant::Need,
+    grant::{Need, is_backup},
     rows::{PASSWORD, Rules, Token, User},
     token::hex,
 };
@@ -79,10 +79,11 @@ pub fn check_grants(grants: &[Grant]) -> Result<(), AdminError> {
 
 fn check_grant(grant: &Grant) -> Result<(), AdminError> {
     match (Permission::of(grant), grant.prefix.len()) {
-        (None, _) => Err(invalid("action", "is missing: write read, write, admin or monitor")),
-        (Some(Permission::Monitor), bytes) if bytes > 0 || !grant.keyspace.is_empty() => {
-            Err(invalid("action", "monitor applies to the whole cluster: leave out the keyspace and the prefix"))
-        }
+        (None, _) => Err(invalid("action", "is missing: write read, write, admin, monitor or backup")),
+        (Some(action), bytes) if action.is_cluster_only() && (bytes > 0 || !grant.keyspace.is_empty()) => Err(invalid(
+            "action",
+            format!("{action} applies to the whole cluster: leave out the keyspace and the prefix"),
+        )),
         (Some(Permission::Admin), 1..) => Err(invalid("prefix", "does not apply to admin: grant read and write on it")),
         (_, 1..) if grant.keyspace.is_empty() => Err(invalid("prefix", "needs a keyspace: name one")),
         (_, bytes) if bytes > KEY_BYTES_MAX => Err(invalid("prefix", format!("use at most {KEY_BYTES_MAX} bytes"))),
@@ -120,6 +121,13 @@ impl Rules {
     #[must_use]
     pub fn has_administrator(&self) -> bool {
         self.users.keys().any(|user| self.is_administrator(user))
+    }
+
+    /// Whether a role or a token's scope has the backup grant.
+    #[must_use]
+    pub fn has_backup_grant(&self) -> bool {
+        let scopes = self.tokens.values().flat_map(|token| &token.description.scope);
+        self.roles.values().flat_map(|role| &role.grants).chain(scopes).any(is_backup)
     }
 
     /// Applies a change whose password, if it has one, is already hashed.

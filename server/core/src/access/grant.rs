@@ -23,6 +23,9 @@ impl<'a> Need<'a> {
     /// Seeing the cluster's health.
     pub const MONITOR: Self = Need::cluster(Permission::Monitor);
 
+    /// Making a backup.
+    pub const BACKUP: Self = Need::cluster(Permission::Backup);
+
     #[must_use]
     pub const fn cluster(action: Permission) -> Self {
         Need { action, keyspace: "", prefix: &[] }
@@ -70,7 +73,7 @@ impl<'a> Need<'a> {
     /// The first of `grants` that meets this need.
     #[must_use]
     pub fn met_by(self, grants: &[Grant]) -> Option<&Grant> {
-        if self.action == Permission::Monitor && !self.keyspace.is_empty() {
+        if self.action.is_cluster_only() && !self.keyspace.is_empty() {
             return None;
         }
         grants.iter().find(|grant| {
@@ -85,13 +88,19 @@ impl<'a> Need<'a> {
 fn includes(granted: i32, needed: Permission) -> bool {
     granted == needed as i32
         || granted == Permission::Admin as i32
-        || granted == Permission::Read as i32 && needed == Permission::Monitor
+        || needed == Permission::Monitor && (granted == Permission::Read as i32 || granted == Permission::Backup as i32)
 }
 
 /// Whether a grant shows health only.
 #[must_use]
 pub fn is_monitor(grant: &Grant) -> bool {
     grant.action == Permission::Monitor as i32
+}
+
+/// Whether a grant is for backups only.
+#[must_use]
+pub fn is_backup(grant: &Grant) -> bool {
+    grant.action == Permission::Backup as i32
 }
 
 impl fmt::Display for Need<'_> {
@@ -112,9 +121,14 @@ pub fn intersection(left: &[Grant], right: &[Grant]) -> Vec<Grant> {
     let mut both = Vec::new();
     for (one, other) in left.iter().flat_map(|one| right.iter().map(move |other| (one, other))) {
         // If they overlap, the overlap is the narrower of the two in each part.
-        let other_action = Need::of(other).action;
+        let action = match (Need::of(one).action, Need::of(other).action) {
+            (_, narrower) if includes(one.action, narrower) => narrower,
+            (narrower, _) if includes(other.action, narrower) => narrower,
+            // Neither of read and backup includes the other, but both include this.
+            _ => Permission::Monitor,
+        };
         let overlap = Need {
-            action: if includes(one.action, other_action) { other_action } else { Need::of(one).action },
+            action,
             keyspace: if one.keyspace.is_empty() { &other.keyspace } else { &one.keyspace },
             prefix: if one.prefix.len() < other.prefix.len() { &other.prefix } else { &one.prefix },
         };
@@ -150,7 +164,7 @@ mod tests {
     fn grant() -> impl Strategy<Value = Grant> {
         let action = select(Permission::ALL);
         (action, select(vec!["", "a", "b"]), key()).prop_map(|(action, keyspace, prefix)| {
-            let keyspace = if action == Permission::Monitor { "" } else { keyspace };
+            let keyspace = if action.is_cluster_only() { "" } else { keyspace };
             Need { action, keyspace, prefix: &prefix[..prefix.len().min(keyspace.len())] }.to_grant()
         })
     }
@@ -161,6 +175,18 @@ mod tests {
             assert_eq!(Need::MONITOR.met_by(&[permission.on("", "")]).is_some(), permission != Permission::Write);
             assert!(Need::MONITOR.met_by(&[permission.on("a", "")]).is_none());
             assert!(Need::keyspace(permission, "a").met_by(&[Need::MONITOR.to_grant()]).is_none());
+        }
+    }
+
+    #[test]
+    fn backup_is_part_of_admin_alone_and_includes_only_monitor() {
+        let backup = [Need::BACKUP.to_grant()];
+        for permission in Permission::ALL.iter().copied() {
+            let includes_backup = matches!(permission, Permission::Admin | Permission::Backup);
+            assert_eq!(Need::BACKUP.met_by(&[permission.on("", "")]).is_some(), includes_backup);
+            assert!(Need::BACKUP.met_by(&[permission.on("a", "")]).is_none());
+            assert_eq!(Need::cluster(permission).met_by(&backup).is_some(), permission.is_cluster_only());
+            assert!(Need::keyspace(permission, "a").met_by(&backup).is_none());
         }
     }
 

@@ -16,7 +16,7 @@ use crate::{
     text::quoted,
 };
 use kvorum_api::{
-    AdminError, Effect, Permission,
+    AdminError, Effect, Feature, Permission,
     proto::{self, change_auth_request::Change},
 };
 use kvorum_consensus::metadata::{AccessChange, MetadataCommand};
@@ -55,6 +55,9 @@ async fn commit(
             rules.purge(access.now_ms().saturating_sub(PURGE_AFTER_MS));
         }
         let detail = edit(&authorizer, &mut rules)?;
+        if rules.has_backup_grant() {
+            Feature::BackupGrant.require(map.feature_version.0).map_err(|error| error.invalid("action"))?;
+        }
         if !is_recorded {
             is_recorded = true;
             authorizer.record_change(detail, rules.enabled).await;

@@ -606,3 +606,19 @@ async fn monitor_has_the_calls_of_a_cluster_reader_except_those_for_data() {
     secured.call::<()>(&secured.root(), "Backup/RestoreAccess", restore).await.unwrap();
     secured.call::<()>(&monitor, "Admin/NodeStatus", ()).await.unwrap();
 }
+
+#[tokio::test]
+async fn backup_grant_has_the_calls_of_a_monitor_and_those_that_make_a_backup() {
+    let secured = Secured::start(1, "").await;
+    secured.create_consumer().await;
+    let token = secured.user("nightly", vec![kvorum_api::Permission::Backup.on("", "")]).await;
+    let nightly = Who::token(&token);
+    let monitor = Who::token(&secured.user("monitor", vec![kvorum_api::Permission::Monitor.on("", "")]).await);
+    for method in &[secured.methods().await, FLIGHT.map(str::to_owned).into()].concat() {
+        let makes_backup = ["Backup/Catalog", "Backup/Read", "Backup/Record"].contains(&method.as_str());
+        let expected = !makes_backup && secured.is_denied(&monitor, method, request(method)).await;
+        assert_eq!(secured.is_denied(&nightly, method, request(method)).await, expected, "{method}");
+    }
+    let consumers = secured.client(&token).admin().consumer_definitions().await.unwrap();
+    assert_eq!(consumers[0].spec.prefix, KEY);
+}

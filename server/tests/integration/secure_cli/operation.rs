@@ -143,3 +143,25 @@ fn protected_data_is_not_restored_while_access_control_is_off() {
     home.ok(&format!("{restore} copy"));
     assert_eq!(home.ok("-k copy get salaries/ada").out, "90000\n");
 }
+
+#[test]
+fn backup_grant_makes_a_whole_backup_and_changes_nothing() {
+    let home = Home::with_cluster(1);
+    home.ok("keyspace create pay --split-at m");
+    home.ok("-k pay put ada 90000");
+    home.ok("auth role add nightly");
+    home.fails("auth grant nightly backup -k pay", 2, "applies to the whole cluster");
+    home.ok("auth grant nightly backup");
+    home.ok("auth user add job --roles nightly");
+    home.write("token", &home.ok("auth token create --for job --ttl 1h").out);
+    for line in ["backup create backups", "backup create backups --incremental", "backup verify backups"] {
+        let run = home.ok(&format!("{line} --token-file token"));
+        assert!(!run.err.contains("could not"), "{run:?}");
+    }
+    let restore = "backup restore backups -k pay --as copy";
+    for line in ["-k pay get ada", "-k pay put ada 0", "keyspace drop pay --yes", "auth user add other", restore] {
+        assert_eq!(home.run(&format!("{line} --token-file token")).code, 8, "{line}");
+    }
+    home.ok(restore);
+    assert_eq!(home.ok("-k copy get ada").out, "90000\n");
+}

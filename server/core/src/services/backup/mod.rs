@@ -135,7 +135,7 @@ pub type Pages = BoxStream<'static, Result<proto::BackupPage, Error>>;
 
 pub async fn read(call: &AdminCall, request: proto::BackupReadRequest) -> Result<Pages, Error> {
     let frontend = call.context.frontend.clone();
-    let pass = frontend.admit(&call.caller.authorizer()?, [Intent::Stream(ADMIN)], Cost::RateOnly)?;
+    let pass = frontend.admit(&call.caller.authorizer()?, [Intent::Stream(Need::BACKUP)], Cost::RateOnly)?;
     let shard = ShardId(request.shard);
     let (keyspace, route) = find(call, shard).await?;
     let row = &keyspace.row;

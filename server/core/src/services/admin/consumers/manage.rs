@@ -276,7 +276,9 @@ async fn status(call: &AdminCall, consumer: &Definition, deadline: Deadline) -> 
 fn settings(call: &AdminCall, consumer: &Definition) -> Result<ConsumerStatus, Error> {
     let row = &consumer.row;
     let mut spec = ConsumerSpec::new(&row.name, &consumer.keyspace);
-    if call.caller.authorizer()?.allows(Need::read(&consumer.keyspace, &row.prefix)) {
+    let authorizer = call.caller.authorizer()?;
+    // A backup without the prefix would restore a consumer of the whole keyspace.
+    if authorizer.allows(Need::read(&consumer.keyspace, &row.prefix)) || authorizer.allows(Need::BACKUP) {
         spec.prefix = row.prefix.clone();
     }
     spec.start = row.start;
