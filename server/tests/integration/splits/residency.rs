@@ -83,7 +83,7 @@ async fn lease_table_in_another_region_gets_no_pinned_key() {
         let refused = users.lock(name).await.unwrap_err();
         assert!(refused.to_string().contains("--region =eu"), "{refused}");
     }
-    let mut leases = LeasesClient::connect(format!("http://{}", cluster.node(1).address())).await.unwrap();
+    let mut leases = LeasesClient::new(cluster.node(1).channel());
     let unlock = UnlockRequest { keyspace: "users".into(), name: SECRET_KEY.into(), lease: lease.get(), token: 1 };
     assert!(!leases.unlock(unlock).await.unwrap().into_inner().released);
 
