@@ -557,7 +557,7 @@ impl ScanStream {
             }?;
             Some((entry.id.0, entry.range.clone()))
         });
-        // Without a map, request the whole keyspace from one server.
+        // Without a map, or at a gap in it, one server is asked for all that is left.
         let Some((shard, range)) = found.flatten() else {
             self.cursor = Cursor::End;
             return (0, Bytes::new());

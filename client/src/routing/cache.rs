@@ -109,11 +109,11 @@ impl RoutingCache {
     }
 
     /// Records `address` as the shard's leader; does nothing for AP keyspaces. Returns `false` if the map has no
-    /// replica there, which means it is stale.
+    /// replica there, or lacks the target because its caller's grants were narrower, which means it is stale.
     pub(crate) fn update_leader(&self, keyspace: &str, target: &Target, address: &str) -> bool {
         let mut known = self.known.lock();
         let Some(map) = known.get_mut(keyspace).filter(|map| map.mode == Mode::Cp) else { return true };
-        let Some(entry) = map.shard_of_mut(target) else { return true };
+        let Some(entry) = map.shard_of_mut(target) else { return false };
         if entry.leader.as_deref() != Some(address) {
             entry.leader = Some(address.into());
         }

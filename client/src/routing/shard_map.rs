@@ -4,6 +4,8 @@
 //!   key ── sharding ──▶ placement key ── binary search over range starts ──▶ shard ──▶ leader, replicas, epoch
 //! ```
 //!
+//! The map of a caller with grants on only some prefixes has gaps: it has only the parts of shards that those cover.
+//!
 //! **Invariant.** An older revision never replaces a newer one, and a shard never replaces those that it was split
 //! into. If a response names no leader, the last known leader is kept.
 
@@ -153,8 +155,21 @@ impl KeyspaceMap {
 
     /// The shards that overlap a range, in placement order.
     pub(crate) fn shards_in(&self, range: &PlacementRange) -> impl Iterator<Item = &ShardEntry> {
-        let first = self.index_of(&range.start).unwrap_or_default();
+        let ends_before = |shard: &ShardEntry| shard.range.end.as_ref().is_some_and(|end| *end <= range.start);
+        let first = self.shards.partition_point(ends_before);
         self.shards[first..].iter().take_while(|shard| range.end.as_ref().is_none_or(|end| shard.range.start < *end))
+    }
+
+    /// Whether the map has the shard of every placement key in `range`.
+    pub(crate) fn covers(&self, range: &PlacementRange) -> bool {
+        let mut next = &range.start;
+        while let Some(shard) = self.shard_of(next) {
+            match &shard.range.end {
+                Some(end) if range.end.as_ref().is_none_or(|last| end < last) => next = end,
+                Some(_) | None => return true,
+            }
+        }
+        false
     }
 
     /// The shard of a target, for updating the leader.
@@ -163,23 +178,19 @@ impl KeyspaceMap {
         Some(&mut self.shards[index])
     }
 
-    /// The shard with the last placement keys below `end`; with `None`, the last shard.
+    /// The shard with the last placement keys below `end`, or of all keys with `None`. A gap there has no shard.
     pub(crate) fn shard_below(&self, end: Option<&[u8]>) -> Option<&ShardEntry> {
-        match end {
-            Some(end) => self.shards.iter().rev().find(|entry| entry.range.start.as_ref() < end),
-            None => self.shards.last(),
-        }
+        let Some(end) = end else { return self.shards.last().filter(|entry| entry.range.end.is_none()) };
+        let entry = self.shards.iter().rev().find(|entry| entry.range.start.as_ref() < end)?;
+        if entry.range.end.as_deref().is_none_or(|own| end <= own) { Some(entry) } else { None }
     }
 
-    /// Replaces one shard's entry. Returns `false` if the shard is unknown or its range changed: the whole map is
-    /// stale.
+    /// Replaces one shard's entry, except its range, which never changes. Returns `false` if the shard is unknown: the
+    /// whole map is stale.
     pub(crate) fn replace(&mut self, shard: &proto::Shard) -> bool {
         let Some(index) = self.shards.iter().position(|entry| entry.id == ShardId(shard.id)) else { return false };
-        let entry = ShardEntry::read(shard, self.shards[index].leader.clone());
-        if entry.range != self.shards[index].range {
-            return false;
-        }
-        self.shards[index] = entry;
+        let known = &mut self.shards[index];
+        *known = ShardEntry { range: known.range.clone(), ..ShardEntry::read(shard, known.leader.clone()) };
         true
     }
 
@@ -303,15 +314,31 @@ mod tests {
     fn replacing_one_shard_leaves_others_unchanged() {
         let mut map = KeyspaceMap::from_handshake(&keyspace(&PlacementRange::of_hashes(4), Some(1)), 9, None);
         let before = map.clone();
-        let end = map.shards[2].range.end.clone();
-        let mut update =
-            proto::Shard { id: 3, epoch: 2, start: map.shards[2].range.start.clone(), end, ..Default::default() };
-        update.replicas = vec![replica(5)];
+        let update = proto::Shard { id: 3, epoch: 2, replicas: vec![replica(5)], ..Default::default() };
         assert!(map.replace(&update));
         assert_eq!((map.shards[2].epoch, map.shards[2].leader.as_deref()), (2, Some("n1:1")));
         assert_eq!((&map.shards[..2], &map.shards[3]), (&before.shards[..2], &before.shards[3]));
-        assert!(!map.replace(&proto::Shard { id: 3, ..Default::default() }), "its range changed: so did a neighbour's");
+        assert!(map.routes_like(&before));
         assert!(!map.replace(&proto::Shard { id: 99, ..Default::default() }));
+    }
+
+    #[test]
+    fn gap_in_the_map_belongs_to_no_shard() {
+        let range = |start: &'static str, end: &'static str| PlacementRange {
+            start: Bytes::from(start),
+            end: Some(Bytes::from(end)),
+        };
+        let map =
+            KeyspaceMap::from_handshake(&keyspace(&[range("b", "c"), range("c", "d"), range("f", "g")], None), 1, None);
+        assert!(map.covers(&range("b", "d")) && map.covers(&range("fa", "fb")));
+        for partly_known in [range("a", "c"), range("c", "e"), range("b", "g"), PlacementRange::all()] {
+            assert!(!map.covers(&partly_known), "{partly_known:?}");
+        }
+        assert_eq!(Vec::from_iter(map.shards_in(&range("e", "z")).map(|entry| entry.id)), [ShardId(3)]);
+        let below = |end: Option<&str>| map.shard_below(end.map(str::as_bytes)).map(|entry| entry.id);
+        assert_eq!(below(Some("d")), Some(ShardId(2)));
+        assert_eq!(below(Some("f")), None);
+        assert_eq!(below(None), None);
     }
 
     #[test]

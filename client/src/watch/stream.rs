@@ -13,6 +13,7 @@ use crate::{
     kv::{
         get::probe_key,
         reply::{entry_from, unexpected_response, version_from},
+        scan::Scan,
     },
     routing::refresh::MapRefresher,
 };
@@ -514,19 +515,35 @@ pub(super) async fn resolve(watch: &Watch) -> Result<(Scope, Mode, Sharding), Cl
     }
     let from_map = || {
         let cluster = inner.pool.cluster()?;
-        inner.pool.cache.read(name, |map| {
+        let resolved = inner.pool.cache.read(name, |map| {
             let range = filter.placement_range(map.sharding);
+            if !map.covers(&range) {
+                return None;
+            }
+            // A node gives the cursors of its own watches to clients, so they must hold no key outside the filter.
             let shards = map.shards_in(&range).map(|shard| ShardScope {
                 id: shard.id,
                 incarnation: shard.incarnation,
-                start: shard.range.start.clone(),
+                start: shard.range.intersection(&range).start,
             });
-            (Scope::new(&cluster, map.id, filter, shards.collect()), map.mode, map.sharding)
-        })
+            Some((Scope::new(&cluster, map.id, filter, shards.collect()), map.mode, map.sharding))
+        });
+        resolved.flatten()
     };
+    let has_gap =
+        || inner.pool.cache.read(name, |map| map.covers(&filter.placement_range(map.sharding))) == Some(false);
+    if has_gap() {
+        // The caller's grants may have widened since the map was fetched.
+        inner.pool.cache.evict(name);
+    }
     crate::kv::scan::known_sharding(inner, &watch.reading).await?;
     if let Some(resolved) = from_map() {
         return Ok(resolved);
+    }
+    if has_gap() {
+        // A scan of these keys needs the same grant as the watch, and its denial names that.
+        let scan = Scan { context: watch.reading.clone(), request: proto::ScanRequest::default(), at: None };
+        scan.prefix(filter.key.clone()).keys_only().per_shard().limit(1).await?;
     }
     // A read waits for a keyspace that is a moment old, and its refusal lists the keyspaces that exist.
     let probe = crate::kv::get::Get::new(watch.reading.clone(), probe_key(&filter.key)).await;

@@ -64,10 +64,16 @@ impl Authorizer<'_> {
         self.current.policy.rules.enabled
     }
 
-    /// Whether the caller has a grant on a keyspace's data, and so may see its layout, whose bounds are keys.
+    /// Whether the caller has a grant on a keyspace's data, and so may route requests to it.
     #[must_use]
     pub fn sees(&self, keyspace: &str) -> bool {
         self.grants().iter().any(|grant| covers_data_of(grant, keyspace))
+    }
+
+    /// The prefixes of the caller's grants on a keyspace's data. It may see the shard bounds that start with one.
+    #[must_use]
+    pub fn prefixes_in(&self, keyspace: &str) -> Vec<&[u8]> {
+        self.grants().iter().filter(|grant| covers_data_of(grant, keyspace)).map(|grant| &grant.prefix[..]).collect()
     }
 
     /// Whether the caller may see a keyspace's name and settings.

@@ -18,7 +18,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 const UNDER_REPLICATED_SHOWN_MAX: usize = 20;
 
 /// What stands for a key that the caller may not see.
-pub const HIDDEN_KEY: &[u8] = b"(hidden)";
+const HIDDEN_KEY: &[u8] = b"(hidden)";
 
 /// The named keyspaces; all if `names` is empty.
 pub fn selected<'a>(table: &'a RoutingTable, names: &'a [String]) -> impl Iterator<Item = &'a Arc<Keyspace>> {
@@ -47,12 +47,19 @@ pub fn history(row: &KeyspaceRow) -> proto::HistorySettings {
     proto::HistorySettings { keep_ms: row.options.history.keep_ms, bytes_max: row.options.history.bytes_max }
 }
 
-/// Replaces the bounds of range shards, which are keys. An empty bound would read as no bound at all.
-pub fn hide_keys(keyspace: &mut proto::KeyspaceDescription) {
+/// Replaces a key that starts with none of the `granted` prefixes. An empty bound would read as no bound at all.
+pub fn hide_key(key: &mut bytes::Bytes, granted: &[&[u8]]) {
+    if !key.is_empty() && !granted.iter().any(|prefix| key.starts_with(prefix)) {
+        *key = bytes::Bytes::from_static(HIDDEN_KEY);
+    }
+}
+
+/// Applies [`hide_key`] to the bounds of range shards, which are keys.
+pub fn hide_keys(keyspace: &mut proto::KeyspaceDescription, granted: &[&[u8]]) {
     let Some(spec) = keyspace.spec.as_mut().filter(|spec| !spec.split_at.is_empty()) else { return };
     let bounds = keyspace.shards.iter_mut().flat_map(|shard| [Some(&mut shard.start), shard.end.as_mut()]).flatten();
-    for key in bounds.chain(&mut spec.split_at).filter(|key| !key.is_empty()) {
-        *key = bytes::Bytes::from_static(HIDDEN_KEY);
+    for key in bounds.chain(&mut spec.split_at) {
+        hide_key(key, granted);
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::describe;
 use crate::{
-    access::Caller,
+    access::{Authorizer, Caller},
     error::{Error, Reason},
     frontend::{
         Frontend,
@@ -75,7 +75,7 @@ pub async fn handshake(
         cluster: frontend.cluster.to_string(),
         node: frontend.id.0,
         stamp: node.stamp().0,
-        keyspaces: visible.into_iter().map(|it| keyspace(&table, it)).collect(),
+        keyspaces: visible.into_iter().map(|it| keyspace(&table, it, &authorizer)).collect(),
         build: crate::build::name(),
         nodes: nodes(&table),
         map_revision: table.routing_revision(),
@@ -107,14 +107,14 @@ fn nodes(table: &RoutingTable) -> Vec<proto::Node> {
     table.map.nodes.values().map(node).collect()
 }
 
-fn keyspace(table: &RoutingTable, keyspace: &Keyspace) -> proto::Keyspace {
+fn keyspace(table: &RoutingTable, keyspace: &Keyspace, authorizer: &Authorizer<'_>) -> proto::Keyspace {
     let row = &keyspace.row;
     proto::Keyspace {
         name: row.name.clone(),
         id: row.id.0,
         mode: row.mode.to_string(),
         value_bytes_max: row.limits.value_bytes_max as u64,
-        shards: keyspace.shards().iter().map(|route| routing::shard(table, route)).collect(),
+        shards: routing::shards_under(table, keyspace, &authorizer.prefixes_in(&row.name)),
         shard_by: row.sharding.to_string(),
         read_level: if row.options.zones.reads_locally {
             LOCAL_QUORUM_LEVEL.to_owned()

@@ -33,9 +33,7 @@ pub async fn list(call: &AdminCall, request: proto::ListKeyspacesRequest) -> Res
     let mut keyspaces = Vec::new();
     for keyspace in describe::selected(&table, &request.names).filter(|it| authorizer.lists(&it.row.name)) {
         let mut description = describe::description(&table, keyspace);
-        if !authorizer.sees(&description.name) {
-            describe::hide_keys(&mut description);
-        }
+        describe::hide_keys(&mut description, &authorizer.prefixes_in(&keyspace.row.name));
         keyspaces.push(description);
     }
     Ok(proto::ListKeyspacesReply { keyspaces, map_revision: table.map.revision })

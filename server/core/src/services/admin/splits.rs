@@ -138,8 +138,8 @@ pub async fn list(call: &AdminCall, request: proto::PlacementsRequest) -> Result
         let row = &keyspace.row;
         if (name.is_empty() || *name == row.name) && authorizer.lists(&row.name) {
             let mut placement = placement(&table.map, row);
-            if row.sharding == Sharding::Range && !authorizer.sees(&row.name) {
-                hide_keys(&mut placement);
+            if row.sharding == Sharding::Range {
+                hide_keys(&mut placement, &authorizer.prefixes_in(&row.name));
             }
             keyspaces.push(placement);
         }
@@ -179,17 +179,14 @@ fn placement(map: &ClusterMap, row: &KeyspaceRow) -> proto::PlacementDescription
 }
 
 /// The bounds of range shards are keys, and so are the prefixes of regions.
-fn hide_keys(placement: &mut proto::PlacementDescription) {
-    let hidden = Bytes::from_static(describe::HIDDEN_KEY);
+fn hide_keys(placement: &mut proto::PlacementDescription, granted: &[&[u8]]) {
     for region in &mut placement.regions {
-        region.prefix = hidden.clone();
+        describe::hide_key(&mut region.prefix, granted);
     }
     for shard in &mut placement.inactive_shards {
-        if !shard.start.is_empty() {
-            shard.start = hidden.clone();
-        }
-        if shard.end.is_some() {
-            shard.end = Some(hidden.clone());
+        describe::hide_key(&mut shard.start, granted);
+        if let Some(end) = &mut shard.end {
+            describe::hide_key(end, granted);
         }
     }
 }

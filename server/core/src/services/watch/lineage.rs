@@ -110,10 +110,14 @@ fn entry(shard: ShardId, incarnation: u32, range: &PlacementRange) -> proto::Sha
     proto::Shard { id: shard.0, incarnation, start: range.start.clone(), end: range.end.clone(), ..Default::default() }
 }
 
+/// The bounds are cut to the watched range, because the subscriber may have no grant on other keys.
 fn encode(keyspace: KeyspaceId, mut shards: Vec<proto::Shard>, watched: &PlacementRange) -> String {
-    shards.retain(|shard| {
+    shards.retain_mut(|shard| {
         let overlap = watched.intersection(&PlacementRange { start: shard.start.clone(), end: shard.end.clone() });
-        overlap.contains(&overlap.start)
+        let is_watched = overlap.contains(&overlap.start);
+        shard.start = overlap.start;
+        shard.end = overlap.end;
+        is_watched
     });
     BASE64.encode(proto::Keyspace { id: keyspace.0, shards, ..Default::default() }.encode_to_vec())
 }
