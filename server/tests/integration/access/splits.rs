@@ -8,8 +8,8 @@ use base64::{
 };
 use kvorum_api::{OperatorId, Permission, ShardId};
 use kvorum_client::{
+    Scan,
     admin::{PlacementOptions, SplitMode, SplitOptions},
-    kv::Scan,
     watch::{Event, WatchStream},
 };
 
