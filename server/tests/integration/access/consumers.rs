@@ -1,4 +1,4 @@
-//! Who may create a consumer, and a worker that loses its grant.
+//! Who may create a consumer or take its events, and a worker that loses its grant.
 
 use super::*;
 use crate::cluster::calls::refusal;
@@ -30,7 +30,7 @@ async fn sink_needs_the_cluster_and_a_worker_its_grant_at_every_call() {
     assert!(denial.message.contains("lacks admin on the cluster"), "{denial:?}");
     secured.call::<()>(&secured.root(), "Consumers/Replay", replay).await.unwrap();
 
-    let grants = vec![grant(Action::Read, SHOP, "app/")];
+    let grants = read_write(SHOP, "app/");
     let worker = Who::token(&secured.user("worker", grants.clone()).await);
     let fetch = |name: &str| proto::FetchBatchRequest { name: name.to_owned(), wait_ms: 50_000, ..Default::default() };
     assert_eq!(refusal(secured.call::<()>(&worker, "Consumers/Fetch", fetch("own")).await).reason, "DENIED");
@@ -49,4 +49,25 @@ async fn sink_needs_the_cluster_and_a_worker_its_grant_at_every_call() {
     let ack = proto::AckBatchRequest { name: CONSUMER.to_owned(), token: batch.token };
     let denial = refusal(secured.call::<()>(&worker, "Consumers/Ack", ack).await);
     assert!(denial.reason == "DENIED" && !denial.message.contains(SHOP), "{denial:?}");
+}
+
+#[tokio::test]
+async fn only_a_user_who_reads_and_writes_the_prefix_takes_events() {
+    let secured = Secured::start(1, "").await;
+    secured.create_consumer().await;
+    secured.admin.keyspace(SHOP).put(KEY, "paid").await.unwrap();
+    let reader = Who::token(&secured.user("reader", vec![grant(Action::Read, SHOP, "")]).await);
+    let writer = Who::token(&secured.user("writer", vec![grant(Action::Write, SHOP, "")]).await);
+    let worker = Who::token(&secured.user("worker", read_write(SHOP, "app/")).await);
+    let fetch = proto::FetchBatchRequest { name: CONSUMER.to_owned(), wait_ms: 50_000, ..Default::default() };
+    for (who, lacking) in [(&reader, "lacks write"), (&writer, "lacks read")] {
+        let denial = refusal(secured.call::<()>(who, "Consumers/Fetch", fetch.clone()).await);
+        assert!(denial.message.contains(lacking), "{denial:?}");
+    }
+
+    let reply: proto::FetchBatchReply = secured.call(&worker, "Consumers/Fetch", fetch).await.unwrap();
+    let ack = proto::AckBatchRequest { name: CONSUMER.to_owned(), token: reply.batch.unwrap().token };
+    assert_eq!(refusal(secured.call::<()>(&reader, "Consumers/Ack", ack.clone()).await).reason, "DENIED");
+    let reply: proto::AckBatchReply = secured.call(&worker, "Consumers/Ack", ack).await.unwrap();
+    assert!(reply.accepted);
 }

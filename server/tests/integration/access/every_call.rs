@@ -56,10 +56,6 @@ const FOR_ANY_READER: [&str; 10] = [
 
 const READS: &[&str] = &[
     "Leases/GetLeader",
-    "Consumers/Fetch",
-    "Consumers/Ack",
-    "Consumers/Nack",
-    "Consumers/Extend",
     "Kv/Get.at",
     "Kv/Scan.at",
     "Txn/Transact.at",

@@ -1,6 +1,7 @@
 //! The calls of a consumer's workers: fetch a batch, extend its lease, and acknowledge it or give it back.
 //!
-//! **Invariant.** A batch leaves the node only if its caller may still read it after the wait.
+//! **Invariant.** A worker needs `read` and `write` on the consumer's prefix, because it takes events away from the
+//! other workers. A batch leaves the node only if its caller still has both after the wait.
 
 use super::Definition;
 use crate::{
@@ -10,7 +11,7 @@ use crate::{
     services::admin::AdminCall,
 };
 use kvorum_api::{
-    Refused,
+    Permission, Refused,
     consumer::{Batch, BatchToken, ConsumerError, FetchOptions},
     proto,
 };
@@ -23,10 +24,15 @@ fn need_to_read(consumer: &Definition) -> Need<'_> {
     Need::read(&consumer.keyspace, &consumer.row.prefix)
 }
 
+fn need_to_write(consumer: &Definition) -> Need<'_> {
+    Need { action: Permission::Write, ..need_to_read(consumer) }
+}
+
 /// Admits a worker's call. The position of a consumer with a sink is the nodes' alone.
 fn admit(call: &AdminCall, consumer: &Definition, intent: Intent<'_>) -> Result<Pass, Error> {
     let name = &consumer.row.name;
-    let pass = call.frontend().admit(&call.caller.authorizer()?, [intent], Cost::request(name.len()))?;
+    let intents = [intent, Intent::Grant(need_to_write(consumer))];
+    let pass = call.frontend().admit(&call.caller.authorizer()?, intents, Cost::request(name.len()))?;
     if let Some(sink) = &consumer.row.sink {
         return Err(ConsumerError::HasSink { name: name.clone(), sink: sink.name.clone() }.into());
     }
@@ -57,7 +63,10 @@ pub async fn next_batch(call: &AdminCall, request: &proto::FetchBatchRequest) ->
         }
         Err(error) => return Err(error.into()),
     };
-    let verdict = call.caller.authorizer().and_then(|authorizer| authorizer.require(need_to_read(&consumer)));
+    let verdict = call.caller.authorizer().and_then(|authorizer| {
+        authorizer.require(need_to_read(&consumer))?;
+        authorizer.require(need_to_write(&consumer))
+    });
     if let Err(denial) = verdict {
         // If this fails, the other workers wait until the lease ends.
         let _ = Box::pin(consumers.nack(&batch.token, call.deadline().time_left())).await;
