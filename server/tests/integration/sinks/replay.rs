@@ -126,3 +126,26 @@ async fn replay_ends_with_the_state_of_each_key_and_leaves_the_letters_of_an_ear
     assert_eq!(BTreeSet::from_iter(events.iter().map(|event| event["id"].to_string())).len(), events.len());
     run(&shop.cluster, "consumer alter mail --dead-letter other").await.ok();
 }
+
+#[tokio::test]
+async fn replay_sends_no_letter_of_an_earlier_consumer_whose_clock_was_ahead() {
+    let mut receiver = Receiver::new();
+    receiver.start();
+    let shop = Shop::start(1, 1, &webhook(&receiver)).await;
+    let create = async || shop.create("mail", "hook", |spec| spec.dead_letter = Some("default".to_owned())).await;
+    create().await;
+    shop.put("earlier", POISON).await;
+    shop.until_drained("mail").await;
+    let letters = shop.client.keyspace("default");
+    let mut rows = letters.scan().await.unwrap();
+    let letter = rows.next().await.unwrap().unwrap();
+    run(&shop.cluster, "consumer drop mail --yes").await.ok();
+    create().await;
+    letters.put("mail/99999999999999-1-1", letter.value).await.unwrap();
+
+    receiver.behave(Behaviour::AcceptAll);
+    let before = receiver.events("mail").len();
+    let summary = shop.client.admin().replay_consumer("mail").await.unwrap();
+    assert_eq!((summary.delivered, summary.rejected), (0, 1));
+    assert_eq!(receiver.events("mail").len(), before);
+}

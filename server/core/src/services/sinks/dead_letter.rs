@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use kvorum_api::{
     Mode, ReadLevel, Sharding,
-    consumer::Event,
+    consumer::{ConsumerId, Event},
     frame::{Condition, Operation},
 };
 use kvorum_consensus::metadata::ConsumerRow;
@@ -34,6 +34,7 @@ const CALL: &str = "Sinks/DeadLetter";
 
 pub struct DeadLetter<'a> {
     pub consumer: &'a str,
+    pub consumer_id: ConsumerId,
     pub sink: &'a str,
     pub error: &'a str,
     pub event: &'a Event,
@@ -43,7 +44,13 @@ impl DeadLetter<'_> {
     /// Idempotent, since the key holds the event's id.
     pub async fn store(&self, frontend: &Frontend, keyspace: &str) -> Result<(), Error> {
         let event = kvorum_sinks::json::event(self.event);
-        let document = json!({ "consumer": self.consumer, "sink": self.sink, "error": self.error, "event": event });
+        let document = json!({
+            "consumer": self.consumer,
+            "consumer_id": self.consumer_id.0,
+            "sink": self.sink,
+            "error": self.error,
+            "event": event,
+        });
         let put = Operation::Put {
             key: format!("{}/{}", self.consumer, self.event.id()).into(),
             value: document.to_string().into(),

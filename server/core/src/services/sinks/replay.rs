@@ -10,7 +10,10 @@ use super::{
     outlet::Outlet,
 };
 use crate::{error::Error, frontend::Frontend};
-use kvorum_api::{consumer::Event, proto::ReplayConsumerReply};
+use kvorum_api::{
+    consumer::{ConsumerId, Event},
+    proto::ReplayConsumerReply,
+};
 use kvorum_sinks::{Outcome, Source, json};
 use serde_json::Value;
 use std::{slice, sync::Arc, time::Duration};
@@ -22,6 +25,7 @@ const STATE_TIME_MIN: Duration = Duration::from_secs(1);
 pub struct Replay<'a> {
     pub frontend: &'a Frontend,
     pub outlet: Arc<Outlet>,
+    pub consumer_id: ConsumerId,
     pub source: Source,
     pub letters: DeadLetters,
 }
@@ -76,6 +80,11 @@ impl Replay<'_> {
 
     async fn event_of(&self, row: &[u8]) -> Result<Option<Event>, Error> {
         let document: Value = serde_json::from_slice(row).unwrap_or_default();
+        // The run in a letter's key is a time, so after a clock step an earlier consumer's letter can pass for a
+        // new one. Letters of release 0.1.1 have no id.
+        if document["consumer_id"].as_u64().is_some_and(|id| id != self.consumer_id.0) {
+            return Ok(None);
+        }
         let Some(mut event) = json::parse_event(&document["event"]) else { return Ok(None) };
         if !event.key.starts_with(&self.source.prefix) {
             return Ok(None);

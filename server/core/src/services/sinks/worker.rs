@@ -374,7 +374,8 @@ impl Worker {
         if let Some(problem) = region_problem {
             return Err(SinkProblem { is_stopped: true, message: format!("{rejected}. The {problem}") });
         }
-        let letter = DeadLetter { consumer: &source.consumer, sink: &self.outlet.name, error: why, event };
+        let letter =
+            DeadLetter { consumer: &source.consumer, consumer_id: *id, sink: &self.outlet.name, error: why, event };
         if let Err(error) = letter.store(frontend, keyspace).await {
             let message = format!("{rejected}. Writing it to the keyspace {keyspace:?} failed: {}", error.message());
             return Err(SinkProblem { is_stopped: error.retry() == Retry::Never, message });

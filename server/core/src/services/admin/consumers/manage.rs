@@ -145,7 +145,7 @@ pub async fn replay(
     }
     Box::pin(table_switch::check(call.frontend(), &outlet, row.id)).await.map_err(|it| invalid(it.message))?;
     let source = Source { consumer: row.name, keyspace, prefix: row.prefix, run: row.run, lease: 0 };
-    let replay = Replay { frontend: call.frontend(), outlet, source, letters };
+    let replay = Replay { frontend: call.frontend(), outlet, consumer_id: row.id, source, letters };
     let duration = REPLAY_DURATION_MAX.min(deadline.time_left() / 2);
     Box::pin(replay.run(after, duration)).await.map_err(Error::with_unknown_effect)
 }
