@@ -274,6 +274,17 @@ async function roles(page) {
   await see(page, "Your roles do not allow this");
   await screenshot(page, "denied");
 
+  await go(page, "query/orders");
+  await page.locator("textarea").fill("select 'private'");
+  await press(page, "Sign out");
+  assert.equal(await page.evaluate(() => location.hash), "");
+  await page.getByLabel("User").fill("shop");
+  await page.getByLabel("Password").fill(PASSWORD);
+  await page.keyboard.press("Enter");
+  await see(page, "shop (app)", "#user");
+  await go(page, "query/orders");
+  assert.equal(await page.locator("textarea").inputValue(), "select * limit 20");
+
   await press(page, "Sign out");
   await page.getByLabel("Or a token").fill(kvctl("auth token create --for vera --ttl 1h"));
   await page.keyboard.press("Enter");

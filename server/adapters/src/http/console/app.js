@@ -6,14 +6,14 @@ import * as cluster from "./cluster.js";
 import { consumerSources, consumersPage } from "./consumers.js";
 import { badge, code, field, form, html, muted, notice, stack, update } from "./dom.js";
 import { eventSources, eventsPage } from "./events.js";
-import { filterEvents } from "./filter.js";
+import { clearFilter, filterEvents } from "./filter.js";
 import { findingsPage } from "./findings.js";
 import { base64, bytesOf, shown } from "./format.js";
 import { hotPage, hotSources, maySeeHot } from "./hot.js";
 import { keys } from "./keys.js";
 import { HISTORY_MS, addRates, healthKey, verdict } from "./monitor.js";
 import { nodeSources, nodesPage } from "./nodes.js";
-import { query } from "./query.js";
+import { clearDrafts, query } from "./query.js";
 
 const INTERVAL_MS = 1000;
 // With the interval, a frozen node shows within five seconds.
@@ -139,11 +139,11 @@ async function sample(signal) {
 }
 
 function showAccount({ enabled, user, roles }) {
-  const signOut = hasCredentials() && html("button", { onclick: () => signIn() }, "Sign out");
+  const button = hasCredentials() && html("button", { onclick: signOut }, "Sign out");
   const who = enabled
     ? shown(`${user}${roles.length > 0 ? ` (${roles.join(", ")})` : ""}`, 60)
     : "access control is off";
-  update(account, html("span", {}, who), signOut);
+  update(account, html("span", {}, who), button);
 }
 
 function showStale(problem) {
@@ -194,9 +194,24 @@ async function poll() {
   }
 }
 
-function signIn(refusal) {
+// The URL names the last page, and with it a keyspace or a consumer.
+function signOut() {
+  history.replaceState(null, "", location.pathname);
+  signIn();
+}
+
+// Also when a credential has expired, the next user may be another one, and must find nothing of the last.
+function forgetUser() {
   for (const it of [session, page]) it.abort();
   setCredentials(null);
+  clearDrafts();
+  clearFilter();
+  lastKeyspace = "";
+  redraw = () => {};
+}
+
+function signIn(refusal) {
+  forgetUser();
   [state, nav.hidden, document.title] = [null, true, "Sign in · Kvorum"];
   showStale(null);
   for (const it of [health, account]) it.replaceChildren();

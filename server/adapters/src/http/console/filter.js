@@ -1,10 +1,14 @@
-// The keyspace filter: one text that narrows the tables of every page, until the console is reloaded.
+// The keyspace filter: one text that narrows the tables of every page, until a reload or a sign-out.
 
 import { html, muted } from "./dom.js";
 
 let text = "";
 
 export const filterEvents = new EventTarget();
+
+export function clearFilter() {
+  text = "";
+}
 
 export const isFiltered = () => text.trim() !== "";
 

@@ -9,8 +9,10 @@ import { keyspaceSelect, levelSelect, receipts } from "./keys.js";
 const BARS_MAX = 25;
 const POINTS_MAX = 5000;
 
-// The last statement of each keyspace, until the page is reloaded.
+// The last statement of each keyspace, until the page is reloaded or the user signs out.
 const drafts = new Map();
+
+export const clearDrafts = () => drafts.clear();
 
 const isNumber = (cell) => typeof cell === "number" || typeof cell === "bigint";
 const digits = (_, value) => (typeof value === "bigint" ? String(value) : value);
