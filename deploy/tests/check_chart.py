@@ -82,13 +82,14 @@ def check_values() -> None:
     own_secrets = (
         "clusterKey.existingSecret=a,tls.existingSecret=b,tls.existingAdminSecret=c,encryption.existingSecret=d"
     )
-    s3 = "backup.enabled=true,backup.destination=s3://a/b,backup.envSecret=e,backup.keySecret=f"
+    s3 = "backup.enabled=true,backup.destination=s3://a/b,backup.envSecret=e,backup.keySecret=f,backup.tokenSecret=g"
     plain = "tls.enabled=false,redis.enabled=true,replicas=1,initialNodes=1,readiness.mode=ap,clusterFile.content=a"
     for values in [plain, f"{own_secrets},{s3},update.checkNodes=false", "update.enabled=false"]:
         manifests = run(["helm", "template", "other", *chart, "--set", values])
         done = attempt([*KUBECTL, "create", "--dry-run=server", "--warnings-as-errors", "-f", "-"], manifests)
         assert done.returncode == 0, done.stderr
     wrong = ["replicas=2", "initialNodes=2", "replica=3", "backup.enabled=true", "tls.existingSecret=a"]
+    wrong.append("encryption.existingSecret=d,backup.enabled=true,backup.destination=s3://a/b")
     for values in [*wrong, "clusterFile.prune=true", "update.waitMax=soon"]:
         fails(["helm", "template", *chart, "--set", values])
     passed("the API server accepts the chart with other values, and the chart refuses wrong ones")

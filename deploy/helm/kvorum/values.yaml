@@ -94,8 +94,10 @@ backup:
   existingClaim: ""
   # A Secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID.
   envSecret: ""
-  # A Secret with the key `backup.key`, which encrypts the backups.
+  # A Secret with the key `backup.key`, which encrypts the backups. Required with encryption at rest.
   keySecret: ""
+  # A Secret with `ca.crt` and `backup.token`, a token with the grant `backup`. Without it the job signs in as `admin`.
+  tokenSecret: ""
   # Further flags of `kvctl backup create`.
   flags: [--keep, 7d]
   resources:

@@ -33,6 +33,9 @@ pub struct BackupLocation {
 pub struct CreateBackup {
     #[command(flatten)]
     pub location: BackupLocation,
+    /// Back up without a key, although the cluster encrypts its data at rest
+    #[arg(long, conflicts_with = "backup_key_file")]
+    pub unencrypted: bool,
     /// Store only what changed since the last backup; the first is a full one
     #[arg(long, group = "chained")]
     pub incremental: bool,

@@ -4,6 +4,12 @@
 {{- if not (or $isOnClaim (hasPrefix "s3://" $backup.destination)) }}
 {{- fail "backup.destination must be s3://bucket/prefix, or a directory in /backup with backup.existingClaim" }}
 {{- end }}
+{{- if and .Values.encryption.existingSecret (not $backup.keySecret) (not (has "--unencrypted" $backup.flags)) }}
+{{- fail "the nodes encrypt their data: set backup.keySecret, or add --unencrypted to backup.flags" }}
+{{- end }}
+{{- if and $backup.tokenSecret (not .Values.tls.enabled) }}
+{{- fail "backup.tokenSecret would be sent in plain text: remove it, or set tls.enabled" }}
+{{- end }}
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -29,7 +35,13 @@ spec:
               {{- include "kvorum.container" . | nindent 14 }}
               command: {{ concat (list "kvctl" "backup" "create" $backup.destination) $backup.flags | toJson }}
               env:
+                {{- if $backup.tokenSecret }}
+                - { name: KVCTL_ENDPOINTS, value: {{ include "kvorum.initialNodes" (list . 7101) | quote }} }
+                - { name: KVCTL_CACERT, value: /etc/kvorum/token/ca.crt }
+                - { name: KVCTL_TOKEN_FILE, value: /etc/kvorum/token/backup.token }
+                {{- else }}
                 {{- include "kvorum.kvctlEnv" . | nindent 16 }}
+                {{- end }}
                 {{- if $backup.keySecret }}
                 - { name: KVCTL_BACKUP_KEY_FILE, value: /etc/kvorum/key/backup.key }
                 {{- end }}
@@ -39,7 +51,9 @@ spec:
               resources: {{- toYaml $backup.resources | nindent 16 }}
               volumeMounts:
                 - { name: tmp, mountPath: /tmp }
-                {{- if .Values.tls.enabled }}
+                {{- if $backup.tokenSecret }}
+                - { name: token, mountPath: /etc/kvorum/token, readOnly: true }
+                {{- else if .Values.tls.enabled }}
                 - { name: admin, mountPath: /etc/kvorum/admin, readOnly: true }
                 {{- end }}
                 {{- if $backup.keySecret }}
@@ -50,7 +64,9 @@ spec:
                 {{- end }}
           volumes:
             - { name: tmp, emptyDir: {} }
-            {{- if .Values.tls.enabled }}
+            {{- if $backup.tokenSecret }}
+            {{- include "kvorum.secretVolume" (list "token" $backup.tokenSecret) | nindent 12 }}
+            {{- else if .Values.tls.enabled }}
             {{- include "kvorum.secretVolume" (list "admin" (include "kvorum.adminSecret" .)) | nindent 12 }}
             {{- end }}
             {{- with $backup.keySecret }}

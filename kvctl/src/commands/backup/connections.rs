@@ -99,14 +99,32 @@ impl Connections {
     }
 
     /// Adopts the nodes' limit of streams, and returns whether any of them encrypts at rest.
-    pub async fn read_settings(&self) -> Result<bool, ClientError> {
-        let nodes = self.cluster().client.admin().sample(true).await?.nodes;
+    pub async fn read_settings(&self) -> anyhow::Result<bool> {
+        let nodes = Box::pin(self.samples()).await?;
+        anyhow::ensure!(nodes.iter().any(|node| !node.settings.is_empty()), "no node has reported its settings");
         let limit =
             |node: &proto::NodeSample| node.settings.get("limits.streams_per_connection_max")?.parse::<usize>().ok();
         self.state.lock().streams_max = nodes.iter().filter_map(limit).fold(STREAMS_MAX, usize::min);
         let mut settings = nodes.iter().flat_map(|node| &node.settings);
         let keys = ["encryption.key_file", "encryption.key_command"];
         Ok(settings.any(|(key, value)| keys.contains(&key.as_str()) && !value.is_empty()))
+    }
+
+    /// One frozen node makes a sample of the cluster outlast a short timeout, so the endpoints are then asked alone.
+    async fn samples(&self) -> Result<Vec<proto::NodeSample>, ClientError> {
+        let cluster = self.cluster();
+        let admin = cluster.client.admin();
+        let error = match admin.sample(true).await {
+            Ok(sample) => return Ok(sample.nodes),
+            Err(error) => error,
+        };
+        let mut nodes = Vec::new();
+        for endpoint in &cluster.endpoints {
+            if let Ok(node) = admin.sample_node(endpoint, true, self.request_timeout).await {
+                nodes.push(node);
+            }
+        }
+        if nodes.is_empty() { Err(error) } else { Ok(nodes) }
     }
 
     /// The number of a connection to the node that has room for a stream. The room is taken until this is dropped.

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     args::{CreateBackup, OutputFormat, parse},
-    exit::{self, NotFound, print_stderr},
+    exit::{self, NotFound, Usage, print_stderr},
     output::Output,
 };
 use anyhow::Context as _;
@@ -53,7 +53,6 @@ struct Schedule<'a> {
     only: Option<String>,
     interrupted: Interruption,
     retries: Retries,
-    has_warned_of_encryption: bool,
     /// The cluster's time at the last good backup, and when that was.
     cluster_clock: Option<(u64, Instant)>,
 }
@@ -76,7 +75,6 @@ pub async fn create(
             only,
             interrupted: interrupted.clone(),
             retries: Retries::new(args.retry_for),
-            has_warned_of_encryption: false,
             cluster_clock: None,
         };
         tokio::select! {
@@ -274,7 +272,7 @@ impl Schedule<'_> {
         if let Some(only) = self.only.as_ref().filter(|only| !catalog.keyspaces.iter().any(|it| it.name == **only)) {
             return Err(NotFound(format!("there is no keyspace {only:?}: see `kvctl keyspace list`")).into());
         }
-        self.read_settings().await;
+        self.check_encryption().await?;
         let request = Request { args: self.args, only: self.only.as_deref(), may_build_on };
         let Base { mut manifest, files } =
             base::choose(&self.destination, self.output, request, &inventory, &catalog).await?;
@@ -296,25 +294,20 @@ impl Schedule<'_> {
         Run::start(shared, manifest, catalog).await
     }
 
-    /// A backup does not depend on the settings.
-    async fn read_settings(&mut self) {
+    /// Refuses a plain backup that the user did not ask for, unless the cluster's own disks are known to be plain.
+    async fn check_encryption(&self) -> anyhow::Result<()> {
         let is_encrypted = self.connections.read_settings().await;
-        if self.has_warned_of_encryption || self.args.location.backup_key_file.is_some() {
-            return;
+        if self.args.unencrypted || self.args.location.backup_key_file.is_some() {
+            return Ok(());
         }
-        let fix = "make a key with `openssl rand -hex 32`, and give it with --backup-key-file and a new destination";
-        match is_encrypted {
-            Ok(false) => {}
-            Ok(true) => {
-                self.has_warned_of_encryption = true;
-                print_stderr(&format!(
-                    "warning: the cluster encrypts its data at rest, but this backup is not encrypted: {fix}"
-                ));
-            }
-            Err(error) => print_stderr(&format!(
-                "warning: this backup is not encrypted, and whether the cluster's data is could not be read: {error}"
-            )),
+        let unknown = "cannot learn whether the cluster encrypts its data: give --backup-key-file or --unencrypted";
+        if is_encrypted.context(unknown)? {
+            let problem = "the cluster encrypts its data at rest, and this backup would not: make a key with `kvd \
+                           --new-cluster-key FILE`, and give it with --backup-key-file and a new destination, or pass \
+                           --unencrypted";
+            return Err(Usage(problem.to_owned()).into());
         }
+        Ok(())
     }
 
     /// A command that keeps running goes on although it could not print or prune.

@@ -65,17 +65,20 @@ async fn backup_whose_own_file_is_gone_writes_no_manifest() {
 }
 
 #[tokio::test]
-async fn directory_is_locked_by_a_file_or_by_itself_and_plain_backup_of_encrypted_cluster_warns() {
+async fn directory_is_locked_by_a_file_or_by_itself_and_plain_backup_of_encrypted_cluster_is_refused() {
     let files = tempfile::tempdir().unwrap();
     let key = files.path().join("key").display().to_string();
     fs::write(&key, "7".repeat(64)).unwrap();
     fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
     let cluster = Cluster::start_with(1, |_| format!("[encryption]\nkey_file = \"{key}\"\n")).await;
     let place = destination(&cluster);
-    let warning = "encrypts its data at rest";
-    assert!(kvctl(&cluster, &["backup", "create", &place]).await.ok().err.contains(warning));
-    let keyed = kvctl(&cluster, &["backup", "create", &format!("{place}-keyed"), "--backup-key-file", &key]).await;
-    assert!(!keyed.ok().err.contains(warning));
+    let parts = ["encrypts its data at rest", "--backup-key-file", "--unencrypted"];
+    kvctl(&cluster, &["backup", "create", &place]).await.refused(&parts);
+    assert_eq!(fs::read_dir(&place).unwrap().count(), 0);
+    let keyed = ["backup", "create", &format!("{place}-keyed"), "--backup-key-file", &key];
+    kvctl(&cluster, &[&keyed[..], &["--unencrypted"]].concat()).await.refused(&["--unencrypted"]);
+    kvctl(&cluster, &keyed).await.ok();
+    kvctl(&cluster, &["backup", "create", &place, "--unencrypted"]).await.ok();
 
     // As a kvctl on another machine does, and as a released one does.
     for held in [File::create(format!("{place}/lock")).unwrap(), File::open(&place).unwrap()] {
@@ -87,7 +90,7 @@ async fn directory_is_locked_by_a_file_or_by_itself_and_plain_backup_of_encrypte
     let config = files.path().join("kvctl.toml").display().to_string();
     let run = async |arguments: &[&str]| kvctl_with(&[("KVCTL_CONFIG", &config)], arguments).await;
     run(&["context", "set", "prod", "-e", &cluster.endpoints()[0]]).await.ok();
-    for command in [&["create"][..], &["list"], &["verify"], &["prune", "--keep", "1h"]] {
+    for command in [&["create", "--unencrypted"][..], &["list"], &["verify"], &["prune", "--keep", "1h"]] {
         run(&[&["--context", "prod", "backup"], command, &[&place]].concat()).await.ok();
     }
     run(&["--context", "other", "backup", "list", &place]).await.refused(&["no context other"]);
