@@ -41,6 +41,7 @@ use connections::Connections;
 use destination::Destination;
 use kvorum_api::proto;
 use kvorum_client::{Client, Options, Security, admin::Backups};
+use rustix::{fs::Mode, process::umask};
 use std::{io, process::ExitCode, time::Duration};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -59,6 +60,8 @@ pub async fn run(globals: &Globals, output: &Output, command: Backup, has_keyspa
     let open = |location| Destination::open(location, timeout, false);
     match &command {
         Backup::Create(create) => {
+            // The store creates files and directories with the default mode, and the destination may be open to all.
+            umask(Mode::RWXG | Mode::RWXO);
             let connections = Connections::new(globals, timeout)?;
             let destination = Destination::open(&create.location, timeout, true)?;
             Box::pin(schedule::create(connections, destination, output, create, only)).await

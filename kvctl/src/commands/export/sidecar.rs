@@ -7,6 +7,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use std::{
     fs::{self, File},
     io::{ErrorKind, Write as _},
+    os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
 };
 
@@ -40,13 +41,13 @@ impl Sidecar {
         serde_json::from_str(&text).map(Some).with_context(unreadable)
     }
 
-    /// Replaces the checkpoint atomically and durably.
+    /// Replaces the checkpoint atomically and durably. Only its owner can read it, since it may hold a key.
     pub fn write<T: Serialize>(&self, checkpoint: &T) -> anyhow::Result<()> {
         let mut temporary = self.path.clone().into_os_string();
         temporary.push(".new");
         let text = serde_json::to_vec(checkpoint)?;
         let write = || {
-            let mut file = File::create(&temporary)?;
+            let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
             file.write_all(&text)?;
             file.sync_data()?;
             fs::rename(&temporary, &self.path)
@@ -68,6 +69,7 @@ impl Sidecar {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::os::unix::fs::PermissionsExt as _;
     use tempfile::TempDir;
 
     #[test]
@@ -79,6 +81,7 @@ mod tests {
         sidecar.write(&[1, 2]).unwrap();
         sidecar.write(&[3]).unwrap();
         assert_eq!(sidecar.read::<Vec<u64>>().unwrap(), Some(vec![3]));
+        assert_eq!(fs::metadata(sidecar.path()).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "nothing else is left behind");
         fs::write(sidecar.path(), "nonsense").unwrap();
         assert!(sidecar.read::<Vec<u64>>().unwrap_err().to_string().contains("remove it"));

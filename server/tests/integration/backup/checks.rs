@@ -96,3 +96,21 @@ async fn directory_is_locked_by_a_file_or_by_itself_and_plain_backup_of_encrypte
     run(&["--context", "other", "backup", "list", &place]).await.refused(&["no context other"]);
     assert!(!Path::new(&place).join("lock").exists());
 }
+
+#[tokio::test]
+async fn backup_in_an_open_directory_is_closed_to_other_users() {
+    let (cluster, client) = start(1).await;
+    client.keyspace("default").put("k", "v").await.unwrap();
+    let place = destination(&cluster);
+    fs::create_dir_all(&place).unwrap();
+    let mut shell = Command::new("sh");
+    shell.args(["-c", "umask 022; exec \"$0\" \"$@\""]).arg(crate::cluster::program::program()).env_clear();
+    let output =
+        shell.args(["-e", &cluster.endpoints()[0], "backup", "create", &place, "-o", "json"]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let files = files_of(&place, &serde_json::from_slice::<Value>(&output.stdout).unwrap());
+    assert!(files.len() > 1, "{files:?}");
+    for path in files.iter().flat_map(|file| file.ancestors().take(2)) {
+        assert_eq!(path.metadata().unwrap().permissions().mode() & 0o077, 0, "{}", path.display());
+    }
+}
