@@ -88,6 +88,10 @@ pub struct CertInit {
     /// further node of a host; the peer port is 100 higher, the admin port 200, and the console's 300
     #[arg(long, value_name = "LIST", value_delimiter = ',', required = true)]
     pub hosts: Vec<String>,
+    /// The names and IP addresses of a load balancer, separated by commas. Every node's certificate gets them, also
+    /// from a later `cert issue`, which reads them from DIR/balancer
+    #[arg(long, value_name = "LIST", value_delimiter = ',')]
+    pub balancer: Vec<String>,
     /// How long the certificates of the nodes and the administrator are valid; the CA's lasts ten years
     #[arg(long, value_name = "TIME", default_value = "365d", value_parser = parse::duration)]
     pub ttl: Duration,
@@ -107,7 +111,8 @@ pub struct CertIssue {
     /// How long the certificate is valid
     #[arg(long, value_name = "TIME", default_value = "365d", value_parser = parse::duration)]
     pub ttl: Duration,
-    /// The names and IP addresses of a node, separated by commas; replaces DIR/NAME/node.pem and node.key
+    /// The names and IP addresses of a node, separated by commas; replaces DIR/NAME/node.pem and node.key. The
+    /// certificate also gets those in DIR/balancer
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub hosts: Vec<String>,
     /// Replace a user's certificate and key; the old certificate is kept as DIR/NAME.pem.N, to revoke it with

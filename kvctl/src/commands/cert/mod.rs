@@ -21,11 +21,14 @@ use rand::{TryRng as _, rngs::SysRng};
 use serde_json::json;
 use std::{
     fs::{self, File},
-    io::Write as _,
+    io::{ErrorKind, Write as _},
     os::unix::{ffi::OsStrExt as _, fs::OpenOptionsExt as _},
     path::{Path, PathBuf},
     process::ExitCode,
 };
+
+/// The file beside the CA with the names of the load balancer, one on each line.
+const BALANCER_FILE: &str = "balancer";
 
 pub fn run(output: &Output, command: Cert) -> anyhow::Result<ExitCode> {
     match command {
@@ -37,6 +40,8 @@ pub fn run(output: &Output, command: Cert) -> anyhow::Result<ExitCode> {
 
 fn init(output: &Output, flags: &CertInit) -> anyhow::Result<()> {
     let nodes = nodes::parse(&flags.hosts)?;
+    let balancer = flags.balancer.iter().map(|name| nodes::host_in("--balancer", name));
+    let balancer = balancer.collect::<Result<Vec<_>, _>>()?;
     let dir = &flags.dir;
     let endpoints: Vec<String> = nodes.iter().map(Node::client_address).collect();
     let mut contexts = if flags.context.is_some() { Contexts::load()? } else { Contexts::default() };
@@ -53,8 +58,12 @@ fn init(output: &Output, flags: &CertInit) -> anyhow::Result<()> {
         (dir.join("admin.pem"), admin.certificate),
         (dir.join("admin.key"), admin.key),
     ];
+    if !balancer.is_empty() {
+        files.push((dir.join(BALANCER_FILE), balancer.join("\n") + "\n"));
+    }
     for (index, node) in nodes.iter().enumerate() {
-        let issued = authority.issue(&format!("node {}", index + 1), std::slice::from_ref(&node.host), flags.ttl)?;
+        let names = [std::slice::from_ref(&node.host), &balancer[..]].concat();
+        let issued = authority.issue(&format!("node {}", index + 1), &names, flags.ttl)?;
         let own = [
             ("ca.pem", authority.certificate.clone()),
             ("node.pem", issued.certificate),
@@ -128,8 +137,11 @@ pub fn shell_word(path: &Path) -> String {
 }
 
 fn issue(output: &Output, CertIssue { name, dir, ttl, hosts, renew }: &CertIssue) -> anyhow::Result<()> {
-    let hosts = hosts.iter().map(|host| nodes::host(host)).collect::<Result<Vec<_>, _>>()?;
+    let mut hosts = hosts.iter().map(|host| nodes::host(host)).collect::<Result<Vec<_>, _>>()?;
     let authority = Authority::load(dir)?;
+    if !hosts.is_empty() {
+        hosts.extend(balancer_names(dir)?);
+    }
     let issued = authority.issue(name, &hosts, *ttl)?;
     let stem = if hosts.is_empty() { name.clone() } else { format!("{name}/node") };
     let certificate = dir.join(format!("{stem}.pem"));
@@ -163,6 +175,19 @@ fn issue(output: &Output, CertIssue { name, dir, ttl, hosts, renew }: &CertIssue
             output.line(&format!("wrote {certificate} and {key}, valid until {}", time_text(issued.expires_ms)))
         }
     }
+}
+
+/// A node whose certificate lacked these names would fail the clients that the balancer sends to it.
+fn balancer_names(dir: &Path) -> anyhow::Result<Vec<String>> {
+    let path = dir.join(BALANCER_FILE);
+    let source = path.display().to_string();
+    let text = match fs::read_to_string(&path) {
+        Ok(text) => text,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(error).with_context(|| format!("cannot read {source}")),
+    };
+    let names = text.split_whitespace().map(|name| nodes::host_in(&source, name));
+    Ok(names.collect::<Result<Vec<_>, _>>()?)
 }
 
 /// Copies a user's certificate to the first free `NAME.pem.N`. It stays valid, and only its file can revoke it.

@@ -27,6 +27,11 @@ pub struct Node {
 
 /// A DNS name or an IP address in its usual spelling. It is safe as a file name and in TOML.
 pub fn host(text: &str) -> Result<String, Usage> {
+    host_in("--hosts", text)
+}
+
+/// As [`host`], for a name from `source`, which is a flag or a file.
+pub fn host_in(source: &str, text: &str) -> Result<String, Usage> {
     let is_label = |label: &str| {
         let is_allowed = label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_');
         is_allowed && (1..64).contains(&label.len()) && !label.starts_with('-') && !label.ends_with('-')
@@ -35,7 +40,7 @@ pub fn host(text: &str) -> Result<String, Usage> {
     match text.trim_matches(['[', ']']).parse::<IpAddr>() {
         Ok(ip) if !ip.is_unspecified() => Ok(ip.to_string()),
         Err(_) if text.len() < 250 && text.split('.').all(is_label) && !ends_in_number => Ok(text.to_ascii_lowercase()),
-        _ => Err(Usage(format!("--hosts: {text:?} is no host: write the DNS name or IP address that clients use"))),
+        _ => Err(Usage(format!("{source}: {text:?} is no host: write the DNS name or IP address that clients use"))),
     }
 }
 

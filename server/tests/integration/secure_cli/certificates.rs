@@ -126,3 +126,28 @@ fn renewal_replaces_a_users_certificate_and_keeps_the_old_one() {
     assert_ne!(home.read("pki/admin.pem"), old);
     assert_eq!(home.read("pki/admin.pem.1"), old);
 }
+
+#[test]
+fn every_node_certificate_names_the_balancer() {
+    let home = Home::new();
+    home.fails("cert init pki --hosts a --balancer kv.example:6379", 2, "--balancer");
+    home.ok("cert init pki --hosts a,b --balancer kv.example,db.example");
+    home.ok("cert issue c --dir pki --hosts c");
+    home.ok("cert issue alice --dir pki");
+    let names = |file: &str| {
+        let der = CertificateDer::from_pem_slice(home.read(file).as_bytes()).unwrap();
+        let (_, certificate) = x509_parser::parse_x509_certificate(&der).unwrap();
+        let mut names = Vec::new();
+        if let Some(extension) = certificate.subject_alternative_name().unwrap() {
+            for name in &extension.value.general_names {
+                let x509_parser::extensions::GeneralName::DNSName(name) = name else { panic!("{name:?}") };
+                names.push((*name).to_owned());
+            }
+        }
+        names
+    };
+    for node in ["a", "b", "c"] {
+        assert_eq!(names(&format!("pki/{node}/node.pem")), [node, "kv.example", "db.example"]);
+    }
+    assert!(names("pki/alice.pem").is_empty());
+}
