@@ -510,7 +510,7 @@ async fn uncollected_writes_are_reported_without_a_logger() {
     let mut child = std::process::Command::new(std::env::current_exe().unwrap());
     let output = child.arg("uncollected_writes_are_reported_without_a_logger").env(IS_CHILD, "1").output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(stderr.contains("1 write-behind writes are lost") && stderr.contains("forgotten"), "{stderr}");
+    assert!(stderr.contains("1 write-behind writes are lost") && !stderr.contains("forgotten"), "{stderr}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -140,7 +140,7 @@ impl Flusher {
                         }
                         Outcome::Retry(_, pause) => pauses.push(after(pause, job)),
                         Outcome::Failed(error) => {
-                            tracing::warn!(key = ?job.key, %error, "a write-behind write failed");
+                            tracing::warn!(%error, "a write-behind write failed");
                             self.finish(&mut queue, &job, Some(error));
                         }
                     }

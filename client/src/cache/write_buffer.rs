@@ -278,9 +278,8 @@ impl Drop for WriteBuffer {
         let Some(first) = self.failed.first() else { return };
         let message = format!(
             "{} write-behind writes are lost: call flush() before dropping the cache, and collect failed_writes(). \
-             The first has key {:?}: {}",
+             The first failed with: {}",
             self.failed.len(),
-            first.key,
             first.error
         );
         if tracing::enabled!(tracing::Level::ERROR) {

@@ -111,3 +111,10 @@ fn new_cluster_key_is_owner_only_and_never_overwritten() {
     assert!(!String::from_utf8(again.stderr).unwrap().contains(key.trim_end()));
     assert_eq!(fs::read_to_string(&file).unwrap(), key);
 }
+
+#[test]
+fn print_config_leaves_out_the_key_command() {
+    let output = print_config("[encryption]\nkey_command = \"vault read --token hunter2\"\n", &[]);
+    let printed = String::from_utf8(output.stdout).unwrap();
+    assert!(printed.contains("key_command = \"(not shown)\"") && !printed.contains("hunter2"), "{printed}");
+}

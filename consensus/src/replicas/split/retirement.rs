@@ -134,6 +134,8 @@ async fn seal_again(map: &ClusterMap, group: &Group) -> Result<(), WriteError> {
         children: split.children.map(|child| child_plan(child, row.epoch + 1, &[])),
     };
     let outcome = split::seal(group, plan, split::LOCK_WAIT_MIN).await?;
-    tracing::info!(%shard, ?outcome, "tried to seal a recovered shard again");
+    // The outcome holds the split point, which is a key.
+    let is_sealed = matches!(outcome, kvorum_storage::txn::TxnOutcome::Sealed(_));
+    tracing::info!(%shard, is_sealed, "tried to seal a recovered shard again");
     Ok(())
 }

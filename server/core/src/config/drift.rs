@@ -56,16 +56,6 @@ fn fields(keyspace: &Keyspace, row: &KeyspaceRow, map: &ClusterMap) -> Vec<Strin
     let ranges = initial_ranges(map, row);
     compare("shard_by", spec.sharding.map(|sharding| sharding.to_string()), row.sharding.to_string());
     compare("shards", spec.shards.map(|shards| shards.to_string()), ranges.len().to_string());
-    if spec.sharding == Some(Sharding::Range) && row.sharding == Sharding::Range {
-        let starts = ranges.iter().skip(1).map(|range| &range.start);
-        let show = |keys: &mut dyn Iterator<Item = &bytes::Bytes>| {
-            let keys: Vec<String> = keys.map(|key| format!("{:?}", String::from_utf8_lossy(key))).collect();
-            format!("[{}]", keys.join(", "))
-        };
-        let listed = show(&mut spec.split_at.iter());
-        let actual = show(&mut { starts });
-        compare("split_at", Some(listed), actual);
-    }
     compare("replicas", spec.replicas.map(|count| count.to_string()), row.replicas.to_string());
     compare("read_level", spec.read_level.map(|level| level.to_string()), row.read_level.to_string());
     compare("write_ack", spec.write_ack.map(|ack| ack.to_string()), row.write_ack.to_string());
@@ -84,6 +74,11 @@ fn fields(keyspace: &Keyspace, row: &KeyspaceRow, map: &ClusterMap) -> Vec<Strin
     compare("split", spec.options.layout.split.map(|it| it.to_string()), row.options.layout.split.to_string());
     compare("leaders", spec.options.layout.leaders.map(|it| it.to_string()), row.options.layout.leaders.to_string());
     compare("leases", spec.has_leases.map(|leases| leases.to_string()), row.has_leases.to_string());
+    // Split points are keys, so a difference in them is only named.
+    let is_range = spec.sharding == Some(Sharding::Range) && row.sharding == Sharding::Range;
+    if is_range && !spec.split_at.iter().eq(ranges.iter().skip(1).map(|range| &range.start)) {
+        fields.push("split_at".to_owned());
+    }
     fields
 }
 
@@ -149,9 +144,10 @@ shard_by = "hash:4"
         let other = LISTED.replace("[\"g\", \"p\"]", "[\"g\", \"q\"]\nread_level = \"local\"\nchanges = \"new\"");
         let messages = differences(&config(&other), &map);
         assert_eq!(messages.len(), 1);
-        for words in ["split_at is [\"g\", \"p\"], listed [\"g\", \"q\"]", "read_level is linearizable, listed local"] {
+        for words in [", split_at", "read_level is linearizable, listed local"] {
             assert!(messages[0].contains(words), "{messages:?}");
         }
+        assert!(!messages[0].contains("\"g\""), "{messages:?}");
         assert!(messages[0].contains("changes is keys, listed new"), "{messages:?}");
         let other = LISTED.replace("hash:4", "hash:8").replace("orders", "others");
         let messages = differences(&config(&other), &map);

@@ -404,10 +404,20 @@ impl Config {
         self.peers.iter().filter(|peer| Some(*peer) != self.node.advertise_peer.as_ref()).cloned().collect()
     }
 
-    /// The effective configuration as TOML, every default written out.
+    /// The effective configuration as TOML, every default written out, and without secrets.
     #[must_use]
     pub fn to_toml(&self) -> String {
-        layers::print(&self.effective)
+        layers::print(&self.without_key_command())
+    }
+
+    /// `encryption.key_command` may hold a credential.
+    fn without_key_command(&self) -> Table {
+        let mut effective = self.effective.clone();
+        let command = effective.get_mut("encryption").and_then(|section| section.get_mut("key_command"));
+        if let Some(command) = command.filter(|command| command.as_str() != Some("")) {
+            *command = "(not shown)".into();
+        }
+        effective
     }
 
     /// Every section with its keys, defaults included.
@@ -416,13 +426,14 @@ impl Config {
         &self.effective
     }
 
-    /// As [`Config::to_toml`], without `encryption.key_command`, which may hold a credential.
+    /// As [`Config::to_toml`], without the split points of `[[keyspaces]]`, which are keys.
     #[must_use]
     pub fn to_toml_for_log(&self) -> String {
-        let mut effective = self.effective.clone();
-        let command = effective.get_mut("encryption").and_then(|section| section.get_mut("key_command"));
-        if let Some(command) = command.filter(|command| command.as_str() != Some("")) {
-            *command = "(not logged)".into();
+        let mut effective = self.without_key_command();
+        if let Some(keyspaces) = effective.get_mut("keyspaces").and_then(toml::Value::as_array_mut) {
+            for keyspace in keyspaces.iter_mut().filter_map(toml::Value::as_table_mut) {
+                keyspace.remove("split_at");
+            }
         }
         layers::print(&effective)
     }

@@ -72,14 +72,9 @@ pub async fn sample(context: &ServerContext, details: bool) -> proto::NodeSample
     }
 }
 
-/// Split keys are user data, so a difference in them is only named.
 fn drift(context: &ServerContext) -> Vec<String> {
-    let without_keys = |text: String| match text.split_once("split_at is ") {
-        Some((before, _)) => format!("{before}split_at"),
-        None => text,
-    };
     let map = context.frontend.node.map();
-    let of_keyspaces = config::differences(&context.config, &map).into_iter().map(without_keys);
+    let of_keyspaces = config::differences(&context.config, &map).into_iter();
     of_keyspaces.chain(config::redis_differences(&context.config, &map).into_values()).collect()
 }
 
