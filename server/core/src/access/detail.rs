@@ -96,7 +96,8 @@ fn of_value(value: &Value) -> String {
         Value::F32(number) => number.to_string(),
         Value::F64(number) => number.to_string(),
         Value::String(text) => quoted(text),
-        Value::Bytes(bytes) => quoted(&String::from_utf8_lossy(bytes)),
+        // Such a field holds a key, as a split point does.
+        Value::Bytes(bytes) => format!("({} bytes)", bytes.len()),
         Value::List(elements) => format!("[{}]", listed(elements.iter().map(of_value))),
         Value::Map(entries) => format!("({} entries)", entries.len()),
         Value::Message(inner) => {
@@ -124,7 +125,7 @@ mod tests {
         let spec = proto::KeyspaceSpec { split_at: vec!["a\n".into()], leases: Some(false), ..Default::default() };
         let request =
             proto::ChangeKeyspaceRequest { name: "e\u{301}".to_owned(), spec: Some(spec), ..Default::default() };
-        let expected = "create name=\"e\u{301}\" spec.split_at=[\"a\\n\"] spec.leases=false";
+        let expected = "create name=\"e\u{301}\" spec.split_at=[(2 bytes)] spec.leases=false";
         assert_eq!(of_request("Keyspaces/Create", &request), expected);
         assert_eq!(of_request("Admin/FinalizeUpgrade", &proto::FinalizeUpgradeRequest {}), "finalize upgrade");
     }

@@ -154,7 +154,7 @@ impl Access {
             shares: Shares::new(config),
             keyspace_bytes: ArcSwap::default(),
             rego: config.auth.policy_file.as_deref().map(Rego::load).transpose()?,
-            audit: AuditLog::start(&config.audit, &config.node.data, id, clock.clone())?,
+            audit: AuditLog::start(config, id, clock.clone())?,
             signed_in: Mutex::default(),
             always_audits: config.audit.file.is_some() || config.audit.data_access,
             audits_data: config.audit.data_access,

@@ -61,7 +61,7 @@ fn audit_log_outlives_rotation_and_reads_as_text(home: &Home) {
     let details = text.lines().map(detail).collect::<Vec<_>>().join("\n");
     for expected in [
         "add role \"on-call\"",
-        "spec.split_at=[\"secret-key\"]",
+        "spec.split_at=[(10 bytes)]",
         "the file was moved",
         "set the quota of keyspace \"pay\" to 1073741824 bytes",
         "the file was deleted",
@@ -69,6 +69,7 @@ fn audit_log_outlives_rotation_and_reads_as_text(home: &Home) {
     ] {
         assert!(details.contains(expected), "{expected}: {details}");
     }
+    assert!(!details.contains("secret-key"), "{details}");
     assert!(!details.contains(['{', '}']) && !details.contains("Some("), "{details}");
 }
 

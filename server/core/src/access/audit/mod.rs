@@ -6,6 +6,7 @@
 //! counted in a `dropped` line, and a file that another program took or changed is followed by a `reopened` line.
 
 mod file;
+mod redact;
 
 use super::{quota::RateLimiter, token::hex};
 use crate::config;
@@ -18,7 +19,7 @@ use sha2::{Digest as _, Sha256};
 use std::{
     io,
     net::SocketAddr,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -77,15 +78,18 @@ pub(super) struct AuditLog {
     queue: mpsc::Sender<Queued>,
     dropped: Arc<AtomicU64>,
     denials: Mutex<RateLimiter>,
+    /// The log is plain text, so on an encrypted node it names keys only if `audit.data_access` asks for them.
+    hides_keys: bool,
     clock: Clock,
 }
 
 impl AuditLog {
     /// Continues the chain in the file. Without `audit.file`, the file is created with its first line.
-    pub(super) fn start(config: &config::Audit, data: &Path, node: NodeId, clock: Clock) -> Result<Self, AuditError> {
-        let path = config.file.clone().unwrap_or_else(|| data.join("audit.jsonl"));
+    pub(super) fn start(config: &config::Config, node: NodeId, clock: Clock) -> Result<Self, AuditError> {
+        let hides_keys = config.storage_key.is_some() && !config.audit.data_access;
+        let path = config.audit.file.clone().unwrap_or_else(|| config.node.data.join("audit.jsonl"));
         let failed = |error| AuditError { path: path.clone(), error };
-        let mut writer = Writer::resume(path.clone(), config.clone(), node).map_err(failed)?;
+        let mut writer = Writer::resume(path.clone(), config.audit.clone(), node).map_err(failed)?;
         let (queue, mut events) = mpsc::channel(QUEUE_MAX);
         let dropped = Arc::<AtomicU64>::default();
         let count = dropped.clone();
@@ -104,13 +108,20 @@ impl AuditLog {
             }
         };
         std::thread::Builder::new().name("kvd-audit".to_owned()).spawn(write).map_err(failed)?;
-        Ok(AuditLog { queue, dropped, denials: Mutex::default(), clock })
+        Ok(AuditLog { queue, dropped, denials: Mutex::default(), hides_keys, clock })
+    }
+
+    fn as_written(&self, mut event: Event) -> Event {
+        if self.hides_keys {
+            event.detail = redact::without_keys(&event.detail);
+        }
+        event.cut()
     }
 
     /// Queues an event without waiting.
     pub(super) fn record(&self, event: Event) {
         let is_flood = event.event == "denial" && self.denials.lock().take(DENIAL_INTERVAL, DENIAL_BURST).is_err();
-        if is_flood || self.queue.try_send((self.clock.now_ms(), event.cut(), None)).is_err() {
+        if is_flood || self.queue.try_send((self.clock.now_ms(), self.as_written(event), None)).is_err() {
             count_dropped(&self.dropped, 1);
         }
     }
@@ -118,7 +129,8 @@ impl AuditLog {
     /// Waits until the event is on disk, or for a short time if the disk does not respond.
     pub(super) async fn record_durably(&self, event: Event) {
         let (done, is_done) = oneshot::channel();
-        match timeout(SYNC_TIMEOUT, self.queue.send((self.clock.now_ms(), event.cut(), Some(done)))).await {
+        let queued = (self.clock.now_ms(), self.as_written(event), Some(done));
+        match timeout(SYNC_TIMEOUT, self.queue.send(queued)).await {
             Ok(Ok(())) => drop(timeout(SYNC_TIMEOUT, is_done).await),
             Ok(Err(_)) | Err(_) => count_dropped(&self.dropped, 1),
         }
@@ -234,6 +246,7 @@ mod tests {
     use std::{
         fs::{self, File},
         io::Write as _,
+        path::Path,
     };
 
     fn write_one(writer: &mut Writer, dropped: &AtomicU64) {
