@@ -42,6 +42,7 @@ mod joining;
 mod keyspace_settings;
 mod kvctl;
 mod leaderless;
+mod leaks;
 mod links;
 mod manual;
 mod memory;
