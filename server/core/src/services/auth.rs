@@ -223,8 +223,8 @@ fn new_token(
     check_grants(&request.scope)?;
     let credential = &authorizer.caller.credential;
     let mut expires_ms = now_ms + request.ttl_ms;
-    // The cluster key does not expire with the token that proves it, and must be able to replace lost credentials.
-    if !matches!(credential, Credential::ClusterKey(_)) {
+    // The routine renewal of an administrator's certificate must not end the tokens of applications.
+    if matches!(credential, Credential::Token { .. }) || !authorizer.allows(ADMIN) {
         expires_ms = expires_ms.min(authorizer.expires_ms.unwrap_or(u64::MAX));
     }
     let scope = request.scope.clone();

@@ -123,8 +123,9 @@ fn token_ends_with_the_certificate_password_or_user_that_created_it() {
     assert_eq!(codes(), [8, 8, 8, 8]);
 
     let long = home.ok("auth token create --ttl 3650d --for shop -o json");
-    assert_eq!(long.json()["expires_ms"], home.ok("auth whoami -o json").json()["expires_ms"]);
-    assert!(long.err.contains("with the certificate that created it"), "{long:?}");
+    assert!(long.json()["expires_ms"].as_u64() > home.ok("auth whoami -o json").json()["expires_ms"].as_u64());
+    let cut = home.ok(&format!("auth token create --ttl 3650d --token {}", create("")));
+    assert!(cut.err.contains("with the token that created it"), "{cut:?}");
 }
 
 #[test]
