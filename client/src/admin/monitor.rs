@@ -104,7 +104,7 @@ fn fill_in(mut view: ClusterSample, samples: impl Iterator<Item = NodeSample>) -
 }
 
 impl Client {
-    /// For `kvd` only: the sample of the node at `address`.
+    /// For `kvd` and `kvctl` only: the sample of the node at `address`.
     #[doc(hidden)]
     pub async fn sample_node(&self, address: &str, details: bool, within: Duration) -> Result<NodeSample, Failure> {
         let request = proto::SampleRequest { local: true, details };

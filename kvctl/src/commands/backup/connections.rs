@@ -120,7 +120,7 @@ impl Connections {
         };
         let mut nodes = Vec::new();
         for endpoint in &cluster.endpoints {
-            if let Ok(node) = admin.sample_node(endpoint, true, self.request_timeout).await {
+            if let Ok(node) = cluster.client.sample_node(endpoint, true, self.request_timeout).await {
                 nodes.push(node);
             }
         }

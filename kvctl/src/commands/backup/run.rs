@@ -11,7 +11,7 @@ use super::{
     },
 };
 use crate::{
-    commands::keyspace::history,
+    commands::{auth::stored_rule::enables_access_control, keyspace::history},
     exit::{Incomplete, NotFound, print_stderr},
 };
 use anyhow::Context as _;
@@ -282,9 +282,10 @@ impl Run {
         let manifest = &mut self.manifest;
         anyhow::ensure!(manifest.is_of(&catalog), "the endpoints now belong to another cluster");
         let last_catalog_ms = std::mem::replace(&mut self.cluster_ms, catalog.time_ms);
-        if manifest.only.is_none() {
-            manifest.access = catalog.access.into_iter().map(Base64).collect();
-        }
+        // A backup of one keyspace holds no users, but its restore must know that the data was protected.
+        let is_whole = manifest.only.is_none();
+        let rules = catalog.access.into_iter().filter(|rule| is_whole || enables_access_control(rule));
+        manifest.access = rules.map(Base64).collect();
         let only = manifest.only.as_ref();
         let mut selected: Vec<_> =
             catalog.keyspaces.into_iter().filter(|now| only.is_none_or(|only| *only == now.name)).collect();
