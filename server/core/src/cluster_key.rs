@@ -201,8 +201,8 @@ impl ClusterKeys {
         ClusterKeys::read_with(file, &SmallFiles::new(Path::new(""), StorageKeys::default()))
     }
 
-    /// Reads a key file, and decrypts it if it is the one in the data directory. No other would follow a rotation of the
-    /// storage key.
+    /// Reads a key file, and decrypts it if it is the one in the data directory. No other would follow a rotation of
+    /// the storage key.
     ///
     /// # Errors
     /// As [`ClusterKeys::read`], or it does not decrypt.

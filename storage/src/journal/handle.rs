@@ -3,7 +3,7 @@
 //! **Invariant.** Completions never run under the state lock, so they may call back into the journal.
 
 use super::{
-    BatchNumber, Completion, GroupState, MetaRecord, LogRecord,
+    BatchNumber, Completion, GroupState, LogRecord, MetaRecord,
     format::{
         record::{self, RecordBody},
         segment::{Epoch, Role, Segment},

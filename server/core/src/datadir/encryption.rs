@@ -9,8 +9,8 @@
 //! A copy leaves nothing readable behind in table files, logs or recycled segments, which rewriting rows in place
 //! would.
 //!
-//! **Invariant.** An engine and its journal have one [`Coverage`] throughout, or no encryption. The originals stay until
-//! the rename.
+//! **Invariant.** An engine and its journal have one [`Coverage`] throughout, or no encryption. The originals stay
+//! until the rename.
 
 use super::{
     atomic_file,

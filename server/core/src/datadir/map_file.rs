@@ -20,12 +20,7 @@ use bytes::{Buf as _, BufMut as _, Bytes};
 use kvorum_api::ClusterId;
 use kvorum_consensus::metadata::ClusterMap;
 use kvorum_storage::Blocking;
-use std::{
-    fs, io,
-    path::Path,
-    sync::Arc,
-    time::Duration,
-};
+use std::{fs, io, path::Path, sync::Arc, time::Duration};
 use tokio::{sync::watch, time::sleep};
 
 pub(super) const FILE: &str = "map";

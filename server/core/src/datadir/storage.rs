@@ -12,14 +12,6 @@ use kvorum_consensus::{
     NO_OWNER,
     metadata::{ClusterMap, METADATA_KEYSPACE},
 };
-#[cfg(feature = "rocks")]
-use kvorum_storage::{
-    cipher::Coverage,
-    engine::{
-        Buffer, BufferOptions, Encrypted,
-        rocks::{RocksEngine, RocksOptions},
-    },
-};
 use kvorum_storage::{
     ColumnFamily, CpShard, Engine, Journal, StorageError,
     cipher::Cipher,
@@ -27,6 +19,14 @@ use kvorum_storage::{
     engine::{Direction, KeyRange},
     journal::{BatchNumber, FileJournal, JournalOptions},
     keys::MetaKind,
+};
+#[cfg(feature = "rocks")]
+use kvorum_storage::{
+    cipher::Coverage,
+    engine::{
+        Buffer, BufferOptions, Encrypted,
+        rocks::{RocksEngine, RocksOptions},
+    },
 };
 use std::{
     path::{Path, PathBuf},

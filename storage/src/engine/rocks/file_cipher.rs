@@ -97,7 +97,10 @@ mod tests {
     fn format_1_golden_bytes() {
         let cipher = cipher(&[[0; 32]], 1);
         let header = cipher.header([0xff; 16]);
-        assert_eq!(header[..], [&b"KVE\x01\0\0\0\x01"[..], &[0xff; 16], &[12, 83, 141, 101, 251, 178, 83, 69]].concat());
+        assert_eq!(
+            header[..],
+            [&b"KVE\x01\0\0\0\x01"[..], &[0xff; 16], &[12, 83, 141, 101, 251, 178, 83, 69]].concat()
+        );
         let mut data = *b"abcd";
         cipher.apply_keystream(&header, 46, &mut data).unwrap();
         assert_eq!(data, [67, 101, 220, 81]);
