@@ -43,6 +43,7 @@ QUERIES_OF_A_SELECTION = 4
 EXPLAINED_ONE_IN = 8
 MIXED_EQUAL_SHARE_MIN = 0.3
 CLEAN_REFUSED_SHARE_MAX = 0.1
+CLOSED_AS_TIME = r"CAST\(((?:o\.)?closed ->> '\$') AS TIMESTAMPTZ\)"
 
 
 def seeds() -> list[int]:
@@ -150,7 +151,10 @@ def judge(query: Query, selection: Selection | None, table: Table, whole: Table,
         raise Mismatch(f"warned instead of answering or refusing: {answer.warnings}")
     sql = query.for_duckdb(table.path.stem)
     if whole.compares_closed_as_text():
-        sql = re.sub(r"CAST\(((?:o\.)?closed ->> '\$') AS TIMESTAMPTZ\)(?= [<=>!]+ '2024)", r"(\1)", sql)
+        sql = re.sub(rf"{CLOSED_AS_TIME}(?= [<=>!]+ '2024)", r"(\1)", sql)
+        sql = re.sub(rf"(?:(?<=ORDER BY )|(?<=min\()){CLOSED_AS_TIME}", r"(\1)", sql)
+    # An equality selects its rows, and a value that is no timestamp is not among them.
+    sql = re.sub(rf"{CLOSED_AS_TIME}(?= = '2024)", r"TRY_CAST(\1 AS TIMESTAMPTZ)", sql)
     expected = ask_duckdb(table.database, sql)
 
     def equals(other: Answer) -> bool:
