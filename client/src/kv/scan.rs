@@ -707,7 +707,11 @@ impl Call for ShardScan<'_> {
             Origin::Own(context) if self.request.at.is_none() => context.session_token(attempt),
             _ => Bytes::new(),
         };
-        let header = self.origin.header(attempt, token);
+        let mut header = self.origin.header(attempt, token);
+        // The epoch of one shard would keep the server from reading the others.
+        if let (Origin::Own(_), 0, Some(header)) = (&self.origin, self.request.shard, &mut header) {
+            header.epoch = 0;
+        }
         let request = proto::ScanRequest { header, level: Some(level_to_proto(level)), ..self.request.clone() };
         let mut request = mark_local(Request::new(request), self.origin.is_local_quorum());
         if self.skips_leased {

@@ -72,6 +72,13 @@ impl RoutingCache {
         find_route(&self.known.lock(), keyspace, target)
     }
 
+    /// A target in the map: this one, or at a gap the start of the next shard. A caller's map lacks the shards, and the
+    /// parts of shards, that are outside its grants.
+    pub(crate) fn nearest_target(&self, keyspace: &str, target: &Target) -> Target {
+        let start = self.read(keyspace, |map| map.shard_from(target).map(|shard| shard.range.start.clone()));
+        start.flatten().map_or_else(|| target.clone(), Target::Placement)
+    }
+
     /// Allocates the ticket of a write that is about to be sent for the first time.
     ///
     /// # Errors

@@ -104,7 +104,9 @@ impl KeyspaceMap {
         for shard in shards {
             let known: Vec<&ShardEntry> = self.shards_in(&shard.range).collect();
             let is_inside = |entry: &&ShardEntry| entry.range.intersection(&shard.range) == entry.range;
-            if known.len() > 1 && known.iter().all(|entry| entry.epoch > shard.epoch && is_inside(entry)) {
+            // The grants of a caller may lie within one child.
+            let is_split = known.first().is_some_and(|entry| entry.id != shard.id);
+            if is_split && known.iter().all(|entry| entry.epoch > shard.epoch && is_inside(entry)) {
                 kept.extend(known.into_iter().cloned());
             } else {
                 kept.push(shard);
@@ -151,6 +153,12 @@ impl KeyspaceMap {
     /// The shard that contains a placement key.
     pub(crate) fn shard_of(&self, placement: &[u8]) -> Option<&ShardEntry> {
         self.index_of(placement).map(|index| &self.shards[index])
+    }
+
+    /// The shard of a target, or at a gap in the map the next one after it.
+    pub(crate) fn shard_from(&self, target: &Target) -> Option<&ShardEntry> {
+        let start = target.with_placement(self.sharding, Bytes::copy_from_slice);
+        self.shards.iter().find(|shard| shard.range.end.as_ref().is_none_or(|end| start < *end))
     }
 
     /// The shards that overlap a range, in placement order.

@@ -566,7 +566,9 @@ impl ConnectionPool {
 
     /// The nodes to try, in order. Also starts any probes that are due.
     pub(crate) fn round(&self, keyspace: &str, target: &Target, route: Route) -> VecDeque<Address> {
-        let shard_route = self.cache.route(keyspace, target);
+        // The lease table may be in a shard that the caller's map lacks, and any replica forwards to it.
+        let nearest = || self.cache.route(keyspace, &self.cache.nearest_target(keyspace, target));
+        let shard_route = self.cache.route(keyspace, target).or_else(nearest);
         let nodes = self.known.lock();
         let is_direct = nodes.routing != Routing::Endpoints;
         let shard_route = if is_direct { shard_route } else { None };

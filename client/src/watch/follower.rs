@@ -101,6 +101,12 @@ impl Follower {
         Follower { window_bytes, ..Follower::new(self.shared.clone(), shard, position, self.marks.clone()) }
     }
 
+    /// The shard's start may be outside the caller's grants, and so not in its map.
+    fn target(&self) -> Target {
+        let start = Target::Placement(self.shard.start.clone());
+        self.shared.inner.pool.cache.nearest_target(&self.shared.request.keyspace, &start)
+    }
+
     /// The next update, from whichever replica can give it.
     pub(super) async fn next(&mut self) -> Result<proto::ShardUpdate, Interruption> {
         while let Some(subscription) = &mut self.subscription {
@@ -172,7 +178,6 @@ impl Follower {
         let shared = self.shared.clone();
         let inner = &shared.inner;
         let name = &shared.request.keyspace;
-        let target = Target::Placement(self.shard.start.clone());
         let deadline = Instant::now() + shared.timeout;
         let mut retry = RetryState::new(&inner.options, Instant::now(), shared.timeout);
         let mut oldest = BTreeMap::new();
@@ -180,6 +185,7 @@ impl Follower {
         let mut without_replica = BTreeSet::new();
         let mut reason = None::<Failure>;
         loop {
+            let target = self.target();
             let mut round = inner.pool.round(name, &target, Route::Leader);
             if retry.rounds > 0 {
                 // Every replica may have moved to nodes that the cached map does not name.
@@ -241,7 +247,7 @@ impl Follower {
     async fn try_node(&mut self, address: &Address) -> Result<proto::ShardUpdate, Interruption> {
         let WatchContext { inner, request, .. } = &*self.shared;
         let within = inner.options.attempt_timeout;
-        let target = Target::Placement(self.shard.start.clone());
+        let target = self.target();
         let is_suspect = inner.pool.health(address) >= Health::Failed
             && inner.pool.cache.route(&request.keyspace, &target).is_some_and(|route| route.replicas.contains(address));
         let connect_timeout = if is_suspect { within.min(SUSPECT_CONNECT_TIMEOUT) } else { within };
@@ -284,7 +290,7 @@ impl Follower {
 
     /// Whether the cached map has another shard at the start of this one's range.
     fn is_replaced_in_map(&self) -> bool {
-        let target = Target::Placement(self.shard.start.clone());
+        let target = self.target();
         let route = self.shared.inner.pool.cache.route(&self.shared.request.keyspace, &target);
         route.is_some_and(|route| route.shard != self.shard.id)
     }
@@ -294,7 +300,8 @@ impl Follower {
         let maps = &self.shared.inner.pool.cache;
         let name = &self.shared.request.keyspace;
         let now = maps.read(name, |map| {
-            let shard = map.shard_of(&self.shard.start).filter(|shard| shard.id == self.shard.id);
+            let shard =
+                map.shard_from(&Target::Placement(self.shard.start.clone())).filter(|shard| shard.id == self.shard.id);
             (map.id, shard.map(|shard| shard.incarnation))
         });
         match now {
