@@ -76,6 +76,15 @@ impl Authorizer<'_> {
         self.grants().iter().filter(|grant| covers_data_of(grant, keyspace)).map(|grant| &grant.prefix[..]).collect()
     }
 
+    /// Those of [`Authorizer::prefixes_in`] whose keys the caller may read, or back up.
+    #[must_use]
+    pub fn readable_prefixes_in(&self, keyspace: &str) -> Vec<&[u8]> {
+        let makes_backups = Need::BACKUP.met_by(self.grants()).is_some();
+        let mut prefixes = self.prefixes_in(keyspace);
+        prefixes.retain(|prefix| makes_backups || Need::read(keyspace, prefix).met_by(self.grants()).is_some());
+        prefixes
+    }
+
     /// Whether the caller may see a keyspace's name and settings.
     #[must_use]
     pub fn lists(&self, keyspace: &str) -> bool {

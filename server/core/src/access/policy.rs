@@ -55,7 +55,9 @@ pub struct Policy {
 
 impl Policy {
     /// Users keep their usage from `previous`. While access control is off, every user has every right.
-    pub(super) fn new(rules: Rules, previous: Option<&Policy>) -> Self {
+    pub(super) fn new(mut rules: Rules, previous: Option<&Policy>) -> Self {
+        // A node of the last release revokes a certificate without its tokens.
+        rules.revoke_tokens_of_revoked_certificates();
         let unnamed = Principal::unrestricted(None);
         let users = rules.users.iter().map(|(name, user)| {
             let usage = previous.and_then(|previous| previous.users.get(name)?.usage.clone());

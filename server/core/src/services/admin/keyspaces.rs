@@ -33,7 +33,7 @@ pub async fn list(call: &AdminCall, request: proto::ListKeyspacesRequest) -> Res
     let mut keyspaces = Vec::new();
     for keyspace in describe::selected(&table, &request.names).filter(|it| authorizer.lists(&it.row.name)) {
         let mut description = describe::description(&table, keyspace);
-        describe::hide_keys(&mut description, &authorizer.prefixes_in(&keyspace.row.name));
+        describe::hide_keys(&mut description, &authorizer.readable_prefixes_in(&keyspace.row.name));
         keyspaces.push(description);
     }
     Ok(proto::ListKeyspacesReply { keyspaces, map_revision: table.map.revision })

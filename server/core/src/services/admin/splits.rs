@@ -139,7 +139,7 @@ pub async fn list(call: &AdminCall, request: proto::PlacementsRequest) -> Result
         if (name.is_empty() || *name == row.name) && authorizer.lists(&row.name) {
             let mut placement = placement(&table.map, row);
             if row.sharding == Sharding::Range {
-                hide_keys(&mut placement, &authorizer.prefixes_in(&row.name));
+                hide_keys(&mut placement, &authorizer.readable_prefixes_in(&row.name));
             }
             keyspaces.push(placement);
         }

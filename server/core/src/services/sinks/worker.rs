@@ -369,7 +369,7 @@ impl Worker {
         // The regions of either keyspace may have changed since the consumer was checked.
         let region_problem = {
             let map = frontend.node.map();
-            map.consumers.get(id).and_then(|row| map.dead_letter_region_problem(row.keyspace, &row.prefix, keyspace))
+            map.consumers.get(id).and_then(|row| map.dead_letter_region_problem(row.keyspace, &event.key, keyspace))
         };
         if let Some(problem) = region_problem {
             return Err(SinkProblem { is_stopped: true, message: format!("{rejected}. The {problem}") });

@@ -278,7 +278,8 @@ fn settings(call: &AdminCall, consumer: &Definition) -> Result<ConsumerStatus, E
     let mut spec = ConsumerSpec::new(&row.name, &consumer.keyspace);
     let authorizer = call.caller.authorizer()?;
     // A backup without the prefix would restore a consumer of the whole keyspace.
-    if authorizer.allows(Need::read(&consumer.keyspace, &row.prefix)) || authorizer.allows(Need::BACKUP) {
+    let makes_backups = Need::BACKUP.met_by(authorizer.grants()).is_some();
+    if makes_backups || authorizer.allows(Need::read(&consumer.keyspace, &row.prefix)) {
         spec.prefix = row.prefix.clone();
     }
     spec.start = row.start;
