@@ -4,7 +4,7 @@ use crate::{
     TIMEOUT_DEFAULT,
     args::{Globals, OutputFormat, Upgrade},
     client,
-    exit::print_stderr,
+    exit::{Usage, print_stderr},
     output::{
         Output,
         table::{or_dash, table, text_or_dash},
@@ -30,6 +30,7 @@ pub async fn run(globals: &Globals, output: &Output, command: Upgrade) -> anyhow
     for change in &raised {
         print_stderr(&format!("finalizing raises {change}"));
     }
+    let version_before = status.behaviour;
     let reply = match command {
         Upgrade::Status => status,
         Upgrade::Finalize => admin.finalize_upgrade().await?,
@@ -42,7 +43,24 @@ pub async fn run(globals: &Globals, output: &Output, command: Upgrade) -> anyhow
         .map(|status| (status.node, status.replicas.iter().filter(|replica| is_outdated(replica.behaviour)).count()))
         .collect();
     show(output, &reply, &outdated)?;
+    if matches!(command, Upgrade::Finalize) && reply.behaviour == version_before {
+        refuse_mixed_builds(&reply)?;
+    }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Fails if only some nodes support a newer feature version, so that a script does not take the upgrade for finalized.
+fn refuse_mixed_builds(reply: &UpgradeReply) -> Result<(), Usage> {
+    let newest = reply.nodes.iter().map(|node| node.behaviour).max().unwrap_or_default();
+    let older: Vec<String> =
+        reply.nodes.iter().filter(|node| node.behaviour < newest).map(|node| node.id.to_string()).collect();
+    if older.is_empty() {
+        return Ok(());
+    }
+    Err(Usage(format!(
+        "nothing is finalized, because these nodes lack feature version {newest}: {}. Upgrade or forget them first",
+        older.join(", ")
+    )))
 }
 
 /// Whether a keyspace has the levels that were the defaults of AP before feature version 7.
@@ -136,4 +154,19 @@ fn show(output: &Output, reply: &UpgradeReply, outdated: &BTreeMap<u64, usize>) 
 
 fn can_be_raised(reply: &UpgradeReply) -> bool {
     reply.newest > reply.behaviour && reply.in_the_way.is_empty()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finalizing_fails_while_a_node_runs_an_older_build() {
+        let reply = |versions: [u32; 3]| {
+            let node = |(id, behaviour)| kvorum_api::proto::NodeDescription { id, behaviour, ..Default::default() };
+            UpgradeReply { nodes: (1..).zip(versions).map(node).collect(), ..Default::default() }
+        };
+        refuse_mixed_builds(&reply([7, 7, 7])).unwrap();
+        assert!(refuse_mixed_builds(&reply([7, 6, 6])).unwrap_err().0.contains("feature version 7: 2, 3."));
+    }
 }
