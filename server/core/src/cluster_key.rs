@@ -15,7 +15,7 @@
 
 use crate::datadir::{
     atomic_file,
-    small_files::{DecryptError, SmallFiles},
+    small_files::{self, DecryptError, SmallFiles},
     storage_key::StorageKeys,
 };
 use arc_swap::ArcSwap;
@@ -34,7 +34,7 @@ use std::{
 use thiserror::Error;
 
 /// Name of the key file in the data directory.
-pub const FILE: &str = "cluster.key";
+pub const FILE: &str = small_files::CLUSTER_KEY;
 
 pub const KEY_BYTES: usize = 32;
 

@@ -205,12 +205,15 @@ async fn released_cluster_switches_on_node_by_node() {
 }
 
 /// A key of the archive, which nodes 1 and 2 have encrypted with that release.
-const RELEASED_KEY: &str = "article";
+const RELEASED_KEY: &str = "lasting";
 
 /// Finalizes the upgrade of the last release's data, and waits until `doctor` names both encrypted nodes.
 async fn finalized_release() -> Cluster {
     let cluster = start_on_released_data(FOURTH);
-    read(&cluster, "cluster upgrade finalize").await;
+    let is_finalized = || async {
+        read(&cluster, "cluster upgrade finalize").await.out.contains("at feature version 7").then_some(())
+    };
+    wait_until("every node to announce its build", is_finalized).await;
     diagnosis(&cluster, |out| out.contains("encrypted disk of nodes 1")).await;
     for node in &cluster.nodes[..2] {
         let is_encrypted = || async { fs::read(node.data().join("map")).ok()?.starts_with(b"KVSF").then_some(()) };
@@ -310,7 +313,7 @@ async fn generated_cluster_key_and_map_are_encrypted_and_follow_the_storage_key(
 }
 
 #[tokio::test]
-async fn founder_with_peers_generates_no_second_key() {
+async fn initial_member_with_peers_generates_no_second_key() {
     let mut cluster = Cluster::start(1).await;
     cluster.join().await;
     let node = cluster.node(1);
@@ -325,9 +328,10 @@ async fn node_with_a_key_file_deletes_its_copy_and_closes_its_directory() {
     let mut joiner = cluster.prepare_joiner();
     start(&mut joiner, &with_key_file).await;
     assert!(!joiner.data().join("cluster.key").exists());
+    cluster.nodes.push(joiner);
 
     cluster.join().await;
-    let node = cluster.node(2);
+    let node = cluster.node(3);
     assert!(node.stop().await.success());
     assert!(node.data().join("cluster.key").exists());
     let directories = ["", "engine", "journal"].map(|name| node.data().join(name));

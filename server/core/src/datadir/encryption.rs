@@ -17,11 +17,11 @@ use super::{
     identity::{self, DataDirectory, IdentityError},
     keyring::{self, Keyring, KeyringError},
     map_file,
-    small_files::SmallFiles,
+    small_files::{CLUSTER_KEY, SmallFiles},
     storage::{ENGINE, JOURNAL, Storage, has_data},
     storage_key::{StorageKey, StorageKeyError, StorageKeys},
 };
-use crate::{cluster_key, config::Config};
+use crate::config::Config;
 use kvorum_consensus::metadata::ClusterMap;
 use kvorum_storage::{
     StorageError,
@@ -140,7 +140,7 @@ pub(super) fn prepare(
     remove(&directory.join(RECOPYING))?;
     let cipher = Keyring::load(directory, keys)?.begin_run(directory, &keys[0])?;
     identity::set_encrypted(directory, true)?;
-    for name in [cluster_key::FILE, map_file::FILE, map_file::FILE_PREVIOUS] {
+    for name in [CLUSTER_KEY, map_file::FILE, map_file::FILE_PREVIOUS] {
         let encrypted = atomic_file::remove_temporary(directory, name).and_then(|_| files.encrypt_anew(name));
         encrypted.map_err(failed("encrypt", &directory.join(name)))?;
     }

@@ -20,6 +20,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
+/// The name of the stored cluster key.
+pub(crate) const CLUSTER_KEY: &str = "cluster.key";
+
 const HEADER: Header = *b"KVSF\x01";
 
 /// Why an encrypted file cannot be read.
