@@ -187,18 +187,14 @@ impl<'a> Lock<'a> {
         value: &Bytes,
     ) -> Result<Option<Turn>, TxnError> {
         let mut steps = self.first_claim_steps(lease, survey);
-        steps.push(increment_counter(1));
+        steps.extend(Draw::steps());
         let Some((claimed, results)) = self.leases.try_commit(steps).await? else { return Ok(None) };
         let stored = NameCounters::read(self.leases, self.name).await?;
         if let Some(key) = stored.holder_without_claim().await? {
             return Ok(Some(Turn::Waiting(Some(key))));
         }
-        let wanted = microseconds(claimed.stamp).max(stored.last_token() + 1);
-        let lowest = wanted.saturating_sub(COUNTER_LAG_MAX).max(stored.last_token() + 1);
-        let mut token = drawn(&results);
-        if token < lowest {
-            token = self.draw_at_least(lowest, wanted).await?;
-        }
+        let lowest = microseconds(claimed.stamp).saturating_sub(COUNTER_LAG_MAX).max(stored.last_token() + 1);
+        let token = self.token_of_at_least(lowest, Draw::of(&results)).await?;
         let mut steps = self.claim_steps(lease, Some(claimed));
         steps.extend(stored.removals());
         if let Some((place, attachment)) = waiting {
@@ -249,27 +245,24 @@ impl<'a> Lock<'a> {
         Ok((row.as_ref().and_then(number_in).unwrap_or(0), row.map(|row| row.version)))
     }
 
-    /// Draws a token of at least `lowest`. A counter below that is raised to `wanted`.
+    /// The token of `draw`, or if that is below `lowest` a later one.
     ///
     /// Contenders that all added the difference would overshoot, so only one raise succeeds at a time. Its condition is
-    /// on a row of its own, because the draws of other locks change the counter all the time.
-    async fn draw_at_least(&self, lowest: u64, wanted: u64) -> Result<u64, TxnError> {
-        loop {
-            let last_raise = self.leases.read(lock_queue::raise_row()).await?.map(|row| row.version);
-            let (counter, _) = self.counter().await?;
-            let steps = if counter + 1 >= lowest {
-                vec![increment_counter(1)]
-            } else {
-                vec![
-                    Step::Check(lock_queue::raise_row(), is_unchanged(last_raise)),
-                    put(lock_queue::raise_row(), Bytes::new()),
-                    increment_counter(wanted - counter),
-                ]
-            };
-            if let Some((_, results)) = self.leases.try_commit(steps).await? {
-                return Ok(drawn(&results));
+    /// on a row of its own, because the draws of other locks change the counter all the time. It raises the counter to
+    /// the present, and so serves every contender that waits: otherwise their retries would keep up an overload.
+    async fn token_of_at_least(&self, lowest: u64, mut draw: Draw) -> Result<u64, TxnError> {
+        while draw.token < lowest {
+            let raise = vec![
+                Step::Check(lock_queue::raise_row(), is_unchanged(draw.last_raise)),
+                put(lock_queue::raise_row(), Bytes::new()),
+                increment_counter(microseconds(self.leases.now()).max(lowest) - draw.token),
+            ];
+            if let Some((_, results)) = self.leases.try_commit(raise).await? {
+                return Ok(Draw::of(&results).token);
             }
+            draw = Draw::of(&self.leases.run(Draw::steps().into()).await?.1);
         }
+        Ok(draw.token)
     }
 
     /// Gives the claim to `lease`, if that and the lease's own row are as surveyed.
@@ -447,9 +440,27 @@ fn increment_counter(by: u64) -> Step {
     Step::Write(Table::Leases, Operation::Increment { key, delta: by.cast_signed(), return_previous: false })
 }
 
-/// The token that a transaction with [`increment_counter`] has drawn.
-fn drawn(results: &[StepResult]) -> u64 {
-    results.iter().find_map(|result| result.number).unwrap_or_default().cast_unsigned()
+/// A token from the keyspace's counter.
+struct Draw {
+    token: u64,
+    /// The version of the counter's last raise at that moment.
+    last_raise: Option<Version>,
+}
+
+impl Draw {
+    /// They must be the last steps of their transaction.
+    fn steps() -> [Step; 2] {
+        [increment_counter(1), Step::Get(lock_queue::raise_row())]
+    }
+
+    fn of(results: &[StepResult]) -> Draw {
+        let token = results.iter().find_map(|result| result.number).unwrap_or_default().cast_unsigned();
+        let last_raise = match results.iter().max_by_key(|result| result.at).map(|result| &result.found) {
+            Some(Previous::Found(row)) => Some(row.version),
+            _ => None,
+        };
+        Draw { token, last_raise }
+    }
 }
 
 fn check_release(own_row: Option<&Entry>, after_token: u64) -> Result<(), TxnError> {
