@@ -178,8 +178,8 @@ pub(crate) trait Call: Sync {
         1
     }
 
-    /// Called when an attempt has timed out at a node that has failed this call before. The first timeout at each node
-    /// does not count, so that a call gets past hung nodes quickly.
+    /// Called when an attempt has timed out at a node that has failed this call before, or that answers other calls.
+    /// The first timeout at a silent node does not count, so that a call gets past hung nodes quickly.
     fn on_timeout(&self) {}
 
     /// Whether it travels on the connection for scans, whose progress is not observed.
@@ -540,7 +540,8 @@ async fn try_node<C: Call>(
             response.unwrap_or_else(|| Err(Failure::no_answer(address, budget)))
         }
     };
-    if reply.as_ref().is_err_and(Failure::is_timeout) && state.has_failed_at(address) {
+    let is_busy = || attempt.node.last_heard().is_some_and(|heard| heard > now + budget / 2);
+    if reply.as_ref().is_err_and(Failure::is_timeout) && (state.has_failed_at(address) || is_busy()) {
         call.on_timeout();
     }
     Ok(Some(attempt.succeed(inner, reply?, Some(now))))
