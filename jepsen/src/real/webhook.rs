@@ -115,11 +115,11 @@ async fn accept(listener: TcpListener, received: Arc<Mutex<Received>>) {
 async fn serve(stream: TcpStream, number: u64, received: Arc<Mutex<Received>>) -> Result<()> {
     let mut stream = BufStream::new(stream);
     let body: Value = serde_json::from_slice(&read_body(&mut stream).await?)?;
+    let accepts_all = received.lock().accepts_all;
     let mut events = Vec::new();
     for event in body["events"].as_array().context("no events")? {
-        events.push(parse_event(event).context("an unreadable event")?);
+        events.push(parse_event(event, accepts_all).context("an unreadable event")?);
     }
-    let accepts_all = received.lock().accepts_all;
     let work = EVENT_TIME * events.len() as u32;
     let status = match number % FAULT_PERIOD {
         _ if accepts_all => process(events, &received),
@@ -181,7 +181,7 @@ async fn read_body(stream: &mut BufStream<TcpStream>) -> Result<Vec<u8>> {
     Ok(body)
 }
 
-fn parse_event(json: &Value) -> Option<Event> {
+fn parse_event(json: &Value, is_replay: bool) -> Option<Event> {
     let bytes = |member: &str| Some(Bytes::from(json[member].as_str()?.to_owned()));
     let mut event = Event::default();
     event.run = json["run"].as_u64()?;
@@ -192,7 +192,9 @@ fn parse_event(json: &Value) -> Option<Event> {
     event.version = parse_version(json["version"].as_str()?)?;
     event.new = bytes("value").map(|value| Image::new(value, event.version));
     event.old = bytes("previous").map(|value| Image::new(value, Version::default()));
-    if json["id"] == event.id() { Some(event) } else { None }
+    // A replay follows a letter with the current state of its key, whose id depends on the letter's.
+    let is_state = is_replay && event.seq.is_none();
+    if is_state || json["id"] == event.id() { Some(event) } else { None }
 }
 
 fn parse_version(text: &str) -> Option<Version> {
