@@ -66,6 +66,10 @@ pub async fn run<T: Optimistic>(transaction: &mut T, timeout: Duration) -> Optio
         // A caller that may not write all of the keys gets no reservation, and goes on without one.
         let call = TxnCall { timeout: Some(left), ..transaction.call() };
         reservation = Box::pin(call.reserve(keys)).await.ok();
+        // A further attempt would wait for the same keys, and could commit after its client has given up.
+        if reservation.is_none() && Instant::now() >= deadline {
+            return None;
+        }
     }
 }
 
