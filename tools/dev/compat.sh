@@ -11,7 +11,8 @@ compat() {
   "$CARGO_TARGET_DIR/debug/jepsen" run rolling-upgrade --kvd "$kvd"
 }
 
-# FOLDER: unpacks the release there, and builds its kvd as bin/kvd. It is not optimized, which keeps the build short.
+# FOLDER: unpacks the release there, and builds its kvd as bin/kvd, with the profile of its tests.
+# Without that profile's optimisation, three nodes saturate two cores before the upgrade begins.
 build_last_release() {
   local target="$CARGO_TARGET_DIR/released-target"
   say "building release $LAST_RELEASE"
@@ -19,7 +20,6 @@ build_last_release() {
   mkdir -p "$1/bin"
   # The files get the present time, since Cargo would otherwise take the crates of another release for these.
   git archive "$LAST_RELEASE" | tar -x -m -C "$1"
-  (cd "$1" && CARGO_TARGET_DIR="$target" CARGO_PROFILE_DEV_OPT_LEVEL=0 CARGO_PROFILE_DEV_DEBUG=false \
-    CARGO_INCREMENTAL=0 cargo build --locked -q --bin kvd)
+  (cd "$1" && CARGO_TARGET_DIR="$target" cargo build --locked -q --bin kvd)
   cp "$target/debug/kvd" "$1/bin"
 }
