@@ -250,6 +250,9 @@ fn dates_are_read_or_refused() {
     aggregate("a.csv", "a,b\n2/3/2025,2/13/2025\n", "max(a)").gives("2025-02-03", &[]);
     let lines = "{\"at\":\"13/02/2025\",\"n\":1}\n{\"at\":\"14/12/2024\"}";
     aggregate("a.jsonl", lines, "min(at), max(at)").refused(&["`13/02/2025`", "--date-format"]);
+    let after_a_blank = format!("{{\"at\":\"\"}}\n{lines}");
+    aggregate("a.jsonl", after_a_blank, "max(at)").refused(&["`13/02/2025`", "--date-format"]);
+    aggregate("a.csv", "at\nunknown\n9/30/2023\n12/1/2024\n", "max(at)").refused(&["as a date", "--null"]);
     aggregate("a.jsonl", lines, "max(at)|--date-format|DD/MM/YYYY").gives("2025-02-13", &[]);
     aggregate("a.jsonl", lines, "sum(n)|--date-format|DD/MM/YYYY").gives("1", &[]);
     range("13/2/25;1\n1/12/24;2\n", "|--date-format|DD/MM/YY").gives(days, &[]);

@@ -4,7 +4,7 @@
 
 use super::{
     ColumnType,
-    shapes::{Shape, Shapes, looks_like_date},
+    shapes::{Shape, Shapes},
     typing::{Declaration, holds},
 };
 use crate::{
@@ -119,7 +119,7 @@ impl ColumnUse<'_> {
                     let is_misplaced =
                         |shape| Shape::NUMBERS.contains(&shape) || (readings.has_numeric_extremes && is_number(shape));
                     losses.add(LossKind::TextOrder, is_misplaced);
-                    if shapes.example(|shape| shape == Shape::Text).is_some_and(looks_like_date) {
+                    if shapes.has_mostly_other_dates() {
                         losses.add(LossKind::DateOrder, |shape| shape == Shape::Text);
                     }
                 }
@@ -144,7 +144,7 @@ impl Losses<'_> {
         self.list.push(Loss {
             kind,
             column: self.column.to_owned(),
-            count: self.shapes.count_if(&test),
+            count: if kind == LossKind::DateOrder { self.shapes.other_dates() } else { self.shapes.count_if(&test) },
             example: example.to_owned(),
             place: self.shapes.place(&test).map(str::to_owned),
         });

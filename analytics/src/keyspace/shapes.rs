@@ -125,25 +125,63 @@ pub fn has_nanoseconds(text: &str) -> bool {
 pub fn looks_like_date(text: &str) -> bool {
     let date = text.split([' ', 'T']).next().unwrap_or(text);
     let is_numeric = date.bytes().all(|byte| byte.is_ascii_digit() || b"/-.".contains(&byte));
-    let lengths: Vec<usize> = date.split(['/', '-', '.']).map(str::len).collect();
-    let formats = ["%d %B %Y", "%d-%B-%Y", "%B %d, %Y", "%B %d %Y"];
-    (is_numeric && matches!(lengths[..], [1 | 2, 1 | 2, 2 | 4] | [4, 1 | 2, 1 | 2]))
-        || formats.iter().any(|format| timestamp::parse_as(text, format).is_some())
+    let mut groups = date.split(['/', '-', '.']).map(str::len);
+    if is_numeric && let [Some(first), Some(second), Some(third), None] = std::array::from_fn(|_| groups.next()) {
+        return matches!([first, second, third], [1 | 2, 1 | 2, 2 | 4] | [4, 1 | 2, 1 | 2]);
+    }
+    let formats: &[&str] = match text.starts_with(|letter: char| letter.is_ascii_digit()) {
+        true => &["%d %B %Y", "%d-%B-%Y"],
+        false if text.contains(' ') => &["%B %d, %Y", "%B %d %Y"],
+        false => &[],
+    };
+    formats.iter().any(|format| timestamp::parse_as(text, format).is_some())
+}
+
+/// What a value of [`Shape::Text`] shows about the order of its column.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum DateSign {
+    Date,
+    /// It has digits, and is no date.
+    NoDate,
+    /// It has another shape, or no digit. Blanks and placeholders such as `-` also stand among dates.
+    Neutral,
+}
+
+impl DateSign {
+    fn of(shape: Shape, text: &str) -> DateSign {
+        if shape != Shape::Text || !text.bytes().any(|byte| byte.is_ascii_digit()) {
+            DateSign::Neutral
+        } else if looks_like_date(text) {
+            DateSign::Date
+        } else {
+            DateSign::NoDate
+        }
+    }
 }
 
 /// The key or the line of a row of a chunk.
 pub type PlaceOf<'a> = &'a dyn Fn(usize) -> String;
 
 /// The values of one shape.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Tally {
     count: u64,
-    /// Orders numbers; 0 for text.
+    /// How many of them are [`DateSign::Date`].
+    #[serde(default, skip_serializing_if = "is_zero")]
+    dates: u64,
+    /// How many of them are [`DateSign::NoDate`].
+    #[serde(default, skip_serializing_if = "is_zero")]
+    no_dates: u64,
+    /// Orders numbers. It is 0 for text, and -1 for text that looks like a date.
     rank: i64,
     example: String,
     /// The key or the line of the example; empty if that is not known.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     place: String,
+}
+
+fn is_zero(count: &u64) -> bool {
+    *count == 0
 }
 
 /// The values of one column, by shape.
@@ -156,7 +194,7 @@ impl Shapes {
     /// Adds values without an example.
     pub fn add_count(&mut self, shape: Shape, count: u64) {
         if count > 0 {
-            self.add_tally(shape, Tally { count, rank: 0, example: String::new(), place: String::new() });
+            self.add_tally(shape, Tally { count, ..Tally::default() });
         }
     }
 
@@ -172,7 +210,7 @@ impl Shapes {
         let mut live = rows.into_iter().flat_map(Selection::iter).filter(is_live);
         if let Some(first) = live.next() {
             let count = 1 + live.count() as u64;
-            self.add_tally(shape, Tally { count, rank: 0, example: String::new(), place: place_of(first) });
+            self.add_tally(shape, Tally { count, place: place_of(first), ..Tally::default() });
         }
     }
 
@@ -188,10 +226,14 @@ impl Shapes {
             return;
         };
         let count = known.count.saturating_add(tally.count);
+        let dates = known.dates.saturating_add(tally.dates);
+        let no_dates = known.no_dates.saturating_add(tally.no_dates);
         if (tally.rank, &tally.example) < (known.rank, &known.example) {
             *known = tally;
         }
         known.count = count;
+        known.dates = dates;
+        known.no_dates = no_dates;
     }
 
     pub fn add(&mut self, other: &Shapes) {
@@ -208,7 +250,17 @@ impl Shapes {
         self.0.iter().filter(|(shape, _)| test(**shape)).map(|(_, tally)| tally.count).sum()
     }
 
-    /// The smallest value of the first shape that passes `test`.
+    /// How many strings look like dates, and are not ISO 8601.
+    pub fn other_dates(&self) -> u64 {
+        self.0.get(&Shape::Text).map_or(0, |tally| tally.dates)
+    }
+
+    /// Whether those are at least half of the plain strings that have a digit.
+    pub fn has_mostly_other_dates(&self) -> bool {
+        self.0.get(&Shape::Text).is_some_and(|tally| tally.dates > 0 && tally.dates >= tally.no_dates)
+    }
+
+    /// The smallest value of the first shape that passes `test`. Among plain strings, dates come first.
     pub fn example(&self, test: impl Fn(Shape) -> bool) -> Option<&str> {
         self.0.iter().find(|(shape, _)| test(**shape)).map(|(_, tally)| tally.example.as_str())
     }
@@ -247,6 +299,7 @@ impl Shapes {
 #[derive(Debug)]
 pub struct Class {
     shape: Shape,
+    sign: DateSign,
     column: Column,
     rows: Selection,
     /// The row of the smallest value.
@@ -262,16 +315,20 @@ fn rank(kind: ValueType, pattern: u64) -> i64 {
 /// Splits the values of a column by shape. `shape_of_text` classifies the entries of a dictionary.
 pub fn classify(column: &Column, shape_of_text: impl Fn(&str) -> Shape) -> Vec<Class> {
     let kind = column.kind();
-    let entries: Option<Vec<Shape>> = column.dictionary().map(|(texts, _)| texts.iter().map(shape_of_text).collect());
-    let mut found: Vec<(Shape, Selection, i64, usize)> = Vec::new();
+    let class_of_text = |text: &str| {
+        let shape = shape_of_text(text);
+        (shape, DateSign::of(shape, text))
+    };
+    let entries: Option<Vec<_>> = column.dictionary().map(|(texts, _)| texts.iter().map(class_of_text).collect());
+    let mut found: Vec<((Shape, DateSign), Selection, i64, usize)> = Vec::new();
     for (row, pattern) in column.present_patterns() {
-        let shape = match &entries {
+        let key = match &entries {
             Some(entries) => entries[pattern as usize],
-            None => Shape::of_pattern(kind, pattern),
+            None => (Shape::of_pattern(kind, pattern), DateSign::Neutral),
         };
         let rank = rank(kind, pattern);
-        let index = found.iter().position(|class| class.0 == shape).unwrap_or_else(|| {
-            found.push((shape, Selection::none(column.rows()), rank, row));
+        let index = found.iter().position(|class| class.0 == key).unwrap_or_else(|| {
+            found.push((key, Selection::none(column.rows()), rank, row));
             found.len() - 1
         });
         let (_, rows, lowest, smallest) = &mut found[index];
@@ -283,7 +340,7 @@ pub fn classify(column: &Column, shape_of_text: impl Fn(&str) -> Shape) -> Vec<C
     }
     found
         .into_iter()
-        .map(|(shape, rows, _, smallest)| Class { shape, column: column.clone(), rows, smallest })
+        .map(|((shape, sign), rows, _, smallest)| Class { shape, sign, column: column.clone(), rows, smallest })
         .collect()
 }
 
@@ -297,14 +354,17 @@ impl Class {
         let kind = self.column.kind();
         let row = self.smallest_live(deleted);
         let pattern = self.column.pattern(row);
+        let is_date = self.sign == DateSign::Date;
         let (rank, example) = match self.column.dictionary() {
             // A mirror does not keep every document, so none is quoted.
             Some(_) if self.shape == Shape::Array => (0, "[…]".to_owned()),
             Some(_) if self.shape == Shape::Object => (0, "{…}".to_owned()),
-            Some((texts, _)) => (0, beginning(texts.get(pattern as usize)).to_owned()),
+            Some((texts, _)) => (-i64::from(is_date), beginning(texts.get(pattern as usize)).to_owned()),
             None => (rank(kind, pattern), text_of(&Value::of_pattern(kind, pattern))),
         };
-        shapes.add_tally(self.shape, Tally { count, rank, example, place: place_of(row) });
+        let dates = if is_date { count } else { 0 };
+        let no_dates = if self.sign == DateSign::NoDate { count } else { 0 };
+        shapes.add_tally(self.shape, Tally { count, dates, no_dates, rank, example, place: place_of(row) });
     }
 
     fn live_words<'a>(&'a self, deleted: Option<&'a Selection>) -> impl Iterator<Item = u64> + 'a {

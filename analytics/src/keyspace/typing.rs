@@ -57,7 +57,8 @@ impl ColumnType {
             (Shape::Text | Shape::ArrayText | Shape::BooleanText | Shape::Time | Shape::Interval, _) => is_plain_text,
             _ => false,
         };
-        shapes.count_if(|shape| !is_absorbed(shape)) == 0
+        // Dates that are few among all rows can be the majority of the selected ones.
+        shapes.count_if(|shape| !is_absorbed(shape)) == 0 && shapes.other_dates() == 0
     }
 
     /// The type in which chunks hold the column.

@@ -74,6 +74,7 @@ fn value_that_would_change_fails_the_query_unless_a_schema_asks() {
         ("x ORDER BY x DESC LIMIT 1", r#""9"|"100""#, "ordered as a number or as text", "text", "9"),
         ("max(x)", r#""1.9"|"1.10""#, "ordered as a number or as text", "f64", "1.9"),
         ("max(x)", r#""12/1/2024"|"9/30/2023""#, "ordered as a date or as text", "text", "9/30/2023"),
+        ("max(x)", r#"""|"-"|"(1)"|"12/1/2024"|"9/30/2023""#, "2 values could be ordered as a", "text", "9/30/2023"),
         (
             "x ORDER BY x LIMIT 1",
             r#""3 May 2024"|"4 April 2024""#,
@@ -105,6 +106,12 @@ fn dates_in_another_format_are_grouped_as_text_and_ordered_through_strptime() {
     ] {
         assert_eq!(over_values(&format!("SELECT {query}"), "", &values).unwrap().rows, rows, "{query}");
     }
+}
+
+#[test]
+fn one_date_among_other_texts_is_ordered_as_text() {
+    let values = objects(r#""1/2/2024"|"room 4"|"room 5""#);
+    assert_eq!(over_values("SELECT max(x)", "", &values).unwrap().rows, "room 5");
 }
 
 #[test]

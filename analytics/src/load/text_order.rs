@@ -25,12 +25,14 @@ pub fn problem(
     let as_text = schema_flag(&column.name, "text");
     let shapes = column.shapes(deleted);
     let has_only_instants = shapes.count(Shape::INSTANTS) == shapes.count_if(Shape::is_scalar);
-    let date = match (&column.profile, column.declaration) {
+    let first_cell = match (&column.profile, column.declaration) {
         (Some(profile), Declaration::Cells) => profile.first.as_ref().map(|cell| cell.text.as_str()),
-        (None, Declaration::Values) => shapes.example(|shape| shape == Shape::Text),
+        (None, Declaration::Values) => None,
         _ => return None,
     };
-    if let Some(date) = date.filter(|text| looks_like_date(text) && !has_only_instants) {
+    let first_date = first_cell.filter(|text| looks_like_date(text) && !has_only_instants);
+    let other_date = shapes.example(|shape| shape == Shape::Text).filter(|_| shapes.has_mostly_other_dates());
+    if let Some(date) = first_date.or(other_date) {
         let misfit = column.profile.as_ref().and_then(|profile| profile.misfit.as_ref());
         let cell = misfit.map_or_else(|| quoted(date), ToString::to_string);
         return Some(format!(
