@@ -43,6 +43,7 @@ macro_rules! features {
 }
 
 features! {
+    ApDefaultTtl = 7, "a default time to live in an AP keyspace";
     BacklogPolicies = 7, "a change of a consumer's --on-full";
     BacklogSizes = 7, "the size of a consumer's backlog in its status";
     BackupGrant = 7, "the backup grant";
@@ -59,9 +60,11 @@ features! {
     LockReleases = 7, "leases that remember the locks which they have released";
     PartialAcks = 7, "the acknowledgement of a part of a batch";
     RedisDatabases = 7, "Redis database numbers in the cluster map";
+    RelaxedConditions = 7, "a keyspace's --conditions";
     SafeEviction = 7, "a policy `safe` that evicts no row without a time to live";
     SchemaWithoutMirror = 7, "a schema of a keyspace that is not columnar";
     SinkTables = 7, "runs that name their PostgreSQL table";
+    Touches = 7, "touches, which change only the expiry of a key";
 }
 
 impl Feature {

@@ -4,7 +4,8 @@
 //! A new option needs a field in [`KeyspaceOptions`] and a row in [`OPTIONS`].
 
 use crate::{
-    AdminError, Feature, MergeRule, Mode, RedisNumbers, RowCachePolicy, WriteOrder, limits::REDIS_DATABASES_MAX, proto,
+    AdminError, Conditions, Feature, MergeRule, Mode, RedisNumbers, RowCachePolicy, WriteOrder,
+    limits::REDIS_DATABASES_MAX, proto,
 };
 
 /// The type of an option. Its `Display` prints what `from_text` parses.
@@ -58,7 +59,7 @@ macro_rules! words {
     )*};
 }
 
-words!(RedisNumbers, RowCachePolicy, WriteOrder);
+words!(Conditions, RedisNumbers, RowCachePolicy, WriteOrder);
 
 /// Declares [`KeyspaceOptions`] with its builders, its access by name, and its conversions from and to the protocol.
 macro_rules! keyspace_options {
@@ -133,6 +134,8 @@ keyspace_options! {
     default_replicas: bool,
     /// Its numbers as a Redis database. They belong to its name, and so outlast a drop.
     redis_db: RedisNumbers,
+    /// Whether Redis's conditions are taken while it is AP. It is listed only while it is relaxed.
+    conditions: Conditions,
 }
 
 /// The options that users set by name, in the order of `kvctl`'s help. `zone_replicas` and `default_replicas` have no
@@ -199,6 +202,17 @@ pub const OPTIONS: &[KeyspaceOption] = &[
         modes: Modes::All,
         help: "The number by which Redis clients SELECT the keyspace, or off",
         configuration: Some("the number by which Redis clients `SELECT` the keyspace"),
+    },
+    KeyspaceOption {
+        name: "conditions",
+        flag: "conditions",
+        kind: OptionKind::Word(&["exact", "relaxed"]),
+        value_name: "KIND",
+        default: "exact",
+        modes: Modes::All,
+        help: "Redis's SET NX and MULTI of several keys while the keyspace is ap: exact refuses them, and relaxed runs \
+               them without isolation, so that two clients can both succeed [default: exact]",
+        configuration: None,
     },
 ];
 
@@ -333,6 +347,9 @@ impl KeyspaceOptions {
     pub fn required_feature(&self) -> Option<Feature> {
         if self.redis_db.is_some() {
             return Some(Feature::RedisDatabases);
+        }
+        if self.conditions.is_some() {
+            return Some(Feature::RelaxedConditions);
         }
         (self.default_replicas == Some(true)).then_some(Feature::DefaultReplicas)
     }

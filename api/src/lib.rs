@@ -14,6 +14,7 @@ pub mod bound;
 pub mod byte_reader;
 pub mod capabilities;
 pub mod collection;
+mod conditions;
 pub mod consumer;
 pub mod error;
 mod eviction;
@@ -48,6 +49,7 @@ mod watch;
 mod write_order;
 pub mod zone;
 
+pub use conditions::Conditions;
 pub use error::{AdminError, Effect, ReadError, Refused, Retry, WriteError};
 pub use eviction::EvictionPolicy;
 #[doc(hidden)]

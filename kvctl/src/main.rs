@@ -93,6 +93,7 @@ async fn run(mut cli: Cli, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         Command::Del(delete) => commands::kv::delete(&globals, &output, delete).await,
         Command::Cas(cas) => commands::kv::compare_and_set(&globals, &output, cas).await,
         Command::Incr(increment) => commands::kv::increment(&globals, &output, increment).await,
+        Command::Touch(touch) => commands::kv::touch(&globals, &output, touch).await,
         Command::Set(set) => commands::crdt::run(&globals, &output, set).await,
         Command::Scan(scan) => commands::scan::run(&globals, &output, scan).await,
         Command::History(history) => commands::history::run(&globals, &output, history).await,

@@ -193,6 +193,7 @@ class Client(Resource[_native.Client]):
         leader_zone: str | None = None,
         leaders: Literal["together", "spread", "auto"] | None = None,
         redis_db: int | None = None,
+        conditions: Literal["exact", "relaxed"] | None = None,
     ) -> Op[None]:
         """Creates a keyspace. With `shards` it is sharded by hash; `kvctl keyspace create` has the other settings.
 
@@ -210,7 +211,8 @@ class Client(Resource[_native.Client]):
 
         An AP keyspace takes `replicas` for each zone, such as `{"eu": 3, "us": 3}`.
 
-        `redis_db` is the number by which Redis clients select the keyspace.
+        `redis_db` is the number by which Redis clients select the keyspace. With `conditions="relaxed"` they may use
+        `SET NX` and `MULTI` in AP, where two clients can then both succeed.
         """
         by_zone = None
         if isinstance(replicas, Mapping):
@@ -223,7 +225,8 @@ class Client(Resource[_native.Client]):
         splits = {"split": split, "split_size": split_size, "keep_together": keep_together}
         zones = {"regions": list(regions.items()) if regions else [], "leader_zone": leader_zone, "leaders": leaders}
         levels = {"read_level": read_level or "", "write_ack": write_ack or ""}
-        named = {"write_order": write_order, "redis_db": None if redis_db is None else str(redis_db)}
+        number = None if redis_db is None else str(redis_db)
+        named = {"write_order": write_order, "redis_db": number, "conditions": conditions}
         options = {"zone_replicas": by_zone, "options": named}
         arguments: dict[str, object] = {**spec, **more, **splits, **zones, **levels, **options}
         return self._native.create_keyspace(name, arguments)
@@ -387,6 +390,10 @@ class Keyspace(Resource[_native.Keyspace]):
     def _increment(self, key: Data, by: int = 1, *, request_id: str | None = None) -> Op[int]:
         """Adds to a decimal number or an AP counter, and returns the sum. An absent key counts from 0."""
         return self._native.increment(key, by, request_id)
+
+    def _touch(self, key: Data, ttl: Seconds | None, *, request_id: str | None = None) -> Op[bool]:
+        """Gives a key a new time to live, or with `None` removes its expiry. Returns whether the key exists."""
+        return self._native.touch(key, ttl, request_id)
 
     def _add(self, key: Data, element: Data) -> Op[str]:
         """Adds an element, in a keyspace that merges by set. `entry(key).values` has the elements."""
@@ -707,6 +714,11 @@ class Transaction(Resource[_native.Transaction]):
     def increment(self, keyspace: str | Keyspace, key: Data, by: int = 1) -> Self:
         """Adds an increment; its result has the new number."""
         self._native.increment(keyspace, key, by)
+        return self
+
+    def touch(self, keyspace: str | Keyspace, key: Data, ttl: Seconds | None) -> Self:
+        """Adds a change of a key's time to live. If the key is absent, the commit raises `ConditionFailed`."""
+        self._native.touch(keyspace, key, ttl)
         return self
 
     def holding(self, lock: Lock) -> Self:

@@ -13,10 +13,12 @@ use crate::{
 };
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use kvorum_client::{
-    Ap, ClientError, Cp, Effect, Entry, KeyspaceId, Put, ReadAt, ReadScope, Scan, Session, Write, WriteAck, Written,
+    Ap, ClientError, Cp, Effect, Entry, KeyspaceId, Put, ReadAt, ReadScope, Scan, Session, Touch, Write, WriteAck,
+    Written,
     query::{Aggregated, FilteredStream, Parameter, Value},
 };
 use pyo3::prelude::*;
+use std::time::Duration;
 
 type Handle = kvorum_client::Keyspace<Cp>;
 
@@ -79,6 +81,13 @@ impl Keyspace {
 
 fn version(write: impl IntoFuture<Output = Result<Written, ClientError>, IntoFuture: Send> + Send + 'static) -> Op {
     Op::new(async move { Ok(write.await?.version().map(|version| version.to_string())) })
+}
+
+fn touch_in<M>(handle: &kvorum_client::Keyspace<M>, key: Data, ttl: Option<Duration>) -> Write<Touch, M> {
+    match ttl {
+        Some(ttl) => handle.touch(key.0, ttl),
+        None => handle.persist(key.0),
+    }
 }
 
 #[pymethods]
@@ -182,6 +191,18 @@ impl Keyspace {
             (None, None) => handle.increment(key.0, by).into_future(),
         };
         Ok(Op::new(async move { Ok(increment.await?.number) }))
+    }
+
+    fn touch(&self, key: Data, ttl: Option<Seconds>, id: Option<&str>) -> PyResult<Op> {
+        let handle = self.handle()?;
+        let ttl = ttl.map(convert::ttl).transpose()?;
+        let id = convert::request_id(id)?;
+        let touch = match (self.ack(id.is_some())?, id) {
+            (Some(ack), _) => touch_in(&handle.leaderless(), key, ttl).ack(ack).into_future(),
+            (None, Some(id)) => touch_in(handle, key, ttl).request_id(id).into_future(),
+            (None, None) => touch_in(handle, key, ttl).into_future(),
+        };
+        Ok(Op::new(async move { Ok(touch.await?.found) }))
     }
 
     fn add(&self, key: Data, element: Data) -> PyResult<Op> {

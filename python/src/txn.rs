@@ -13,7 +13,7 @@ use crate::{
 };
 use futures::stream;
 use kvorum_client::{
-    Client, Cp,
+    Client, Cp, Touch,
     txn::{self, Committed, KeyRange, KeyspaceRef, TransactOptions, Txn, TxnError},
 };
 use parking_lot::Mutex;
@@ -112,6 +112,14 @@ impl Transaction {
 
     fn increment(&self, keyspace: Target, key: Data, by: i64) -> PyResult<()> {
         self.add(|it| it.increment(keyspace.0, key.0, by))
+    }
+
+    fn touch(&self, keyspace: Target, key: Data, ttl: Option<Seconds>) -> PyResult<()> {
+        let touch = match ttl {
+            Some(ttl) => Touch::new(key.0, convert::ttl(ttl)?),
+            None => Touch::persist(key.0),
+        };
+        self.add(|it| it.operation(keyspace.0, touch))
     }
 
     fn holding(&self, lock: &Lock) -> PyResult<()> {

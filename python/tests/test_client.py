@@ -33,6 +33,21 @@ def test_values_round_trip_and_kvctl_sees_them(store: Keyspace, kvctl: Callable[
     assert [store.increment("plain/n"), store.increment("plain/n", -3)] == [1, -2]
 
 
+@pytest.mark.parametrize("mode", ["cp", "ap"])
+def test_touch_changes_only_the_expiry(client: Client, mode: Any) -> None:
+    client.create_keyspace(f"touched-{mode}", mode=mode, conditions="relaxed")
+    sessions = client.keyspace(f"touched-{mode}")
+    assert not sessions.touch("k", 60)
+    sessions.put("k", "v", ttl=60)
+    assert sessions.touch("k", timedelta(days=1))
+    entry = sessions.entry("k")
+    assert entry is not None and entry.expires == pytest.approx(time.time() + 86_400, abs=600)
+    assert sessions.touch("k", None)
+    entry = sessions.entry("k")
+    assert entry is not None and (entry.value, entry.expires) == (b"v", None)
+    client.drop_keyspace(f"touched-{mode}")
+
+
 def test_failed_conditions_are_not_applied(store: Keyspace) -> None:
     version = store.put("if", "a", if_absent=True)
     conditions: list[dict[str, Any]] = [{"if_absent": True}, {"if_value": ""}, {"if_version": "1-1-1"}]

@@ -50,6 +50,7 @@ const HAS_OLD: u8 = 8;
 const HAS_TRANSACTION: u8 = 16;
 const HAS_PAGES: u8 = 32;
 const IS_EVICTED: u8 = 64;
+const HAS_TOUCH: u8 = 128;
 
 /// The kind of a change. The numbers are stored on disk: append only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,6 +96,8 @@ pub struct Change {
     pub pages: Option<Arc<PageChange>>,
     /// For an eviction, the stamp at which the entry went. Its own expiry had not come.
     pub evicted: Option<Stamp>,
+    /// [`Entry::touch`] of the new entry, also if the shard keeps no images.
+    pub touch: Option<Arc<Version>>,
 }
 
 /// A command's principal as a [`Change`] holds it.
@@ -103,6 +106,12 @@ pub(crate) fn principal_bytes(principal: Option<&str>) -> Bytes {
 }
 
 impl Change {
+    /// Whether `row` has the version and the touch that this change wrote.
+    #[must_use]
+    pub fn has_versions_of(&self, row: &Entry) -> bool {
+        row.version == self.version && row.touch == self.touch
+    }
+
     /// Leaves out the images that the shard does not keep.
     #[must_use]
     pub(crate) fn with_images(mut self, images: ChangeImages) -> Self {
@@ -137,7 +146,8 @@ impl Change {
         let transaction = self.transaction.map_or(0, |_| Version::BYTES);
         let pages =
             self.pages.as_ref().map_or(0, |pages| 16 + 8 * (pages.edits.added.len() + pages.edits.removed.len()));
-        let optional = transaction + pages + self.evicted.map_or(0, |_| 8);
+        let touch = if self.touch.is_some() { Version::BYTES } else { 0 };
+        let optional = transaction + pages + self.evicted.map_or(0, |_| 8) + touch;
         67 + optional + self.principal.len() + self.key.len() + image_bytes(&self.new) + image_bytes(&self.old)
     }
 
@@ -150,7 +160,8 @@ impl Change {
             | flag(HAS_OLD, self.old.is_some())
             | flag(HAS_TRANSACTION, self.transaction.is_some())
             | flag(HAS_PAGES, self.pages.is_some())
-            | flag(IS_EVICTED, self.evicted.is_some()));
+            | flag(IS_EVICTED, self.evicted.is_some())
+            | flag(HAS_TOUCH, self.touch.is_some()));
         writer.u8(self.kind as u8);
         writer.version(self.version);
         writer.u64(self.time_ms);
@@ -172,6 +183,9 @@ impl Change {
         if let Some(stamp) = self.evicted {
             stamp.put(writer);
         }
+        if let Some(touch) = &self.touch {
+            writer.version(**touch);
+        }
     }
 
     /// The reverse of [`Change::encode`].
@@ -180,8 +194,7 @@ impl Change {
     /// Unknown format or malformed bytes.
     pub fn decode(seq: u64, bytes: Bytes) -> Result<Self, StorageError> {
         let mut reader = Reader::open("change", bytes, FORMAT)?;
-        let flags = reader
-            .flags(IS_LAST_OF_BATCH | HAS_REQUEST | HAS_NEW | HAS_OLD | HAS_TRANSACTION | HAS_PAGES | IS_EVICTED)?;
+        let flags = reader.u8()?;
         let kind = match reader.u8()? {
             1 => ChangeKind::Insert,
             2 => ChangeKind::Modify,
@@ -200,6 +213,7 @@ impl Change {
         let old = if flags & HAS_OLD != 0 { Some(Entry::decode(reader.bytes()?)?) } else { None };
         let pages = if flags & HAS_PAGES != 0 { Some(Field::get(&mut reader)?) } else { None };
         let evicted = if flags & IS_EVICTED != 0 { Some(reader.stamp()?) } else { None };
+        let touch = if flags & HAS_TOUCH != 0 { Some(Arc::new(reader.version()?)) } else { None };
         reader.end()?;
         let is_last_of_batch = flags & IS_LAST_OF_BATCH != 0;
         Ok(Change {
@@ -216,6 +230,7 @@ impl Change {
             old,
             pages,
             evicted,
+            touch,
         })
     }
 }
@@ -254,6 +269,7 @@ pub(crate) mod tests {
                 old,
                 pages: None,
                 evicted: None,
+                touch: entry.touch,
             },
         )
     }
@@ -296,6 +312,7 @@ pub(crate) mod tests {
             old: entry("old"),
             pages: None,
             evicted: None,
+            touch: None,
         }
     }
 
@@ -328,6 +345,7 @@ pub(crate) mod tests {
             old: None,
             pages: None,
             evicted: None,
+            touch: None,
         };
         #[rustfmt::skip]
         let fixture: &[u8] = &[

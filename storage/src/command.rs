@@ -78,6 +78,13 @@ pub enum Operation {
         /// Whether the outcome includes the previous entry.
         return_previous: bool,
     },
+    /// Sets the expiry of a key of any type, as a put would, and keeps its value. For an absent key it fails with
+    /// [`OperationStatus::ConditionFailed`]. Needs the cluster to be at feature version 7.
+    Touch {
+        key: Bytes,
+        /// As a put's.
+        ttl_ms: Option<u64>,
+    },
 }
 
 /// An atomic client write.
@@ -305,7 +312,19 @@ impl Operation {
     #[must_use]
     pub fn key(&self) -> &Bytes {
         match self {
-            Operation::Put { key, .. } | Operation::Delete { key, .. } | Operation::Increment { key, .. } => key,
+            Operation::Put { key, .. }
+            | Operation::Delete { key, .. }
+            | Operation::Increment { key, .. }
+            | Operation::Touch { key, .. } => key,
+        }
+    }
+
+    pub fn key_mut(&mut self) -> &mut Bytes {
+        match self {
+            Operation::Put { key, .. }
+            | Operation::Delete { key, .. }
+            | Operation::Increment { key, .. }
+            | Operation::Touch { key, .. } => key,
         }
     }
 }

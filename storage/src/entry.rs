@@ -2,8 +2,9 @@
 //!
 //! ```text
 //!   │ 1 │ flags │ version (24) │ number (8)? │ expires_ms (8)? │ rule (1)? │ value … │
-//!   │ 2 │ flags │ version (24) │ number (8)? │ expires_ms (8)? │ rule (1)? │ traits │ descriptor? │ value … │
-//!   traits: bit 0 has a descriptor, 1 is protected
+//!   │ 2 │ flags │ version (24) │ number (8)? │ expires_ms (8)? │ rule (1)? │ traits │ descriptor? │
+//!       │ touch (24)? │ value … │
+//!   traits: bit 0 has a descriptor, 1 is protected, 2 has a touch
 //!   flags: bit 0 has a value, 1 expires, 2 has a number, 3 has a rule, 4 to 7 codec (0 plain)
 //! ```
 //!
@@ -16,6 +17,7 @@ use crate::{
     codec::{Reader, Writer, field::Field, flag},
     crdt::CrdtState,
     error::StorageError,
+    planted,
 };
 use bytes::Bytes;
 use kvorum_api::{
@@ -35,6 +37,7 @@ const HAS_RULE: u8 = 8;
 
 const HAS_DESCRIPTOR: u8 = 1;
 const IS_PROTECTED: u8 = 2;
+const HAS_TOUCH: u8 = 4;
 
 /// What is stored under a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,8 +47,8 @@ pub struct Entry {
     pub value: Option<Bytes>,
     /// The entry expires when the shard's logged time reaches this, in Unix milliseconds.
     pub expires_ms: Option<u64>,
-    /// AP: the coordinator's write counter in this shard; with the version's actor it forms the entry's [`Dot`]. CP:
-    /// the lease that the key is attached to, or 0.
+    /// AP: the coordinator's write counter in this shard; with the actor of [`Entry::last_write`] it forms the entry's
+    /// [`Dot`]. CP: the lease that the key is attached to, or 0.
     pub number: u64,
     /// How concurrent entries merge (AP). Unless LWW, the value is an encoded [`CrdtState`].
     pub rule: MergeRule,
@@ -53,6 +56,8 @@ pub struct Entry {
     pub collection: Option<Arc<Descriptor>>,
     /// Whether it may be a lock, and so is never evicted (CP).
     pub is_protected: bool,
+    /// AP under LWW: the version of the touch that set the expiry, if the put did not. Needs feature version 7.
+    pub touch: Option<Arc<Version>>,
 }
 
 /// Distinguishes an entry from every other entry of the same key.
@@ -62,13 +67,21 @@ pub struct EntryDigest {
     pub version: Version,
     /// A hash of the CRDT's causal context; 0 for LWW.
     pub context_hash: u64,
+    /// As [`Entry::touch`].
+    pub touch: Option<Version>,
 }
 
 impl EntryDigest {
+    /// The digest of an LWW entry that was not touched.
+    #[must_use]
+    pub fn plain(version: Version) -> Self {
+        EntryDigest { version, context_hash: 0, touch: None }
+    }
+
     /// Whether this entry is known to make `other` redundant.
     #[must_use]
     pub fn covers(&self, other: &EntryDigest) -> bool {
-        if self.context_hash == 0 { self.version >= other.version } else { self == other }
+        if self.context_hash == 0 { (self.version, self.touch) >= (other.version, other.touch) } else { self == other }
     }
 }
 
@@ -76,7 +89,25 @@ impl Entry {
     /// A string or tombstone under LWW, without a number.
     #[must_use]
     pub fn plain(version: Version, value: Option<Bytes>, expires_ms: Option<u64>) -> Self {
-        Entry { version, value, expires_ms, number: 0, rule: MergeRule::Lww, collection: None, is_protected: false }
+        let rule = MergeRule::Lww;
+        Entry { version, value, expires_ms, number: 0, rule, collection: None, is_protected: false, touch: None }
+    }
+
+    /// This entry with the expiry that the write `touch` gives it. It keeps its version, so that it loses to every put
+    /// and delete that it would have lost to.
+    #[must_use]
+    pub fn touched(self, touch: Version, expires_ms: Option<u64>) -> Self {
+        if planted!("touch-rewrites-value") {
+            return Entry { version: touch, expires_ms, ..self };
+        }
+        Entry { touch: Some(Arc::new(touch)), expires_ms, ..self }
+    }
+
+    /// The version of its touch, or else its own. Its stamp is the highest in the entry.
+    #[inline]
+    #[must_use]
+    pub fn last_write(&self) -> Version {
+        self.touch.as_deref().copied().unwrap_or(self.version)
     }
 
     /// An entry that holds a CRDT state.
@@ -85,8 +116,8 @@ impl Entry {
         Entry { number, rule, ..Entry::plain(version, Some(state.encode()), None) }
     }
 
-    /// Resolves a conflict: the higher version wins under LWW; CRDT states are merged. Commutative, associative and
-    /// idempotent.
+    /// Resolves a conflict: under LWW the higher version wins, and among equals the later touch. CRDT states are
+    /// merged. Commutative, associative and idempotent.
     #[must_use]
     pub fn merge(self, other: Entry) -> Entry {
         if self.rule != other.rule {
@@ -94,7 +125,7 @@ impl Entry {
             return if other.rule > self.rule { other } else { self };
         }
         let crdt = if self.rule == MergeRule::Lww { None } else { self.merge_crdt(&other) };
-        let newer = if other.version > self.version { other } else { self };
+        let newer = if (other.version, &other.touch) > (self.version, &self.touch) { other } else { self };
         match crdt {
             Some(crdt) => Entry { value: Some(crdt), ..newer },
             None => newer,
@@ -129,7 +160,7 @@ impl Entry {
             (MergeRule::Lww, _) | (_, None) => 0,
             (_, Some(stored)) => CrdtState::context_hash(stored),
         };
-        EntryDigest { version: self.version, context_hash }
+        EntryDigest { version: self.version, context_hash, touch: self.touch.as_deref().copied() }
     }
 
     /// Whether this is a tombstone or a CRDT with no visible value.
@@ -141,7 +172,7 @@ impl Entry {
     /// The dot of the write that produced this entry (AP only).
     #[must_use]
     pub fn dot(&self) -> Option<Dot> {
-        (self.number > 0).then_some(Dot { actor: self.version.actor, number: self.number })
+        (self.number > 0).then_some(Dot { actor: self.last_write().actor, number: self.number })
     }
 
     /// Adds the dots that a holder of this entry has seen to `vector`: the entry's own and, for a CRDT, the latest of
@@ -203,7 +234,9 @@ impl Entry {
     }
 
     fn traits(&self) -> u8 {
-        flag(HAS_DESCRIPTOR, self.collection.is_some()) | flag(IS_PROTECTED, self.is_protected)
+        flag(HAS_DESCRIPTOR, self.collection.is_some())
+            | flag(IS_PROTECTED, self.is_protected)
+            | flag(HAS_TOUCH, self.touch.is_some())
     }
 
     fn format(&self) -> u8 {
@@ -215,7 +248,9 @@ impl Entry {
     pub fn encoded_bytes(&self) -> usize {
         let rule = usize::from(self.rule != MergeRule::Lww);
         let more = if self.number > 0 { 8 } else { 0 } + self.expires_ms.map_or(0, |_| 8) + rule;
-        let traits = if self.collection.is_some() { 1 + 4 } else { usize::from(self.is_protected) };
+        let touch = if self.touch.is_some() { Version::BYTES } else { 0 };
+        let descriptor_length = if self.collection.is_some() { 4 } else { 0 };
+        let traits = usize::from(self.traits() != 0) + descriptor_length + touch;
         2 + Version::BYTES + more + traits + self.value_bytes()
     }
 
@@ -236,6 +271,9 @@ impl Entry {
             writer.u8(self.traits());
             if let Some(descriptor) = &self.collection {
                 descriptor.put(writer);
+            }
+            if let Some(touch) = &self.touch {
+                writer.version(**touch);
             }
         }
         if let Some(value) = &self.value {
@@ -264,18 +302,20 @@ impl Entry {
         };
         let mut traits = 0;
         if format == FORMAT_WITH_TRAITS {
-            traits = reader.flags(HAS_DESCRIPTOR | IS_PROTECTED)?;
+            traits = reader.flags(HAS_DESCRIPTOR | IS_PROTECTED | HAS_TOUCH)?;
             if traits == 0 {
                 return Err(reader.format_error("format 2 without traits"));
             }
         }
         let collection = if traits & HAS_DESCRIPTOR != 0 { Some(Field::get(&mut reader)?) } else { None };
+        let touch = if traits & HAS_TOUCH != 0 { Some(Arc::new(reader.version()?)) } else { None };
         let value = if flags & HAS_VALUE != 0 { Some(reader.rest()) } else { None };
         if rule != MergeRule::Lww {
             CrdtState::decode(value.clone().unwrap_or_default())?;
         }
         reader.end()?;
-        Ok(Entry { version, value, expires_ms, number, rule, collection, is_protected: traits & IS_PROTECTED != 0 })
+        let is_protected = traits & IS_PROTECTED != 0;
+        Ok(Entry { version, value, expires_ms, number, rule, collection, is_protected, touch })
     }
 }
 
@@ -312,7 +352,8 @@ pub(crate) mod tests {
         });
         let crdt = (plain.clone(), any_crdt())
             .prop_map(|(plain, state)| Entry::from_crdt(MergeRule::Set, plain.version, plain.number, &state));
-        prop_oneof![3 => plain, 1 => crdt]
+        let touched = (plain.clone(), plain.clone()).prop_map(|(entry, by)| entry.touched(by.version, by.expires_ms));
+        prop_oneof![3 => plain, 1 => crdt, 1 => touched]
     }
 
     fn any_crdt() -> impl Strategy<Value = CrdtState> {
@@ -394,6 +435,44 @@ pub(crate) mod tests {
         ];
         assert_eq!(crdt.encode(), fixture);
         assert_eq!(Entry::decode(Bytes::from_static(fixture)).unwrap(), crdt);
+    }
+
+    fn version_at(stamp: u64, node: u64) -> Version {
+        Version { stamp: Stamp(stamp), actor: Actor { node: NodeId(node), start: StartCount(3) } }
+    }
+
+    #[test]
+    fn touched_entry_golden_bytes() {
+        let put = Entry { number: 5, ..Entry::plain(version_at(1, 2), Some("v".into()), None) };
+        let entry = put.touched(version_at(6, 7), Some(4));
+        #[rustfmt::skip]
+        let fixture: &[u8] = &[
+            2, 7,  0, 0, 0, 0, 0, 0, 0, 1,  0, 0, 0, 0, 0, 0, 0, 2,  0, 0, 0, 0, 0, 0, 0, 3,
+            0, 0, 0, 0, 0, 0, 0, 5,  0, 0, 0, 0, 0, 0, 0, 4,
+            4,  0, 0, 0, 0, 0, 0, 0, 6,  0, 0, 0, 0, 0, 0, 0, 7,  0, 0, 0, 0, 0, 0, 0, 3,  b'v',
+        ];
+        assert_eq!(entry.encode(), fixture);
+        assert_eq!(Entry::decode(Bytes::from_static(fixture)).unwrap(), entry);
+        assert_eq!(entry.dot().map(|dot| dot.actor.node), Some(NodeId(7)));
+    }
+
+    #[test]
+    fn touch_beats_only_earlier_touches_of_its_value() {
+        let put = Entry::plain(version_at(1, 1), Some("old".into()), Some(10));
+        let in_order = [
+            put.clone(),
+            put.clone().touched(version_at(5, 2), Some(30)),
+            put.touched(version_at(9, 1), Some(20)),
+            Entry::plain(version_at(2, 3), Some("new".into()), None),
+            Entry::plain(version_at(3, 3), None, None),
+        ];
+        for (index, later) in in_order.iter().enumerate() {
+            for earlier in &in_order[..index] {
+                assert_eq!(&earlier.clone().merge(later.clone()), later);
+                assert_eq!(&later.clone().merge(earlier.clone()), later);
+                assert!(later.digest().covers(&earlier.digest()) && !earlier.digest().covers(&later.digest()));
+            }
+        }
     }
 
     fn sample_set() -> CrdtState {

@@ -3,13 +3,14 @@
 //! ```text
 //!   call       kind (1) │ id (8) │ deadline ms (4) │ epoch (8) │ …
 //!   get        1 … level (1 or 5) │ key
-//!   put        2 … request │ operation         delete 3, increment 4, add 6, remove 7 likewise
+//!   put        2 … request │ operation         delete 3, increment 4, add 6, remove 7, touch 8 likewise
 //!   batch      5 … request │ count (4) │ kind (1) operation …
 //!   request    flags (1) │ sequence (8), first sent (8)? │ acknowledgement (1)?
 //!   operation  put        flags (1) │ condition │ key │ value │ ttl ms (8)?
 //!              delete     flags (1) │ condition │ key
 //!              increment  flags (1) │ delta (8) │ key
 //!              add        0 (1) │ key │ element              remove likewise
+//!              touch      flags (1) │ key │ ttl ms (8)?
 //!   condition  0 none │ 1 absent │ 2 version (24) │ 3 value │ 4 present │ 5 context
 //! ```
 //!
@@ -171,6 +172,13 @@ pub enum Operation {
         /// The element.
         element: Bytes,
     },
+    /// Changes the expiry of an entry.
+    Touch {
+        /// The key.
+        key: Bytes,
+        /// As a put's.
+        ttl_ms: Option<u64>,
+    },
 }
 
 impl Request {
@@ -251,10 +259,8 @@ impl Call {
     fn kind(&self) -> u8 {
         match &self.body {
             Body::Get { .. } => 1,
-            // Kind 5 is a batch, so set operations use 6 and 7.
-            Body::Single { operation: operation @ (Operation::Add { .. } | Operation::Remove { .. }), .. } => {
-                2 + operation.kind()
-            }
+            // Kind 5 is a batch, so the later operations skip a number.
+            Body::Single { operation, .. } if operation.kind() > 3 => 2 + operation.kind(),
             Body::Single { operation, .. } => 1 + operation.kind(),
             Body::Batch { .. } => 5,
         }
@@ -303,7 +309,7 @@ impl Call {
                 let (request, ack) = read_parts(reader)?;
                 (ack, Body::Batch { request, operations: read_batch(reader, operations_left)? })
             }
-            6 | 7 => {
+            6..=8 => {
                 let (request, ack) = read_parts(reader)?;
                 (ack, Body::Single { request, operation: Operation::read(kind - 2, reader)? })
             }
@@ -322,7 +328,8 @@ impl Operation {
             | Operation::Delete { key, .. }
             | Operation::Increment { key, .. }
             | Operation::Add { key, .. }
-            | Operation::Remove { key, .. } => key,
+            | Operation::Remove { key, .. }
+            | Operation::Touch { key, .. } => key,
         }
     }
 
@@ -333,6 +340,7 @@ impl Operation {
             Operation::Increment { .. } => 3,
             Operation::Add { .. } => 4,
             Operation::Remove { .. } => 5,
+            Operation::Touch { .. } => 6,
         }
     }
 
@@ -343,6 +351,7 @@ impl Operation {
             }
             Operation::Delete { key, condition, .. } => condition.size() + size(key.len()),
             Operation::Increment { key, .. } => 8 + size(key.len()),
+            Operation::Touch { key, ttl_ms } => size(key.len()) + ttl_ms.map_or(0, |_| 8),
             Operation::Add { key, element } | Operation::Remove { key, element } => {
                 size(key.len()) + size(element.len())
             }
@@ -373,6 +382,13 @@ impl Operation {
                 writer.bytes(key);
                 writer.bytes(element);
             }
+            Operation::Touch { key, ttl_ms } => {
+                writer.u8(flags([false, ttl_ms.is_some()]));
+                writer.bytes(key);
+                if let Some(ttl_ms) = ttl_ms {
+                    writer.u64(*ttl_ms);
+                }
+            }
         }
     }
 
@@ -381,12 +397,18 @@ impl Operation {
             1 => reader.flags(RETURNS_PREVIOUS | HAS_TTL)?,
             2 | 3 => reader.flags(RETURNS_PREVIOUS)?,
             4 | 5 => reader.flags(0)?,
+            6 => reader.flags(HAS_TTL)?,
             other => return decode_error(format!("unknown kind of operation {other}")),
         };
         let return_previous = flags & RETURNS_PREVIOUS != 0;
         if kind == 3 {
             let delta = reader.i64()?;
             return Ok(Operation::Increment { key: reader.bytes()?, delta, return_previous });
+        }
+        if kind == 6 {
+            let key = reader.bytes()?;
+            let ttl_ms = if flags & HAS_TTL != 0 { Some(reader.u64()?) } else { None };
+            return Ok(Operation::Touch { key, ttl_ms });
         }
         if kind > 3 {
             let key = reader.bytes()?;

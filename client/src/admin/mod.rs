@@ -56,7 +56,7 @@ pub(crate) use keyspace_settings::Change;
 pub use keyspace_settings::KeyspaceSettings;
 pub use kvorum_api::proto::KeyspaceDescription;
 pub use kvorum_api::proto::{Capability, KeyspaceSpec, NodeDescription, ShardDescription, ShardReplica};
-pub use kvorum_api::{EvictionPolicy, KeyspaceOptions, LeaderMode, RowCachePolicy, SplitMode, WriteOrder};
+pub use kvorum_api::{Conditions, EvictionPolicy, KeyspaceOptions, LeaderMode, RowCachePolicy, SplitMode, WriteOrder};
 pub use placement::{MisplacedReplica, Placement, PlacementOptions, Region};
 pub use splits::{Split, SplitOptions};
 

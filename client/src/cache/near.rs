@@ -232,8 +232,10 @@ fn stored_of(written: &Written) -> Stored {
 
 fn invalidation_of(event: Result<Event, WatchError>) -> Option<Invalidation> {
     match event {
-        // An expiry carries the version of the entry that it removes.
-        Ok(Event::Change(change)) if change.kind == ChangeKind::Expire => Some(Invalidation::Key(change.key, None)),
+        // An expiry carries the version of the entry that it removes, and an AP touch that of the entry it changes.
+        Ok(Event::Change(change)) if change.kind == ChangeKind::Expire || change.touch.is_some() => {
+            Some(Invalidation::Key(change.key, None))
+        }
         Ok(Event::Change(change)) => Some(Invalidation::Key(change.key, Some(change.version))),
         Ok(Event::Progress(instant)) => Some(Invalidation::Progress(instant)),
         Ok(Event::ShardProgress(shard, instant)) => Some(Invalidation::PartitionProgress(shard.0, instant)),

@@ -6,7 +6,7 @@
 use super::{
     get::{Get, ReadContext},
     into_bytes::IntoBytes,
-    operation::{Condition, Delete, Increment, Put},
+    operation::{Condition, Delete, Increment, Put, Touch},
     scan::Scan,
     session::{Session, SessionState},
     write::{Batch, Identity, Write, WriteContext},
@@ -193,6 +193,26 @@ impl<M> Keyspace<M> {
     /// Removes a key. Succeeds if the key is absent.
     pub fn delete(&self, key: impl IntoBytes) -> Write<Delete, M> {
         self.write(Delete::new(key))
+    }
+
+    /// Gives a key a new time to live, without sending its value. It never undoes another client's put or delete.
+    ///
+    /// ```no_run
+    /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
+    /// let hour = std::time::Duration::from_secs(3_600);
+    /// if !client.keyspace("sessions").touch("7f3a", hour).await?.found {
+    ///     println!("the session has ended");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn touch(&self, key: impl IntoBytes, ttl: Duration) -> Write<Touch, M> {
+        self.write(Touch::new(key, ttl))
+    }
+
+    /// Removes the expiry of a key. In a keyspace with a default time to live, the key gets that.
+    pub fn persist(&self, key: impl IntoBytes) -> Write<Touch, M> {
+        self.write(Touch::persist(key))
     }
 
     pub(crate) fn read_context(&self) -> ReadContext {

@@ -193,6 +193,7 @@ fn body_of(operation: Operation) -> Body {
         Some(Kind::Put(put)) => Body::Put(put),
         Some(Kind::Delete(delete)) => Body::Delete(delete),
         Some(Kind::Increment(increment)) => Body::Increment(increment),
+        Some(Kind::Touch(touch)) => Body::Touch(touch),
         kind => Body::Batch(vec![proto::Operation { kind }]),
     }
 }

@@ -47,6 +47,15 @@ pub struct Delete(pub(crate) proto::Delete);
 #[derive(Clone, Debug)]
 pub struct Increment(pub(crate) proto::Increment);
 
+/// Changes the expiry of a key, and keeps its value. In a batch or a transaction, an absent key fails it as a condition
+/// would.
+#[derive(Clone, Debug)]
+pub struct Touch(pub(crate) proto::Touch);
+
+fn ttl_ms(ttl: Duration) -> u64 {
+    u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1)
+}
+
 impl Put {
     /// Stores `value` under `key`.
     pub fn new(key: impl IntoBytes, value: impl IntoBytes) -> Self {
@@ -56,7 +65,7 @@ impl Put {
     /// Sets the time to live: the entry is kept at least this long. The minimum is 1 ms.
     #[must_use]
     pub fn ttl(mut self, ttl: Duration) -> Self {
-        self.0.ttl_ms = Some(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1));
+        self.0.ttl_ms = Some(ttl_ms(ttl));
         self
     }
 
@@ -131,6 +140,18 @@ impl Increment {
     }
 }
 
+impl Touch {
+    /// Gives `key` this time to live, from now. The minimum is 1 ms.
+    pub fn new(key: impl IntoBytes, ttl: Duration) -> Self {
+        Touch(proto::Touch { key: key.into_bytes(), ttl_ms: Some(ttl_ms(ttl)) })
+    }
+
+    /// Removes the expiry of `key`, or gives it the keyspace's default time to live.
+    pub fn persist(key: impl IntoBytes) -> Self {
+        Touch(proto::Touch { key: key.into_bytes(), ttl_ms: None })
+    }
+}
+
 /// One operation of an atomic batch.
 #[derive(Clone, Debug)]
 pub struct Operation(pub(crate) proto::Operation);
@@ -150,6 +171,12 @@ impl From<Delete> for Operation {
 impl From<Increment> for Operation {
     fn from(increment: Increment) -> Self {
         Operation(proto::Operation { kind: Some(proto::operation::Kind::Increment(increment.0)) })
+    }
+}
+
+impl From<Touch> for Operation {
+    fn from(touch: Touch) -> Self {
+        Operation(proto::Operation { kind: Some(proto::operation::Kind::Touch(touch.0)) })
     }
 }
 

@@ -155,6 +155,16 @@ impl Written {
     }
 }
 
+/// The response to a touch.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Touched {
+    /// Whether the key exists. If not, nothing was written.
+    pub found: bool,
+    /// The full response.
+    pub written: Written,
+}
+
 /// The response to an increment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Incremented {

@@ -4,8 +4,8 @@ use super::{
     crdt::Element,
     into_bytes::IntoBytes,
     keyspace::{Ap, Cp},
-    operation::{Condition, Delete, Increment, Operation, Put, check_key, check_value},
-    reply::{Incremented, Written, incremented_from},
+    operation::{Condition, Delete, Increment, Operation, Put, Touch, check_key, check_value},
+    reply::{Incremented, Touched, Written, incremented_from},
     session::SessionState,
 };
 use crate::{
@@ -65,6 +65,7 @@ pub(crate) enum Body {
     Put(proto::Put),
     Delete(proto::Delete),
     Increment(proto::Increment),
+    Touch(proto::Touch),
     Batch(Vec<proto::Operation>),
 }
 
@@ -215,6 +216,22 @@ impl<M> IntoFuture for Write<Increment, M> {
     }
 }
 
+impl<M> IntoFuture for Write<Touch, M> {
+    type Output = Result<Touched, ClientError>;
+    type IntoFuture = WriteFuture<Touched>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        let body = Body::Touch(self.operation.0);
+        Box::pin(async move {
+            match start(self.context, body).await {
+                Ok(written) => Ok(Touched { found: true, written }),
+                Err(ClientError::NotApplied(absent)) => Ok(Touched { found: false, written: absent.answer }),
+                Err(error) => Err(error),
+            }
+        })
+    }
+}
+
 impl IntoFuture for Write<Element, Ap> {
     type Output = Result<Written, ClientError>;
     type IntoFuture = WriteFuture<Written>;
@@ -275,6 +292,7 @@ impl Body {
             Body::Put(put) => (Some(&put.key), &[]),
             Body::Delete(delete) => (Some(&delete.key), &[]),
             Body::Increment(increment) => (Some(&increment.key), &[]),
+            Body::Touch(touch) => (Some(&touch.key), &[]),
             Body::Batch(operations) => (None, operations.as_slice()),
         };
         single.into_iter().chain(batch.iter().map(operation_key))
@@ -287,6 +305,7 @@ impl Body {
             Body::Put(one) => put(one),
             Body::Delete(delete) => delete.key.len(),
             Body::Increment(increment) => increment.key.len(),
+            Body::Touch(touch) => touch.key.len(),
             Body::Batch(operations) => {
                 let sizes = operations.iter().map(|operation| match &operation.kind {
                     Some(proto::operation::Kind::Put(one)) => put(one),
@@ -306,6 +325,7 @@ fn operation_key(operation: &proto::Operation) -> &Bytes {
         Some(Kind::Put(put)) => &put.key,
         Some(Kind::Delete(delete)) => &delete.key,
         Some(Kind::Increment(increment)) => &increment.key,
+        Some(Kind::Touch(touch)) => &touch.key,
         Some(Kind::Add(add)) => &add.key,
         Some(Kind::Remove(remove)) => &remove.key,
         None => &NONE,
@@ -317,6 +337,7 @@ fn check(body: &Body) -> Result<(), Refused> {
         Body::Put(put) => check_put(put),
         Body::Delete(delete) => check_key(&delete.key),
         Body::Increment(increment) => check_key(&increment.key),
+        Body::Touch(touch) => check_key(&touch.key),
         Body::Batch(operations) => check_batch(operations),
     }
 }
@@ -346,6 +367,7 @@ fn check_batch(operations: &[proto::Operation]) -> Result<(), Refused> {
             Some(Kind::Put(put)) => check_put(put)?,
             Some(Kind::Delete(delete)) => check_key(&delete.key)?,
             Some(Kind::Increment(increment)) => check_key(&increment.key)?,
+            Some(Kind::Touch(touch)) => check_key(&touch.key)?,
             Some(Kind::Add(proto::Add { key, element }) | Kind::Remove(proto::Remove { key, element })) => {
                 check_key(key)?;
                 check_value(element)?;

@@ -180,6 +180,10 @@ impl WriteCall {
                     .increment(with_timeout(proto::IncrementRequest { header, request_id, increment }, budget))
                     .await?
             }
+            Body::Touch(touch) => {
+                let request = proto::TouchRequest { header, request_id, touch: Some(touch.clone()) };
+                client.touch(with_timeout(request, budget)).await?
+            }
             Body::Batch(operations) => {
                 let operations = operations.clone();
                 client.batch(with_timeout(proto::BatchRequest { header, request_id, operations }, budget)).await?
@@ -298,6 +302,7 @@ impl Call for WriteCall {
             Body::Put(put) => convert::put(put),
             Body::Delete(delete) => convert::delete(delete),
             Body::Increment(increment) => convert::increment(increment),
+            Body::Touch(touch) => convert::touch(touch),
             Body::Batch(operations) => {
                 let operations = operations.iter().filter_map(convert::operation).collect();
                 return Some(frame::Body::Batch { request, operations });

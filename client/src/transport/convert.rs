@@ -13,6 +13,7 @@ pub(crate) fn operation(operation: &proto::Operation) -> Option<frame::Operation
         Kind::Put(put) => self::put(put),
         Kind::Delete(delete) => self::delete(delete),
         Kind::Increment(increment) => self::increment(increment),
+        Kind::Touch(touch) => self::touch(touch),
         Kind::Add(add) => frame::Operation::Add { key: add.key.clone(), element: add.element.clone() },
         Kind::Remove(remove) => frame::Operation::Remove { key: remove.key.clone(), element: remove.element.clone() },
     })
@@ -42,6 +43,10 @@ pub(crate) fn increment(increment: &proto::Increment) -> frame::Operation {
         delta: increment.delta,
         return_previous: increment.return_previous,
     }
+}
+
+pub(crate) fn touch(touch: &proto::Touch) -> frame::Operation {
+    frame::Operation::Touch { key: touch.key.clone(), ttl_ms: touch.ttl_ms }
 }
 
 fn condition(condition: Option<&proto::Condition>) -> frame::Condition {

@@ -80,13 +80,14 @@ impl Transaction {
         }
     }
 
-    /// Adds a [`Put`], [`Delete`] or [`Increment`] with its own options, such as a condition or a time to live.
+    /// Adds a [`Put`], [`Delete`], [`Increment`] or [`Touch`](crate::Touch) with its own options, such as a condition.
     pub fn operation(self, keyspace: impl Into<KeyspaceRef>, operation: impl Into<Operation>) -> Self {
         let kind = match operation.into().0.kind {
             Some(proto::operation::Kind::Put(put)) => Kind::Put(put),
             Some(proto::operation::Kind::Delete(delete)) => Kind::Delete(delete),
             Some(proto::operation::Kind::Increment(increment)) => Kind::Increment(increment),
-            _ => unreachable!("an Operation is made only from a put, a delete or an increment"),
+            Some(proto::operation::Kind::Touch(touch)) => Kind::Touch(touch),
+            _ => unreachable!("an Operation is made only from a put, a delete, an increment or a touch"),
         };
         self.push(keyspace.into(), kind, 0)
     }
@@ -172,7 +173,7 @@ impl Transaction {
     }
 
     pub(super) fn is_read_only(&self) -> bool {
-        !self.kinds().any(|kind| matches!(kind, Kind::Put(_) | Kind::Delete(_) | Kind::Increment(_)))
+        !self.kinds().any(|kind| matches!(kind, Kind::Put(_) | Kind::Delete(_) | Kind::Increment(_) | Kind::Touch(_)))
     }
 
     /// Bytes of keys and values.
@@ -257,6 +258,7 @@ fn key_of(kind: &Kind) -> Option<&bytes::Bytes> {
         Kind::Put(proto::Put { key, .. })
         | Kind::Delete(proto::Delete { key, .. })
         | Kind::Increment(proto::Increment { key, .. })
+        | Kind::Touch(proto::Touch { key, .. })
         | Kind::Get(proto::TxnGet { key })
         | Kind::Check(proto::TxnCheck { key, .. }) => Some(key),
         Kind::Scan(_) | Kind::RangeCheck(_) => None,

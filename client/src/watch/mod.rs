@@ -171,6 +171,8 @@ pub struct Change {
     pub key: Bytes,
     /// The version of the write; for an expiry, that of the entry that expired.
     pub version: Version,
+    /// In AP a touch keeps the entry's version. This is the version of the touch that set the expiry, if any.
+    pub touch: Option<Version>,
     /// What the key holds now.
     pub entry: Image,
     /// What it held before.

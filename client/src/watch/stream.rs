@@ -296,7 +296,8 @@ impl WatchStream {
                 Mode::Ap => {
                     position.required.clone_from(&current.end.required);
                     if event.seq > 0 {
-                        position.delivered.add(Dot { actor: version_from(entry.version).actor, number: event.seq });
+                        let write = version_from(event.touch.or(entry.version));
+                        position.delivered.add(Dot { actor: write.actor, number: event.seq });
                     }
                 }
             }
@@ -432,6 +433,7 @@ impl Images {
             kind,
             key: entry.key.clone(),
             version: entry.version,
+            touch: event.touch.map(|touch| version_from(Some(touch))),
             entry: image(if event.has_value { Some(entry) } else { None }, has_entry, self.with_values),
             previous: image(event.previous.map(entry_from), !event.previous_absent, self.with_previous),
             is_initial: event.initial,
@@ -447,6 +449,7 @@ impl Images {
             kind: ChangeKind::Insert,
             key: entry.key.clone(),
             version: entry.version,
+            touch: None,
             entry: if self.with_values { Image::Present(entry) } else { Image::NotRequested },
             previous: Image::Absent,
             is_initial: true,

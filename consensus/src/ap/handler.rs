@@ -127,7 +127,7 @@ async fn handle_replicate(replica: &ApReplica, from: ReplicaId, payload: Bytes) 
     // Refuse newly coordinated writes at or below the GC fence (the next GC watermark). Repair copies of existing
     // entries are accepted.
     let gc_fence = core.shard.marks().gc_fence;
-    if record.first.is_some() && record.writes.iter().any(|write| write.entry.version.stamp <= gc_fence) {
+    if record.first.is_some() && record.writes.iter().any(|write| write.entry.last_write().stamp <= gc_fence) {
         return Err(ApError::BelowGcFence(gc_fence));
     }
     if record.first.is_some_and(|first| core.shard.vector().is_retired(first.actor)) {

@@ -12,7 +12,7 @@ use super::{
     repair::{anti_entropy::Repairer, lag::LagTracker, tombstone_gc::TombstoneGc},
     replica_core::{ReplicaCore, others},
     startup::recover,
-    write::coordinator::WriteCoordinator,
+    write::{coordinator::WriteCoordinator, queue::ObservedEntries, touch_read},
 };
 use crate::{
     changes::feed::{Subscription, check_majority},
@@ -376,7 +376,10 @@ impl Replicator for ApReplica {
     ) -> BoxFuture<'_, Vec<Result<WriteResult, WriteError>>> {
         self.core.node.load.count_writes(self.shard_id(), &commands, || true);
         let span = self.span("write", &context);
-        Box::pin(self.writes.coordinate(commands, context).instrument(span))
+        if commands.iter().any(|command| touch_read::touched_key(command).is_some()) {
+            return Box::pin(touch_read::read_and_write(&self.core, &self.writes, commands, context).instrument(span));
+        }
+        Box::pin(self.writes.coordinate(commands, ObservedEntries::new(), context).instrument(span))
     }
 
     fn get(

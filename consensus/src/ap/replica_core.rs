@@ -281,7 +281,7 @@ impl ReplicaCore {
             let _no_restore = self.log.merge_lock.lock().await;
             Box::pin(self.look_up_all(keys)).await?;
         }
-        if let Some(highest) = record.writes.iter().map(|write| write.entry.version.stamp).max() {
+        if let Some(highest) = record.writes.iter().map(|write| write.entry.last_write().stamp).max() {
             self.observe(highest);
         }
         let appended = self.log.append(record, bytes, span::current()).await?;

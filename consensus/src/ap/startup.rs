@@ -115,7 +115,7 @@ fn missed_writes(ap_records: &[(u64, ApRecord)], acked: u64, me: NodeId) -> Vec<
     let mut newest: BTreeMap<&Bytes, Version> = BTreeMap::new();
     for write in own.flat_map(|(_, ap_record)| &ap_record.writes) {
         let version = newest.entry(&write.key).or_default();
-        *version = (*version).max(write.entry.version);
+        *version = (*version).max(write.entry.last_write());
     }
     newest.into_iter().map(|(key, version)| (key.clone(), version)).collect()
 }

@@ -1,13 +1,13 @@
 //! A keyspace's bound, eviction policy and default time to live.
 
 use super::{ClusterMap, ClusterVersion, KeyspaceRow, plan::keyspace_spec::invalid};
-use kvorum_api::{AdminError, EvictionPolicy, Mode, bound};
+use kvorum_api::{AdminError, EvictionPolicy, Feature, MergeRule, Mode, bound};
 use kvorum_storage::{
     bounds::{BoundSettings, EvictionRule},
     record,
 };
 
-/// The limit in bytes and the default time to live of a CP keyspace.
+/// The limit in bytes of a CP keyspace, and the default time to live of any.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BoundOptions {
     /// For one copy of all its shards; 0 = none.
@@ -51,11 +51,16 @@ impl BoundOptions {
 /// Checks that a keyspace can have these options.
 ///
 /// # Errors
-/// The mode is AP, or a value is out of range.
+/// The mode or the merge rule does not allow one, or a value is out of range.
 pub fn check_bound(map: &ClusterMap, row: &KeyspaceRow, options: BoundOptions) -> Result<(), AdminError> {
-    let field = if options.bytes_max == 0 && options.default_ttl_ms > 0 { "default_ttl" } else { "max_bytes" };
-    if row.mode == Mode::Ap {
-        return Err(invalid(field, bound::NEEDS_CP));
+    if row.mode == Mode::Ap && options.bytes_max > 0 {
+        return Err(invalid("max_bytes", bound::NEEDS_CP));
+    }
+    if row.mode == Mode::Ap && options.default_ttl_ms > 0 {
+        if row.merge != MergeRule::Lww {
+            return Err(invalid("default_ttl", bound::TTL_NEEDS_LWW));
+        }
+        Feature::ApDefaultTtl.require(map.feature_version.0).map_err(|refusal| refusal.invalid("default_ttl"))?;
     }
     if let Some(problem) = bound::size_problem(options.bytes_max, map.shard_count(row.id)) {
         return Err(invalid("max_bytes", problem));

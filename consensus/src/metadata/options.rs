@@ -6,7 +6,7 @@ use super::{
     ZoneOptions, codec::Meta, plan::keyspace_spec::invalid,
 };
 use kvorum_api::{
-    AdminError, Feature, MergeRule, Mode, RedisNumbers, RowCachePolicy, ShardId, WriteOrder,
+    AdminError, Conditions, Feature, MergeRule, Mode, RedisNumbers, RowCachePolicy, ShardId, WriteOrder,
     keyspace_options::OPTIONS,
     limits::SCHEMA_BYTES_MAX,
     limits::{HISTORY_BYTES_MIN, HISTORY_KEEP_DAYS_MAX},
@@ -33,9 +33,13 @@ const HAS_REDIS_DB: u8 = 2;
 const IS_RESTORING: u8 = 4;
 const HAS_BACKUP: u8 = 8;
 const HAS_LAYOUT: u8 = 16;
+/// In a row, which has no use for [`HAS_LAYOUT`], and in a request's second byte of flags.
+const IS_RELAXED: u8 = 16;
 const CLOCK_ORDER: u8 = 32;
 /// Only in a request: it is the default of a row.
 const QUORUM_ORDER: u8 = 64;
+/// In a request, both orders together say that a second byte of flags follows. That has the order and the conditions.
+const HAS_MORE_FLAGS: u8 = CLOCK_ORDER | QUORUM_ORDER;
 const HAS_ZONES: u8 = 128;
 /// Only in a row, which has no use for [`HAS_ZONES`].
 const IS_BACKUP_CONTINUOUS: u8 = 128;
@@ -53,6 +57,8 @@ pub struct KeyspaceOptions {
     pub row_cache: RowCachePolicy,
     /// What orders the writes of an AP keyspace that merges by `lww`.
     pub write_order: WriteOrder,
+    /// Whether Redis's conditions are taken while it is AP. `Relaxed` needs feature version 7.
+    pub conditions: Conditions,
     /// Whether a restore or a conversion is filling the keyspace, under a temporary name.
     pub is_restoring: bool,
     /// The time of its last good backup, in Unix milliseconds; 0 = none.
@@ -161,6 +167,8 @@ pub struct OptionsSpec {
     pub row_cache: Option<RowCachePolicy>,
     /// See [`KeyspaceOptions::write_order`].
     pub write_order: Option<WriteOrder>,
+    /// See [`KeyspaceOptions::conditions`]. Needs feature version 7.
+    pub conditions: Option<Conditions>,
     /// Sets [`KeyspaceOptions::is_restoring`].
     pub is_restoring: bool,
     /// See [`KeyspaceOptions::layout`].
@@ -182,6 +190,7 @@ impl OptionsSpec {
         self.columnar = named.columnar;
         self.row_cache = named.row_cache;
         self.write_order = named.write_order;
+        self.conditions = named.conditions;
         self.schema = named.schema;
         self.redis_db = named.redis_db;
     }
@@ -193,6 +202,7 @@ impl OptionsSpec {
         named.columnar = self.columnar;
         named.row_cache = self.row_cache;
         named.write_order = self.write_order;
+        named.conditions = self.conditions;
         named.schema.clone_from(&self.schema);
         named.redis_db.clone_from(&self.redis_db);
         named
@@ -220,6 +230,7 @@ impl KeyspaceOptions {
             .schema(self.schema.as_str())
             .row_cache(self.row_cache)
             .write_order(self.write_order)
+            .conditions(self.conditions)
             .read_only(self.convert.is_read_only)
     }
 
@@ -230,6 +241,7 @@ impl KeyspaceOptions {
             schema: self.schema.clone(),
             row_cache: self.row_cache,
             write_order: if mode == Mode::Ap { self.write_order } else { WriteOrder::default() },
+            conditions: self.conditions,
             zones: ZoneOptions { is_resident: self.zones.is_resident, ..ZoneOptions::default() },
             ..KeyspaceOptions::default()
         }
@@ -276,7 +288,20 @@ impl KeyspaceOptions {
         let row_cache = options.row_cache.unwrap_or(self.row_cache);
         let is_restoring = self.is_restoring || options.is_restoring;
         let write_order = options.write_order.unwrap_or(self.write_order);
-        Ok(KeyspaceOptions { ap_changelog, columnar, schema, row_cache, write_order, is_restoring, ..self.clone() })
+        if options.conditions.is_some() {
+            Feature::RelaxedConditions.require(feature_version).map_err(|refusal| refusal.invalid("conditions"))?;
+        }
+        let conditions = options.conditions.unwrap_or(self.conditions);
+        Ok(KeyspaceOptions {
+            ap_changelog,
+            columnar,
+            schema,
+            row_cache,
+            write_order,
+            conditions,
+            is_restoring,
+            ..self.clone()
+        })
     }
 }
 
@@ -286,7 +311,8 @@ impl Field for KeyspaceOptions {
             | flag(HAS_BACKUP, self.backup_ms > 0)
             | flag(IS_BACKUP_CONTINUOUS, self.is_backup_continuous);
         let order = flag(CLOCK_ORDER, self.write_order == WriteOrder::Clock);
-        writer.u8(flag(HAS_CHANGELOG, self.ap_changelog) | flag(IS_COLUMNAR, self.columnar) | backup | order);
+        let writes = order | flag(IS_RELAXED, self.conditions == Conditions::Relaxed);
+        writer.u8(flag(HAS_CHANGELOG, self.ap_changelog) | flag(IS_COLUMNAR, self.columnar) | backup | writes);
         self.row_cache.put(writer);
         self.schema.put(writer);
         if self.backup_ms > 0 {
@@ -295,8 +321,8 @@ impl Field for KeyspaceOptions {
     }
 
     fn get(reader: &mut Reader) -> DecodeResult<Self> {
-        let flags = reader
-            .flags(HAS_CHANGELOG | IS_COLUMNAR | IS_RESTORING | HAS_BACKUP | CLOCK_ORDER | IS_BACKUP_CONTINUOUS)?;
+        let backup = IS_RESTORING | HAS_BACKUP | IS_BACKUP_CONTINUOUS;
+        let flags = reader.flags(HAS_CHANGELOG | IS_COLUMNAR | backup | CLOCK_ORDER | IS_RELAXED)?;
         let options = KeyspaceOptions {
             ap_changelog: flags & HAS_CHANGELOG != 0,
             columnar: flags & IS_COLUMNAR != 0,
@@ -304,6 +330,7 @@ impl Field for KeyspaceOptions {
             schema: Field::get(reader)?,
             is_restoring: flags & IS_RESTORING != 0,
             write_order: if flags & CLOCK_ORDER != 0 { WriteOrder::Clock } else { WriteOrder::Quorum },
+            conditions: if flags & IS_RELAXED != 0 { Conditions::Relaxed } else { Conditions::Exact },
             backup_ms: if flags & HAS_BACKUP != 0 { reader.u64()? } else { 0 },
             is_backup_continuous: flags & IS_BACKUP_CONTINUOUS != 0,
             ..KeyspaceOptions::default()
@@ -322,7 +349,14 @@ impl Field for OptionsSpec {
         let order = flag(CLOCK_ORDER, self.write_order == Some(WriteOrder::Clock))
             | flag(QUORUM_ORDER, self.write_order == Some(WriteOrder::Quorum));
         let flags = flags | flag(HAS_REDIS_DB, self.redis_db.is_some());
-        writer.u8(flags | flag(HAS_LAYOUT, has_layout) | order | flag(HAS_ZONES, self.has_zones()));
+        let flags = flags | flag(HAS_LAYOUT, has_layout) | flag(HAS_ZONES, self.has_zones());
+        match self.conditions {
+            None => writer.u8(flags | order),
+            Some(conditions) => {
+                writer.u8(flags | HAS_MORE_FLAGS);
+                writer.u8(order | flag(IS_RELAXED, conditions == Conditions::Relaxed));
+            }
+        }
         self.columnar.put(writer);
         self.row_cache.put(writer);
         self.schema.put(writer);
@@ -342,7 +376,14 @@ impl Field for OptionsSpec {
     fn get(reader: &mut Reader) -> DecodeResult<Self> {
         let orders = CLOCK_ORDER | QUORUM_ORDER;
         let flags = reader.flags(HAS_CHANGELOG | HAS_REDIS_DB | IS_RESTORING | HAS_LAYOUT | orders | HAS_ZONES)?;
-        let write_order = match flags & orders {
+        let mut order = flags & orders;
+        let mut conditions = None;
+        if order == HAS_MORE_FLAGS {
+            let more = reader.flags(orders | IS_RELAXED)?;
+            order = more & orders;
+            conditions = Some(if more & IS_RELAXED != 0 { Conditions::Relaxed } else { Conditions::Exact });
+        }
+        let write_order = match order {
             0 => None,
             CLOCK_ORDER => Some(WriteOrder::Clock),
             QUORUM_ORDER => Some(WriteOrder::Quorum),
@@ -350,6 +391,7 @@ impl Field for OptionsSpec {
         };
         let spec = OptionsSpec {
             write_order,
+            conditions,
             drop_changelog: flags & HAS_CHANGELOG != 0,
             is_restoring: flags & IS_RESTORING != 0,
             columnar: Field::get(reader)?,

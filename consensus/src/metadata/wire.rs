@@ -37,7 +37,7 @@ use std::{collections::BTreeMap, time::Duration};
 const FORMAT: u8 = 2;
 
 /// The fields that an error may name, beside [`OPTIONS`]. Any other, such as a newer build's, is decoded as `request`.
-const FIELDS: [&str; 46] = [
+const FIELDS: [&str; 47] = [
     "name",
     "mode",
     "shard_by",
@@ -84,6 +84,7 @@ const FIELDS: [&str; 46] = [
     "dead_letter",
     "leaders",
     "eviction",
+    "conditions",
 ];
 
 /// A request to a metadata replica.
@@ -506,6 +507,9 @@ mod tests {
                 redis_db: replicas.map(kvorum_api::RedisNumbers::from),
                 write_order: mode
                     .and_then(|is_clock| kvorum_api::WriteOrder::parse(if is_clock { "clock" } else { "quorum" })),
+                conditions: rest
+                    .3
+                    .map(|is_on| if is_on { kvorum_api::Conditions::Relaxed } else { kvorum_api::Conditions::Exact }),
                 schema: shards.map(|shards| shards.to_string()),
                 row_cache: replicas.and_then(|number| kvorum_api::RowCachePolicy::from_number(number as u8 % 4)),
                 layout: crate::metadata::LayoutSpec {

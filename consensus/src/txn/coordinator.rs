@@ -764,8 +764,8 @@ fn may_fail_before(part: &Part, failure: &Failure) -> bool {
         Step::Write(_, Operation::Put { condition, .. } | Operation::Delete { condition, .. }) => {
             *condition != Condition::Always
         }
-        Step::Write(_, Operation::Increment { .. }) | Step::Check(..) | Step::Touch(_) | Step::CheckSpan(..) => true,
-        Step::Note(_) => true,
+        Step::Write(_, Operation::Increment { .. } | Operation::Touch { .. }) => true,
+        Step::Check(..) | Step::Touch(_) | Step::CheckSpan(..) | Step::Note(_) => true,
         Step::PutCollection(put) => put.condition != Condition::Always,
         Step::SpliceCollection(_) => true,
         Step::Get(_)

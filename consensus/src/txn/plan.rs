@@ -178,9 +178,7 @@ impl<'a> Shards<'a> {
                     self.check_lease_residency(operation.key())?;
                 }
                 let mut operation = operation.clone();
-                let (Operation::Put { key, .. } | Operation::Delete { key, .. } | Operation::Increment { key, .. }) =
-                    &mut operation;
-                *key = placed.clone();
+                *operation.key_mut() = placed.clone();
                 let write = (shard, Step::Write(table, operation));
                 match lease {
                     None => vec![write],

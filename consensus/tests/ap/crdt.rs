@@ -22,7 +22,7 @@ fn increment(key: &str, delta: i64) -> WriteCommand {
 fn with(mut command: WriteCommand, wanted: Condition) -> WriteCommand {
     match &mut command.operations[0] {
         Operation::Put { condition, .. } | Operation::Delete { condition, .. } => *condition = wanted,
-        Operation::Increment { .. } => panic!("an increment has no condition"),
+        other => panic!("{other:?} has no condition"),
     }
     command
 }

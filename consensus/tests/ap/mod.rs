@@ -13,6 +13,7 @@ mod partitions;
 mod randomized;
 mod repair;
 mod tombstone_gc;
+mod touch;
 mod watch;
 mod write_order;
 mod writes;

@@ -60,9 +60,7 @@ async fn write_at(node: &Node, mut command: WriteCommand, ack: WriteAck) -> Opti
     let row = map.keyspace(NAME)?;
     let placed = row.sharding.placement_key(command.operations[0].key());
     let replica = node.replicator(map.shard_of(row.id, &placed)?.shard)?;
-    let (Operation::Put { key, .. } | Operation::Delete { key, .. } | Operation::Increment { key, .. }) =
-        &mut command.operations[0];
-    *key = placed;
+    *command.operations[0].key_mut() = placed;
     let written = replica.write(command, RequestContext { ack, ..context(5_000) }).await;
     Some(written.map(drop))
 }

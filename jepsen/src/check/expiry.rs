@@ -1,8 +1,10 @@
 //! Expiry checker: no key goes before its time, and no acknowledged write or delete is without effect.
 //!
 //! Time is that of the history, so no node's clock has a say. A `write` has the value `{value, ttl_ms, ack}` with a
-//! `value` that is unique for its key, and a `delete` has `{ack}`; `ttl_ms` and `ack` are optional. A `read` returns
-//! the value or nil. Without `ack` and `level`, an operation counts as one at a quorum. A write with
+//! `value` that is unique for its key, and a `delete` has `{ack}`; `ttl_ms` and `ack` are optional. A `touch` has
+//! `{ttl_ms, ack}`, and fails if the key is absent. A `read` returns the value or nil.
+//!
+//! Without `ack` and `level`, an operation counts as one at a quorum. A write with
 //! `may_be_late` need not expire in time: a lone replica may have taken its deadline from a fast clock.
 //!
 //! **Invariant.** A read must reflect an update only if their replicas overlap. An indeterminate update can explain
@@ -30,11 +32,12 @@ enum Replicas {
     All,
 }
 
-/// A write or delete that may have happened.
+/// A write, delete or touch that may have happened.
 struct Update<'a> {
     operation: &'a Operation,
-    /// `None` for a delete.
+    /// `None` for a delete or a touch.
     value: Option<&'a Value>,
+    is_touch: bool,
     ttl_ns: Option<u64>,
     replicas: Replicas,
 }
@@ -45,8 +48,8 @@ impl<'a> Update<'a> {
         let field = |name| operation.argument.field(name).filter(|value| !value.is_nil());
         let value = match operation.name.as_str() {
             "write" => Some(field("value").ok_or_else(|| invalid("value: a write needs a map with a `value`"))?),
-            "delete" => None,
-            _ => return Err(invalid("operation: expected read, write or delete")),
+            "delete" | "touch" => None,
+            _ => return Err(invalid("operation: expected read, write, delete or touch")),
         };
         let ttl_ns = match field("ttl_ms") {
             None => None,
@@ -59,7 +62,7 @@ impl<'a> Update<'a> {
             Some("all") => Replicas::All,
             Some(_) => return Err(invalid("value: `ack` must be one, quorum or all")),
         };
-        Ok(Update { operation, value, ttl_ns, replicas })
+        Ok(Update { operation, value, is_touch: operation.name == "touch", ttl_ns, replicas })
     }
 
     /// Whether `read` must return this update or a newer one.
@@ -76,7 +79,7 @@ impl<'a> Update<'a> {
         overlaps && self.operation.precedes(read)
     }
 
-    /// Whether this update must win over `earlier`. Quorums order their updates, and clocks order the others. A put at
+    /// Whether this update must win over `earlier`, or for a touch over its expiry. Quorums order their updates, and clocks order the others. A put at
     /// `one` promises nothing: a lone replica takes it without knowing the time.
     fn supersedes(&self, earlier: &Update<'_>) -> bool {
         let Some(completed_ns) = earlier.operation.completed_ns() else { return false };
@@ -84,6 +87,11 @@ impl<'a> Update<'a> {
             return false;
         }
         let is_by_clock = self.replicas == Replicas::One || earlier.replicas == Replicas::One;
+        // A touch at `one` may have found any value. No touch replaces a delete.
+        let is_delete = earlier.value.is_none() && !earlier.is_touch;
+        if (self.is_touch || earlier.is_touch) && (is_by_clock || is_delete) {
+            return false;
+        }
         let margin_ns = if is_by_clock { SKEW_NS } else { 0 };
         completed_ns.saturating_add(margin_ns) < self.operation.invoked_ns
     }
@@ -91,10 +99,10 @@ impl<'a> Update<'a> {
     /// Whether the key may be absent because of this update at `time_ns`.
     fn may_remove_by(&self, time_ns: u64) -> bool {
         let invoked_ns = self.operation.invoked_ns;
-        match (self.value, self.ttl_ns) {
-            (None, _) => invoked_ns <= time_ns,
-            (Some(_), Some(ttl_ns)) => invoked_ns.saturating_add(ttl_ns.saturating_sub(SKEW_NS)) <= time_ns,
-            (Some(_), None) => false,
+        match self.ttl_ns {
+            _ if self.value.is_none() && !self.is_touch => invoked_ns <= time_ns,
+            Some(ttl_ns) => invoked_ns.saturating_add(ttl_ns.saturating_sub(SKEW_NS)) <= time_ns,
+            None => false,
         }
     }
 }
@@ -146,11 +154,12 @@ fn check_present(read: &Operation, updates: &[Update<'_>], required: &[&Update<'
     let Some(write) = updates.iter().find(|update| update.value == Some(&read.result)) else {
         return Some(Finding::new(key, format!("{read} returned what was never written"), &[read.id]));
     };
-    if let Some(later) = required.iter().find(|later| later.supersedes(write)) {
+    if let Some(later) = required.iter().find(|later| !later.is_touch && later.supersedes(write)) {
         let what = format!("{} is without effect: the older {} was read afterwards", later.operation, read.result);
         return Some(Finding::new(key, what, &[write.operation.id, later.operation.id, read.id]));
     }
-    if matches!(write.operation.argument.field("may_be_late"), Some(Value::Bool(true))) {
+    let may_be_late = matches!(write.operation.argument.field("may_be_late"), Some(Value::Bool(true)));
+    if may_be_late || updates.iter().any(|update| update.is_touch) {
         return None;
     }
     let due_ns = write.operation.completed_ns()?.saturating_add(write.ttl_ns?);
@@ -184,6 +193,16 @@ mod tests {
         assert_eq!(verdict(&[WRITE, "3-4 c2 delete:k - ?", "10-11 c1 read:k - null"]), "");
         assert!(verdict(&[WRITE, "3-4 c2 delete:k - fail", "10-11 c1 read:k - null"]).contains("before its time"));
         assert!(verdict(&[WRITE, "100-101 c1 read:k - 1"]).contains("did not expire"));
+    }
+
+    #[test]
+    fn touch_replaces_the_expiry_and_undoes_no_delete() {
+        let touch = r#"3-4 c2 touch:k {"ttl_ms":600000} ok"#;
+        assert!(verdict(&[WRITE, touch, "100-101 c1 read:k - null"]).contains("before its time"));
+        assert_eq!(verdict(&[WRITE, touch, "100-101 c1 read:k - 1", "700-701 c1 read:k - null"]), "");
+        let delete = "3-4 c1 delete:k - ok";
+        let late_touch = r#"5-6 c2 touch:k {"ttl_ms":600000} ok"#;
+        assert!(verdict(&[WRITE, delete, late_touch, "7-8 c1 read:k - 1"]).contains("without effect"));
     }
 
     #[test]

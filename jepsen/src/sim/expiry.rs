@@ -1,5 +1,5 @@
-//! The expiry workload of runs with a wrong clock: writes with and without a time to live, deletes and reads, in both
-//! modes. The `expiry` checker judges its history by simulated true time.
+//! The expiry workload of runs with a wrong clock: writes with and without a time to live, touches, deletes and reads, in
+//! both modes. The `expiry` checker judges its history by simulated true time.
 //!
 //! **Invariant.** A request is sent once, so each value is written at most once.
 
@@ -20,7 +20,7 @@ use crate::{
 use bytes::Bytes;
 use kvorum_api::{Effect, KeyspaceId, Mode, ReadLevel, WriteAck};
 use kvorum_consensus::RequestContext;
-use kvorum_storage::{Condition, Operation, WriteCommand};
+use kvorum_storage::{Condition, Operation, Outcome, WriteCommand};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{
     task::JoinSet,
@@ -43,6 +43,7 @@ const TTLS_MS: [Option<u64>; 4] = [None, Some(2_500), Some(1_800_000), Some(1_80
 enum Request {
     Write { value: String, ttl_ms: Option<u64>, ack: WriteAck },
     Delete { ack: WriteAck },
+    Touch { ttl_ms: Option<u64>, ack: WriteAck },
     Read(ReadLevel),
 }
 
@@ -112,6 +113,8 @@ impl ExpiryClient {
             let is_old_read = matches!(request, Request::Read(_)) && self.client.rng.hits(300);
             let first = if is_old_read { 0 } else { oldest_written };
             let number = self.client.rng.within(first..oldest_written + KEYS_WRITTEN);
+            // The checker cannot tell when a touched key must have expired, so half of the keys get no touch.
+            let number = if matches!(request, Request::Touch { .. }) { number | 1 } else { number };
             self.perform(mode, number, request).await;
             sleep(self.client.rng.millis(0..120)).await;
         }
@@ -128,9 +131,10 @@ impl ExpiryClient {
                 *rng.pick(&[ReadLevel::One, ReadLevel::Quorum, ReadLevel::All]),
             ),
         };
-        match rng.within(0..10) {
+        match rng.within(0..12) {
             0..=3 => Request::Write { value, ttl_ms: *rng.pick(&TTLS_MS), ack },
             4 => Request::Delete { ack },
+            5 | 6 => Request::Touch { ttl_ms: *rng.pick(&TTLS_MS), ack },
             _ => Request::Read(level),
         }
     }
@@ -181,6 +185,11 @@ impl Request {
                 record("write").with_value(Value::Map(fields))
             }
             Request::Delete { ack } => record("delete").with_value(Value::Map(with_ack(ack))),
+            Request::Touch { ttl_ms, ack } => {
+                let mut fields = with_ack(ack);
+                fields.insert("ttl_ms".to_owned(), ttl_ms.map_or(Value::Nil, |ttl_ms| Value::Int(ttl_ms as i64)));
+                record("touch").with_value(Value::Map(fields))
+            }
             Request::Read(level) => Record { level: Some(*level), ..record("read") },
         }
     }
@@ -199,9 +208,11 @@ impl Request {
                 (Operation::Put { key, value: value.into(), ttl_ms, condition, return_previous: false }, ack)
             }
             Request::Delete { ack } => (Operation::Delete { key, condition, return_previous: false }, ack),
+            Request::Touch { ttl_ms, ack } => (Operation::Touch { key, ttl_ms }, ack),
         };
         let command = WriteCommand { request: None, principal: None, operations: vec![operation] };
         match replicator.write(command, RequestContext { ack, ..context }).await {
+            Ok(written) if matches!(written.outcome, Outcome::Written { applied: false, .. }) => Err(Effect::None),
             Ok(_) => Ok(Value::Nil),
             Err(error) => Err(error.effect()),
         }

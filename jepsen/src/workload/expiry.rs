@@ -1,4 +1,4 @@
-//! The `expiry` workload: writes with and without a time to live, deletes and reads, in CP and AP, through any node.
+//! The `expiry` workload: writes with and without a time to live, touches, deletes and reads, in CP and AP.
 //!
 //! **Invariant.** A key is written for a few seconds and only read afterwards, because one update of unknown outcome
 //! can explain every later read of its key.
@@ -11,7 +11,7 @@ use super::{
 use crate::history::Value;
 use anyhow::Result;
 use futures::{FutureExt as _, future::BoxFuture};
-use kvorum_client::{Cp, Keyspace, Put, ReadLevel, Write, WriteAck};
+use kvorum_client::{Cp, Keyspace, Put, ReadLevel, Touch, Write, WriteAck};
 use rand::{RngExt as _, seq::IndexedRandom as _};
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
@@ -80,6 +80,17 @@ async fn update(caller: &mut Caller, keyspace: Keyspace<Cp>, key: String) {
     caller.record(Call::write("write", key, Value::Map(fields)), put).await;
 }
 
+/// As a batch, so that the touch of an absent key fails.
+async fn touch(caller: &mut Caller, keyspace: Keyspace<Cp>, key: String) {
+    let ttl_ms = *TTLS_MS.choose(&mut caller.rng).expect("not empty");
+    let touch = match ttl_ms {
+        Some(ttl_ms) => Touch::new(key.as_str(), Duration::from_millis(ttl_ms.into())),
+        None => Touch::persist(key.as_str()),
+    };
+    let fields = BTreeMap::from([("ttl_ms".to_owned(), ttl_ms.map_or(Value::Nil, |ttl_ms| Value::Int(ttl_ms.into())))]);
+    caller.record(Call::write("touch", key, Value::Map(fields)), run_write(keyspace.batch().operation(touch))).await;
+}
+
 fn put<M>(keyspace: &Keyspace<M>, key: &str, value: i64, ttl_ms: Option<u32>) -> Write<Put, M> {
     let put = keyspace.put(key, value.to_string());
     match ttl_ms {
@@ -101,9 +112,13 @@ impl Workload for Expiry {
             let oldest_written = self.begun.elapsed().as_secs();
             let is_read = caller.rng.random();
             let first = if is_read && caller.rng.random() { 0 } else { oldest_written };
-            let key = key(name, caller.rng.random_range(first..oldest_written + KEYS_WRITTEN));
+            let number = caller.rng.random_range(first..oldest_written + KEYS_WRITTEN);
+            let key = key(name, number);
             if is_read {
                 Box::pin(read(caller, keyspace, key)).await;
+            } else if number % 2 == 1 && caller.rng.random() {
+                // The checker cannot tell when a touched key must have expired, so half of the keys get no touch.
+                Box::pin(touch(caller, keyspace, key)).await;
             } else {
                 Box::pin(update(caller, keyspace, key)).await;
             }

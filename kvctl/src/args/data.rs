@@ -45,7 +45,7 @@ pub struct Element {
 }
 
 /// A write's condition; at most one may be given.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 #[group(multiple = false)]
 pub struct If {
     /// Only if the key does not exist
@@ -152,6 +152,20 @@ pub struct Increment {
     /// Also print the previous value
     #[arg(long)]
     pub prev: bool,
+    /// Replicas that must acknowledge the write (ap): one, local_quorum, quorum, all [default: the keyspace's]
+    #[arg(long, value_name = "ACK", value_parser = parse::ack)]
+    pub ack: Option<WriteAck>,
+}
+
+#[derive(Debug, Args)]
+pub struct Touch {
+    pub key: OsString,
+    /// The new time to live, from now: 500ms, 30s, 5m, 12h, 7d
+    #[arg(long, value_name = "TIME", value_parser = parse::duration, required_unless_present = "persist")]
+    pub ttl: Option<Duration>,
+    /// Remove the expiry, or set the keyspace's default time to live
+    #[arg(long, conflicts_with = "ttl")]
+    pub persist: bool,
     /// Replicas that must acknowledge the write (ap): one, local_quorum, quorum, all [default: the keyspace's]
     #[arg(long, value_name = "ACK", value_parser = parse::ack)]
     pub ack: Option<WriteAck>,

@@ -39,7 +39,7 @@ use clap::{
 pub use cluster::{Cluster, ClusterEvents, ClusterStatus, RollingRestart, UpdatePods, Upgrade};
 pub use cluster_file::{Apply, ClusterFileCommand, Diff, PlanFlags};
 pub use consumer::{Consumer, CreateConsumer, RunConsumer, consumer_name};
-pub use data::{Batch, CompareAndSet, Delete, Element, Get, GetCommand, If, Increment, Put, Scan, SetCommand};
+pub use data::{Batch, CompareAndSet, Delete, Element, Get, GetCommand, If, Increment, Put, Scan, SetCommand, Touch};
 pub use files::{Export, Import};
 use kvorum_analytics::query::{Statement, Table};
 use kvorum_client::{ReadLevel, RequestId, Security};
@@ -177,6 +177,8 @@ pub enum Command {
     Cas(CompareAndSet),
     /// Add to a number; an absent key counts from 0
     Incr(Increment),
+    /// Change when a key expires, and keep its value
+    Touch(Touch),
     /// Add, remove and list set elements (ap keyspaces with merge rule set)
     #[command(subcommand)]
     Set(SetCommand),
@@ -320,7 +322,12 @@ fn unused(command: &Command) -> &'static [&'static str] {
         Command::Scan(_) => &["request_id", "transport"],
         Command::Del(delete) if delete.key.is_none() => &["level", "request_id"],
         Command::Put(Put { lease: Some(_), .. }) => &["level", "transport"],
-        Command::Put(_) | Command::Del(_) | Command::Cas(_) | Command::Incr(_) | Command::Batch(_) => &["level"],
+        Command::Put(_)
+        | Command::Del(_)
+        | Command::Cas(_)
+        | Command::Incr(_)
+        | Command::Touch(_)
+        | Command::Batch(_) => &["level"],
         Command::Txn(txn) if !txn.is_list() => &["level", "transport"],
         Command::Lock(LockArgs { holding, .. }) | Command::Elect(Elect { holding, .. })
             if !holding.command.is_empty() =>
@@ -396,8 +403,8 @@ pub fn connects(command: &Command) -> bool {
 
 /// Whether any one node can serve the command.
 fn can_be_forwarded(command: &Command) -> bool {
-    use Command::{Batch, Cas, Del, Get, Incr, Put, Scan, Set, Shell};
-    matches!(command, Shell | Get(_) | Put(_) | Del(_) | Cas(_) | Incr(_) | Set(_) | Scan(_) | Batch(_))
+    use Command::{Batch, Cas, Del, Get, Incr, Put, Scan, Set, Shell, Touch};
+    matches!(command, Shell | Get(_) | Put(_) | Del(_) | Cas(_) | Incr(_) | Touch(_) | Set(_) | Scan(_) | Batch(_))
 }
 
 /// Whether a global flag appears anywhere on the command line. Defaults and the environment do not count.

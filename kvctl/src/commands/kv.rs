@@ -1,17 +1,17 @@
-//! The single-key commands: `get`, `put`, `del`, `cas` and `incr`.
+//! The single-key commands: `get`, `put`, `del`, `cas`, `incr` and `touch`.
 
 use super::crdt;
 use crate::{
-    args::{CompareAndSet, Delete, Get, Globals, If, Increment, OutputFormat, Put, parse},
+    args::{CompareAndSet, Delete, Get, Globals, If, Increment, OutputFormat, Put, Touch, parse},
     exit::{CONDITION_FAILED, CONFLICT, NOT_FOUND, Usage, print_stderr},
     output::{Output, bytes_json, collection, entry_json, escaped, receipt_json, scope_json, single_json},
     session::KeyspaceAccess,
 };
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
-use kvorum_client::{ClientError, Condition, Entry, OperationStatus, ReadAt, Write, Written};
+use kvorum_client::{ClientError, Condition, Entry, Keyspace, OperationStatus, ReadAt, Write, Written};
 use serde_json::json;
-use std::{future::IntoFuture, os::unix::ffi::OsStringExt as _, process::ExitCode};
+use std::{future::IntoFuture, os::unix::ffi::OsStringExt as _, process::ExitCode, time::Duration};
 
 pub async fn get(globals: &Globals, output: &Output, get: Get, at: Option<ReadAt>) -> anyhow::Result<ExitCode> {
     let key = parse::key(get.key);
@@ -165,8 +165,7 @@ pub async fn increment(globals: &Globals, output: &Output, increment: Increment)
     let by = increment.by;
     let counted = match increment.ack {
         Some(ack) => {
-            let unconditional = If { if_absent: false, if_present: false, if_version: None, if_value: None };
-            check_ap_flags("--ack", globals, increment.prev, &unconditional)?;
+            check_ap_flags("--ack", globals, increment.prev, &If::default())?;
             access.counters().increment(key, by).ack(ack).await
         }
         None if increment.prev => send_with_request_id(globals, access.increment(key, by).return_previous()).await,
@@ -190,6 +189,34 @@ pub async fn increment(globals: &Globals, output: &Output, increment: Increment)
         OutputFormat::Json => output.json(&single_json(true, written))?,
     }
     Ok(ExitCode::SUCCESS)
+}
+
+pub async fn touch(globals: &Globals, output: &Output, touch: Touch) -> anyhow::Result<ExitCode> {
+    let access = KeyspaceAccess::open(globals)?;
+    let key = parse::key(touch.key);
+    let touched = match touch.ack {
+        Some(ack) => {
+            check_ap_flags("--ack", globals, false, &If::default())?;
+            touch_in(&access.leaderless(), &key, touch.ttl).ack(ack).await
+        }
+        None => send_with_request_id(globals, touch_in(&access, &key, touch.ttl)).await,
+    };
+    let touched = access.finish(touched)?;
+    if touched.found {
+        return print_write(output, false, &access, Ok(touched.written));
+    }
+    match output.format {
+        OutputFormat::Json => output.json(&single_json(false, &touched.written))?,
+        OutputFormat::Table | OutputFormat::Raw => print_stderr(&format!("not found: {}", escaped(&key))),
+    }
+    Ok(ExitCode::from(NOT_FOUND))
+}
+
+fn touch_in<M>(keyspace: &Keyspace<M>, key: &[u8], ttl: Option<Duration>) -> Write<kvorum_client::Touch, M> {
+    match ttl {
+        Some(ttl) => keyspace.touch(key, ttl),
+        None => keyspace.persist(key),
+    }
 }
 
 async fn send_with_request_id<O, T>(globals: &Globals, write: Write<O>) -> Result<T, ClientError>

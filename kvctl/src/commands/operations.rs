@@ -5,6 +5,7 @@
 //!   {"op":"put", "key":{"b64":"/wA="}, "value":{"utf8":"x"}, "if_value":"old", "prev":true}
 //!   {"op":"del", "key":"b", "if_version":"116139213283328000-1-1"}
 //!   {"op":"incr", "key":"n", "by":-5}
+//!   {"op":"touch", "key":"session", "ttl":"1h"}
 //!   {"op":"get", "keyspace":"stock", "key":"kettle"}
 //!   {"op":"check", "key":"c", "if_present":true}
 //! ```
@@ -18,7 +19,7 @@ use anyhow::Context as _;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use kvorum_analytics::reader::decode_text;
-use kvorum_client::{Condition, Delete, Increment, Operation, Put, Refused};
+use kvorum_client::{Condition, Delete, Increment, Operation, Put, Refused, Touch};
 use serde::{Deserialize, Deserializer, de::Error as _};
 use std::{
     fs::File,
@@ -93,6 +94,13 @@ enum Fields {
         by: i64,
         #[serde(default)]
         prev: bool,
+    },
+    Touch {
+        keyspace: Option<String>,
+        key: Text,
+        ttl: Option<String>,
+        #[serde(default)]
+        persist: bool,
     },
     Get {
         keyspace: Option<String>,
@@ -242,6 +250,15 @@ fn parse(text: &str) -> Result<Line, String> {
             let key = key.bytes()?;
             let increment = Increment::new(&key, by);
             line(keyspace, key, Action::Write(if prev { increment.return_previous() } else { increment }.into()))
+        }
+        Fields::Touch { keyspace, key, ttl, persist } => {
+            let key = key.bytes()?;
+            let touch = match (ttl, persist) {
+                (Some(ttl), false) => Touch::new(&key, parse::duration(&ttl).map_err(|error| error.to_string())?),
+                (None, true) => Touch::persist(&key),
+                _ => return Err("a touch needs one of ttl, persist".to_owned()),
+            };
+            line(keyspace, key, Action::Write(touch.into()))
         }
         Fields::Get { keyspace, key } => line(keyspace, key.bytes()?, Action::Get),
         Fields::Check { keyspace, key, if_absent, if_present, if_version, if_value } => {

@@ -534,7 +534,8 @@ impl Store {
     ) -> Result<WriteResult> {
         match self.outcome_of(reply?)? {
             Outcome::Committed(mut results) => Ok(results.pop().unwrap_or_default()),
-            _ => unreachable!("an AP write has no condition"),
+            // Only a touch fails so. Its key has gone since the command read it, as if the touch had come first.
+            _ => Ok(WriteResult::default()),
         }
     }
 

@@ -196,6 +196,10 @@ mod nat {
             Err(Status::unimplemented("not used"))
         }
 
+        async fn touch(&self, _: Request<proto::TouchRequest>) -> Reply<proto::WriteReply> {
+            Err(Status::unimplemented("not used"))
+        }
+
         async fn batch(&self, _: Request<proto::BatchRequest>) -> Reply<proto::WriteReply> {
             Err(Status::unimplemented("not used"))
         }

@@ -64,7 +64,8 @@ pub(super) struct PendingChanges {
 impl PendingChanges {
     pub(super) fn push(&mut self, key: &Bytes, old: Option<Entry>, new: &Entry, principal: Option<&str>) {
         let version = new.version;
-        let time_ms = new.version.stamp.ms();
+        let touch = new.touch.clone();
+        let time_ms = new.last_write().stamp.ms();
         let old = old.filter(|old| !old.is_deleted() && !old.is_expired_at(time_ms));
         let is_deleted = new.is_deleted();
         let kind = match (&old, is_deleted) {
@@ -74,7 +75,7 @@ impl PendingChanges {
             (None, false) => ChangeKind::Insert,
         };
         if new.rule == MergeRule::Lww {
-            self.dots.push(Dot { actor: version.actor, number: new.number });
+            self.dots.push(Dot { actor: new.last_write().actor, number: new.number });
         }
         let key = key.clone();
         let new = (!is_deleted).then(|| new.clone());
@@ -94,6 +95,7 @@ impl PendingChanges {
             old,
             pages: None,
             evicted: None,
+            touch,
         });
     }
 }
@@ -253,7 +255,8 @@ impl Page {
             let number = self.changes.u64()?;
             let change = Change::decode(seq, self.changes.bytes()?)?;
             if number > 0 {
-                batch.dots.push(Dot { actor: change.version.actor, number });
+                let write = change.touch.as_deref().unwrap_or(&change.version);
+                batch.dots.push(Dot { actor: write.actor, number });
             }
             batch.changes.push(change);
         }

@@ -226,6 +226,9 @@ impl DigestBuilder {
         if entry_digest.context_hash != 0 {
             self.hash.update(&entry_digest.context_hash.to_be_bytes());
         }
+        if let Some(touch) = entry_digest.touch {
+            self.hash.update(&touch.to_bytes());
+        }
     }
 
     fn finish(self, start: Bytes, end: Option<Bytes>, bytes: usize) -> RangeDigest {

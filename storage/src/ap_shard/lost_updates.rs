@@ -29,6 +29,7 @@ impl ApShard {
         let by = incoming.version.actor.node;
         if stored.version.actor.node != here
             || by == here
+            || stored.touch.is_some()
             || incoming.version <= stored.version
             || incoming.rule != MergeRule::Lww
         {

@@ -241,7 +241,7 @@ impl ApShard {
                     let is_concurrent = is_new && by.actor.node == self.spec.node;
                     losers.push(SupersededWrite { position, by: by.stamp, is_concurrent });
                 }
-                state.highest = state.highest.max(write.entry.version.stamp);
+                state.highest = state.highest.max(write.entry.last_write().stamp);
             }
             if record.marks.has_crdt_watermark() && !state.marks.has_crdt_watermark() {
                 // Older builds did not track deleted CRDT values, so a sweep must look for them.
@@ -310,13 +310,14 @@ impl ApShard {
                 self.record_overwritten(&stored, &write.entry);
                 let winner = stored.merge(write.entry.clone());
                 if winner.digest() == digest {
-                    // A CRDT write never loses: its effect was merged already.
-                    let is_superseded = write.entry.rule == MergeRule::Lww && version != write.entry.version;
+                    // A CRDT write never loses: its effect was merged already. A touch has no value to lose.
+                    let is_put_or_delete = write.entry.rule == MergeRule::Lww && write.entry.touch.is_none();
+                    let is_superseded = is_put_or_delete && version != write.entry.version;
                     return Ok(is_superseded.then_some(version));
                 }
                 winner
             }
-            // The key was deleted or expired, and then garbage-collected.
+            // The key was deleted or expired, and then garbage-collected. A later touch does not bring it back.
             None if write.entry.version.stamp <= gc_watermark => return Ok(None),
             None => write.entry.clone(),
         };

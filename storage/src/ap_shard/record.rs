@@ -16,6 +16,7 @@ use crate::{
     entry::Entry,
     error::StorageError,
     fence::Fence,
+    planted,
 };
 use bytes::Bytes;
 use kvorum_api::{Dot, MergeRule, PlacementRange, Stamp, Version, VersionVector};
@@ -58,7 +59,8 @@ pub struct DurableMarks {
     /// The last such start count that ended in a clean shutdown, with all acknowledged writes durable.
     pub last_clean_shutdown: u64,
     /// At most `gc_watermark`. Every replica also has each write that was made without knowing all writes at or below
-    /// this stamp, so a deleted CRDT value there can be collected. 0 before feature version 5.
+    /// this stamp, so a deleted CRDT value or an expired touched entry there can be collected. 0 before feature version
+    /// 5, and under LWW before 7.
     pub crdt_watermark: Stamp,
     /// Which client requests the replica refuses. Never sent to a peer. 0 before feature version 6.
     pub fence: Fence,
@@ -90,10 +92,12 @@ impl DurableMarks {
         self.crdt_watermark > Stamp(0)
     }
 
-    /// The stamp up to which deleted entries of this merge rule can be collected.
+    /// The stamp up to which entries like this one can be collected. A touch that has not seen this entry's touch may
+    /// still prolong it, so a touched entry waits for the second pass.
     #[must_use]
-    pub fn watermark_of(&self, rule: MergeRule) -> Stamp {
-        if rule == MergeRule::Lww { self.gc_watermark } else { self.crdt_watermark }
+    pub fn watermark_of(&self, entry: &Entry) -> Stamp {
+        let is_touched = entry.touch.is_some() && !planted!("touched-entry-collected-early");
+        if entry.rule == MergeRule::Lww && !is_touched { self.gc_watermark } else { self.crdt_watermark }
     }
 }
 

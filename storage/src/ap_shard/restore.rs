@@ -75,12 +75,17 @@ impl ApShard {
         let gc_watermark = self.marks().gc_watermark;
         for (key, entry) in rows {
             let is_known = entry.rule == MergeRule::Lww && entry.dot().is_some_and(|dot| vector.has(dot));
-            if is_known || entry.version.stamp <= gc_watermark {
+            let data_key = keys::data_key(self.spec.keyspace, &key);
+            if is_known || entry.last_write().stamp <= gc_watermark {
                 gc_due = gc_due.min(entry.gc_due());
-                batch.put(ColumnFamily::Data, keys::data_key(self.spec.keyspace, &key), entry.encode());
-            } else {
-                newer.writes.push(ApWrite { key, entry });
+                batch.put(ColumnFamily::Data, data_key, entry.encode());
+                continue;
             }
+            if entry.version.stamp <= gc_watermark {
+                // The touch is new here, and the merge would ignore it if its value were absent.
+                batch.put(ColumnFamily::Data, data_key, Entry { touch: None, ..entry.clone() }.encode());
+            }
+            newer.writes.push(ApWrite { key, entry });
         }
         self.merge_onto(&mut log, batch, gc_due, &[(self.merged(), newer)])?;
         // The log does not have these rows.

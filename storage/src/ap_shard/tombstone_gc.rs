@@ -8,7 +8,8 @@
 //!
 //! A sweep goes through the rows in steps. Entries merged during a sweep are tracked separately, so the shard always
 //! knows the lowest watermark at which something can be collected. A shard with nothing to collect starts no GC round.
-//! The `consensus` crate agrees on the watermark. Deleted CRDT values have their own, the CRDT watermark.
+//! The `consensus` crate agrees on the watermark. Deleted CRDT values and touched entries have their own, the CRDT
+//! watermark.
 //!
 //! **Invariant.** A collected entry is invisible and at or below the watermark, and its key cannot be resurrected: a
 //! write at or below the watermark to an absent key is ignored.
@@ -43,7 +44,7 @@ pub struct GcProgress {
 impl Entry {
     /// The watermark at which this entry can be collected; [`NEVER`] for a live value.
     pub(super) fn gc_due(&self) -> Stamp {
-        let stamp = self.version.stamp;
+        let stamp = self.last_write().stamp;
         match (&self.value, self.expires_ms) {
             (None, _) => stamp,
             (Some(_), Some(expires_ms)) => stamp.max(Stamp::from_ms(expires_ms.min(NEVER.ms()))),
@@ -55,7 +56,7 @@ impl Entry {
     /// Whether a sweep under `marks` removes this entry.
     #[must_use]
     pub fn is_collectable(&self, marks: &DurableMarks) -> bool {
-        let watermark = marks.watermark_of(self.rule);
+        let watermark = marks.watermark_of(self);
         // The stamp first, which spares decoding a recent CRDT state.
         self.version.stamp <= watermark && self.gc_due() <= watermark
     }
@@ -111,7 +112,7 @@ impl ApShard {
             bytes += key.len() + row.len();
             let entry = Entry::decode(row)?;
             match entry.gc_due() {
-                gc_due if gc_due <= marks.watermark_of(entry.rule) => garbage.push(key),
+                gc_due if gc_due <= marks.watermark_of(&entry) => garbage.push(key),
                 gc_due => progress.gc_due = progress.gc_due.min(gc_due),
             }
         }

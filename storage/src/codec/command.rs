@@ -7,6 +7,7 @@
 //!   request?   0                    1 │ client │ sequence │ first sent │ lowest unanswered
 //!   operation  1 put │ flags │ ttl_ms? │ condition │ key │ value
 //!              2 delete │ flags │ condition │ key            3 increment │ flags │ key │ delta
+//!              4 touch │ flags │ ttl_ms? │ key
 //!   condition  0 always   1 absent   2 present   3 version │ 24 bytes   4 value │ bytes   5 seen │ vector
 //! ```
 
@@ -40,6 +41,7 @@ const EVICT: u8 = 6;
 const PUT: u8 = 1;
 const DELETE: u8 = 2;
 const INCREMENT: u8 = 3;
+const TOUCH: u8 = 4;
 
 const RETURN_PREVIOUS: u8 = 1;
 const HAS_TTL: u8 = 2;
@@ -105,6 +107,7 @@ fn operation_bytes(operation: &Operation) -> usize {
         }
         Operation::Delete { key, condition, .. } => 2 + condition_bytes(condition) + 4 + key.len(),
         Operation::Increment { key, .. } => 2 + 4 + key.len() + 8,
+        Operation::Touch { key, ttl_ms } => 2 + 8 * usize::from(ttl_ms.is_some()) + 4 + key.len(),
     }
 }
 
@@ -231,6 +234,14 @@ pub(super) fn put_operation(writer: &mut Writer, operation: &Operation) {
             writer.bytes(key);
             writer.i64(*delta);
         }
+        Operation::Touch { key, ttl_ms } => {
+            writer.u8(TOUCH);
+            writer.u8(flag(HAS_TTL, ttl_ms.is_some()));
+            if let Some(ttl_ms) = ttl_ms {
+                writer.u64(*ttl_ms);
+            }
+            writer.bytes(key);
+        }
     }
 }
 
@@ -252,6 +263,10 @@ pub(super) fn operation(reader: &mut Reader) -> Result<Operation, StorageError> 
         INCREMENT => {
             let flags = reader.flags(RETURN_PREVIOUS)?;
             Operation::Increment { key: reader.bytes()?, delta: reader.i64()?, return_previous: flags != 0 }
+        }
+        TOUCH => {
+            let ttl_ms = if reader.flags(HAS_TTL)? != 0 { Some(reader.u64()?) } else { None };
+            Operation::Touch { key: reader.bytes()?, ttl_ms }
         }
         other => return Err(reader.format_error(format!("operation {other}"))),
     })
@@ -325,8 +340,18 @@ mod tests {
         ]
     }
 
+    #[test]
+    fn touch_golden_bytes() {
+        for (ttl_ms, fixture) in [(None, &[4, 0][..]), (Some(9), &[4, 2, 0, 0, 0, 0, 0, 0, 0, 9])] {
+            let mut writer = Writer::with_capacity(0);
+            put_operation(&mut writer, &Operation::Touch { key: "k".into(), ttl_ms });
+            assert_eq!(writer.finish(), [fixture, &[0, 0, 0, 1, b'k']].concat());
+        }
+    }
+
     fn any_operation() -> impl Strategy<Value = Operation> {
         prop_oneof![
+            (small_bytes(), any::<Option<u64>>()).prop_map(|(key, ttl_ms)| Operation::Touch { key, ttl_ms }),
             (small_bytes(), small_bytes(), any::<Option<u64>>(), any_condition(), any::<bool>()).prop_map(
                 |(key, value, ttl_ms, condition, return_previous)| Operation::Put {
                     key,

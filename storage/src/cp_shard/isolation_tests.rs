@@ -54,7 +54,7 @@ impl Model {
                         self.rows.remove(key);
                     }
                 }
-                Operation::Increment { .. } => unreachable!("the test generates no increments"),
+                other => unreachable!("the test does not generate {other:?}"),
             }
         }
     }

@@ -292,6 +292,7 @@ fn operation_key(operation: &proto::Operation) -> &Bytes {
         Kind::Put(put) => &put.key,
         Kind::Delete(delete) => &delete.key,
         Kind::Increment(increment) => &increment.key,
+        Kind::Touch(touch) => &touch.key,
         Kind::Add(add) => &add.key,
         Kind::Remove(remove) => &remove.key,
     }
@@ -377,6 +378,10 @@ impl Kv for FakeNode {
         let operations = vec![proto::Operation { kind: increment.increment.map(Kind::Increment) }];
         let frame = WireWrite { id: increment.request_id, operations };
         Ok(Response::new(self.write("increment", increment.header.unwrap_or_default(), frame, timeout_flag).await?))
+    }
+
+    async fn touch(&self, _: Request<proto::TouchRequest>) -> Result<Response<proto::WriteReply>, Status> {
+        Err(Status::unimplemented("the fake has no expiry"))
     }
 
     async fn batch(&self, request: Request<proto::BatchRequest>) -> Result<Response<proto::WriteReply>, Status> {

@@ -39,7 +39,7 @@ pub(crate) struct DigestReadResponse {
 
 /// The digest of an entry, or the zero digest for an absent key.
 pub(crate) fn digest_of(entry: Option<&Entry>) -> EntryDigest {
-    entry.map_or(EntryDigest { version: Version::default(), context_hash: 0 }, Entry::digest)
+    entry.map_or(EntryDigest::plain(Version::default()), Entry::digest)
 }
 
 message!(DigestReadRequest, FORMAT, "digest read request");
@@ -79,7 +79,7 @@ mod tests {
 
     #[test]
     fn digest_read_round_trip_and_golden_bytes() {
-        let digest = EntryDigest { version: Version { stamp: Stamp(7), ..Version::default() }, context_hash: 0 };
+        let digest = EntryDigest::plain(Version { stamp: Stamp(7), ..Version::default() });
         let request = DigestReadRequest { epoch: 5, digests: vec![("k".into(), digest)] };
         #[rustfmt::skip]
         let fixture: &[u8] = &[

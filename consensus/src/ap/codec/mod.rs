@@ -10,7 +10,8 @@
 //! - digest: `1, count, (start, end?, rows 4, digest 8)…`; response `1, count, index 4…`
 //! - versions: `1, count, (key, version 24)…, marks (8 each)?`; response `1, count, index 4…`
 //!
-//! `digest?` is `0` (none), `1, version 24` or `2, version 24, mark 8`. Marks are sent only for CRDT entries.
+//! `digest?` is `0` (none), `1, version 24`, `2, version 24, mark 8` or `3, version 24, touch 24`. Marks are sent only
+//! for CRDT entries. A list of versions that has a touch is `2, count, (key, version 24, touch 24?)…`.
 //!
 //! The header holds the responder's epoch (8) and whether it is in the joint state (1). A replicate response lists the
 //! writes superseded by newer entries. A read response carries an entry only if the sender needs it. Indexes refer to
@@ -173,11 +174,16 @@ impl Field for ReadRequest {
         writer.u64(self.epoch);
         match self.known_digest {
             None => writer.u8(0),
-            Some(EntryDigest { version, context_hash: 0 }) => {
+            Some(EntryDigest { version, touch: Some(touch), .. }) => {
+                writer.u8(3);
+                writer.version(version);
+                writer.version(touch);
+            }
+            Some(EntryDigest { version, context_hash: 0, touch: None }) => {
                 writer.u8(1);
                 writer.version(version);
             }
-            Some(EntryDigest { version, context_hash }) => {
+            Some(EntryDigest { version, context_hash, touch: None }) => {
                 writer.u8(2);
                 writer.version(version);
                 writer.u64(context_hash);
@@ -190,8 +196,9 @@ impl Field for ReadRequest {
         let epoch = reader.u64()?;
         let known_digest = match reader.u8()? {
             0 => None,
-            1 => Some(EntryDigest { version: reader.version()?, context_hash: 0 }),
-            2 => Some(EntryDigest { version: reader.version()?, context_hash: reader.u64()? }),
+            1 => Some(EntryDigest::plain(reader.version()?)),
+            2 => Some(EntryDigest { version: reader.version()?, context_hash: reader.u64()?, touch: None }),
+            3 => Some(EntryDigest { version: reader.version()?, context_hash: 0, touch: Some(reader.version()?) }),
             other => return Err(reader.format_error(format!("an entry digest of kind {other}"))),
         };
         Ok(ReadRequest { epoch, known_digest, key: reader.rest() })
@@ -251,11 +258,15 @@ pub(super) fn decode_range_digests(bytes: Bytes) -> DecodeResult<Vec<RangeDigest
 
 pub(super) fn encode_versions(versions: &[(Bytes, EntryDigest)]) -> Bytes {
     let bytes: usize = versions.iter().map(|(key, _)| 4 + key.len() + Version::BYTES + 8).sum();
-    let mut writer = Writer::new(FORMAT, 4 + bytes);
+    let has_touches = versions.iter().any(|(_, digest)| digest.touch.is_some());
+    let mut writer = Writer::new(if has_touches { FORMAT_V2 } else { FORMAT }, 4 + bytes);
     writer.count(versions.len());
     for (key, digest) in versions {
         writer.bytes(key);
         writer.version(digest.version);
+        if has_touches {
+            digest.touch.put(&mut writer);
+        }
     }
     if versions.iter().any(|(_, digest)| digest.context_hash != 0) {
         for (_, digest) in versions {
@@ -266,13 +277,19 @@ pub(super) fn encode_versions(versions: &[(Bytes, EntryDigest)]) -> Bytes {
 }
 
 pub(super) fn decode_versions(bytes: Bytes) -> DecodeResult<Vec<(Bytes, EntryDigest)>> {
-    let mut reader = Reader::open("versions of entries", bytes, FORMAT)?;
-    let versions: Vec<(Bytes, Version)> = Field::get(&mut reader)?;
-    let has_marks = !reader.is_at_end();
-    let mut digests = Vec::with_capacity(versions.len());
-    for (key, version) in versions {
-        let context_hash = if has_marks { reader.u64()? } else { 0 };
-        digests.push((key, EntryDigest { version, context_hash }));
+    let (mut reader, format) = Reader::open_up_to("versions of entries", bytes, FORMAT_V2)?;
+    let count = reader.count(4 + Version::BYTES)?;
+    let mut digests = Vec::with_capacity(count);
+    for _ in 0..count {
+        let key = reader.bytes()?;
+        let version = reader.version()?;
+        let touch = if format == FORMAT_V2 { Field::get(&mut reader)? } else { None };
+        digests.push((key, EntryDigest { version, context_hash: 0, touch }));
+    }
+    if !reader.is_at_end() {
+        for (_, digest) in &mut digests {
+            digest.context_hash = reader.u64()?;
+        }
     }
     reader.end()?;
     Ok(digests)
@@ -307,7 +324,7 @@ mod tests {
     }
 
     fn a_digest(stamp: u64, mark: u64) -> EntryDigest {
-        EntryDigest { version: a_version(stamp), context_hash: mark }
+        EntryDigest { version: a_version(stamp), context_hash: mark, touch: None }
     }
 
     fn a_vector(last: u64) -> VersionVector {
@@ -332,7 +349,7 @@ mod tests {
             indexes in proptest::collection::vec(0usize..9, 0..4),
         ) {
             let header = ReplyHeader { epoch: last, is_joint: is_same };
-            let digest = known_digest.map(|stamp| EntryDigest { version: a_version(stamp), context_hash: mark });
+            let digest = known_digest.map(|stamp| EntryDigest { version: a_version(stamp), context_hash: mark, touch: None });
             let request = ReadRequest { epoch: last, known_digest: digest, key };
             prop_assert_eq!(ReadRequest::decode(request.encode()), Ok(request));
             let expires_ms = None;
@@ -352,7 +369,7 @@ mod tests {
             let range_digests: Vec<RangeDigest> = range_digests.collect();
             prop_assert_eq!(decode_range_digests(encode_range_digests(&range_digests)), Ok(range_digests));
             let versions = versions.into_iter().map(|(key, stamp, own)| {
-                (key, EntryDigest { version: a_version(stamp), context_hash: mark & own })
+                (key, EntryDigest { version: a_version(stamp), context_hash: mark & own, touch: None })
             });
             let versions: Vec<(Bytes, EntryDigest)> = versions.collect();
             prop_assert_eq!(decode_versions(encode_versions(&versions)), Ok(versions));
@@ -378,6 +395,19 @@ mod tests {
     #[test]
     fn out_of_range_index_is_rejected() {
         assert!(decode_indexes(encode_indexes(&[1, 2]), 2).is_err());
+    }
+
+    #[test]
+    fn touched_digest_golden_bytes() {
+        let digest = EntryDigest { touch: Some(a_version(4)), ..a_digest(1, 0) };
+        let [version, touch] = [1, 4].map(|stamp| a_version(stamp).to_bytes());
+        let request = ReadRequest { epoch: 5, known_digest: Some(digest), key: Bytes::from_static(b"k") };
+        assert_eq!(request.encode(), [&[2, 0, 0, 0, 0, 0, 0, 0, 5, 3][..], &version, &touch, b"k"].concat());
+        assert_eq!(ReadRequest::decode(request.encode()), Ok(request));
+        let versions = vec![(Bytes::from_static(b"a"), digest), (Bytes::from_static(b"b"), a_digest(1, 0))];
+        let first = [&[2, 0, 0, 0, 2, 0, 0, 0, 1, b'a'][..], &version, &[1], &touch].concat();
+        assert_eq!(encode_versions(&versions), [&first[..], &[0, 0, 0, 1, b'b'], &version, &[0]].concat());
+        assert_eq!(decode_versions(encode_versions(&versions)), Ok(versions));
     }
 
     #[test]

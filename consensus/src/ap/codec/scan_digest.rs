@@ -100,7 +100,8 @@ mod tests {
         let same = ScanDigestResponse { header, differs: None };
         assert_eq!(same.encode(), &[1, 0, 0, 0, 0, 0, 0, 0, 5, 1, 0][..]);
         assert_eq!(ScanDigestResponse::decode(same.encode()), Ok(same));
-        let versions = vec![(Bytes::from_static(b"c"), EntryDigest { version: Version::default(), context_hash: 7 })];
+        let digest = EntryDigest { version: Version::default(), context_hash: 7, touch: None };
+        let versions = vec![(Bytes::from_static(b"c"), digest)];
         let other = ScanDigestResponse { header, differs: Some((range, versions)) };
         let words = "1 u64:5 1  1 text:b 1 text:d  u32:42 1 u32:1 text:c u64:0 u64:0 u64:0 u64:7";
         assert_eq!(other.encode(), golden(words));

@@ -16,6 +16,9 @@
 //! with the same fence collects the vectors again, which then include all such writes. Once every replica covers those,
 //! F becomes the CRDT watermark.
 //!
+//! **Touches.** A touch that had not seen a shorter expiry prolongs the entry, whatever its stamp. So from feature
+//! version 7 an LWW shard has the second pass too, and touched entries wait for it.
+//!
 //! **Retiring actors.** Each boot of a node is a new actor with its own counter in the version vectors. Once all writes
 //! of a node's earlier boots are below the watermark and covered everywhere, those counters are dropped.
 //!
@@ -35,7 +38,7 @@ use crate::{
     shared::durability::poison_if_fatal,
 };
 use bytes::Bytes;
-use kvorum_api::{MergeRule, NodeId, Stamp, StartCount, VersionVector, feature::FEATURE_VERSION_MIN};
+use kvorum_api::{Feature, MergeRule, NodeId, Stamp, StartCount, VersionVector, feature::FEATURE_VERSION_MIN};
 use kvorum_storage::{
     ap_shard::{ApRecord, DurableMarks, NEVER},
     crdt::FIRST_CRDT_WATERMARK,
@@ -155,9 +158,19 @@ impl TombstoneGc {
         is_time(&self.next) && (due <= watermark || self.core.node.health.is_clock_confirmed() && may_rise())
     }
 
-    /// The watermark that applies to this shard's entries.
+    /// The watermark that applies to all of this shard's entries.
     fn watermark(&self) -> Stamp {
-        self.core.shard.marks().watermark_of(self.core.config().ap.rule)
+        let marks = self.core.shard.marks();
+        if self.has_second_pass() { marks.crdt_watermark } else { marks.gc_watermark }
+    }
+
+    fn has_second_pass(&self) -> bool {
+        self.has_crdts() || self.has_touches()
+    }
+
+    fn has_touches(&self) -> bool {
+        let config = self.core.config();
+        config.ap.rule == MergeRule::Lww && Feature::Touches.is_in(config.settings.feature_version)
     }
 
     fn has_crdts(&self) -> bool {
@@ -201,7 +214,7 @@ impl TombstoneGc {
             None => self.begin_round(Pass::First, epoch, self.next_watermark()).await?,
         };
         self.finish_round(&round).await?;
-        if round.pass == Pass::First && self.has_crdts() {
+        if round.pass == Pass::First && self.has_second_pass() {
             let second = self.begin_round(Pass::Second, epoch, round.stamp).await?;
             self.finish_round(&second).await?;
         }
@@ -238,8 +251,9 @@ impl TombstoneGc {
         let mut round = GcRound { pass, epoch, stamp, required: VersionVector::new(), retired: VersionVector::new() };
         let mut add_response = |node: NodeId, GcFenceResponse { covers, boot }: GcFenceResponse| {
             // A crash can leave a write in transit that is in no vector. The fence stops that write only if its stamp
-            // is at or below the fence, which a node that reports boot 0 cannot guarantee.
-            if pass == Pass::Second && boot == StartCount(0) {
+            // is at or below the fence, which a node that reports boot 0 cannot guarantee. A touch in transit matters
+            // in the first pass too: replicas would differ on whether its value is below the watermark.
+            if (pass == Pass::Second || self.has_touches()) && boot == StartCount(0) {
                 return Err(ApError::StartedAfterFence(node));
             }
             round.required.join(&covers);
@@ -271,7 +285,7 @@ impl TombstoneGc {
             // pass may fail. That is safe, because every replica now covers all that this one had when it set that
             // watermark.
             Pass::First if self.has_crdts() => self.core.shard.marks().crdt_watermark.max(FIRST_CRDT_WATERMARK),
-            Pass::First => Stamp(0),
+            Pass::First => self.core.shard.marks().crdt_watermark,
         };
         let marks = DurableMarks {
             gc_fence: round.stamp,
@@ -309,7 +323,7 @@ impl TombstoneGc {
     /// Stops accepting newly coordinated writes at or below `stamp`.
     async fn set_gc_fence(&self, stamp: Stamp) -> Result<GcFenceResponse, ApError> {
         self.core.persist_marks(DurableMarks { gc_fence: stamp, ..DurableMarks::default() }).await?;
-        if self.has_crdts() {
+        if self.has_second_pass() {
             // The second pass needs a vector with every write that is already planned. It does not move the fence, so
             // `persist_marks` has not waited for the write rounds in flight.
             drop(self.core.rounds.acquire_many(INFLIGHT_ROUNDS_MAX).await?);

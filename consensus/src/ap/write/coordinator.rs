@@ -18,11 +18,11 @@ use super::{
     ack_timeout::AckTimeouts,
     ack_tracker::{AckStatus, AckTracker},
     crdt::{CrdtPlanner, PendingEntries},
-    disk_space,
-    queue::{QueueHandle, QueuedWrite, WriteQueue, WriteRequest, WriteResults},
+    lww,
+    queue::{ObservedEntries, QueueHandle, QueuedWrite, WriteQueue, WriteRequest, WriteResults},
     removal_read,
     version_round::VersionRound,
-    waiter::{PlannedWrite, Waiter},
+    waiter::Waiter,
 };
 use crate::{
     ap::{
@@ -44,14 +44,10 @@ use crate::{
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use kvorum_api::{
-    Actor, Dot, Effect, Expiry, MergeRule, Refused, ReplicaId, SessionToken, StartCount, Version, WriteAck, WriteError,
+    Actor, Dot, Effect, MergeRule, Refused, ReplicaId, SessionToken, StartCount, Version, WriteAck, WriteError,
     WriteOrder,
 };
-use kvorum_storage::{
-    Condition, Entry, Operation, StorageError, WriteCommand,
-    ap_shard::{ApRecord, ApWrite},
-    planted,
-};
+use kvorum_storage::{Operation, StorageError, WriteCommand, ap_shard::ApRecord, planted};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{
     sync::{OwnedSemaphorePermit, oneshot},
@@ -109,10 +105,11 @@ impl WriteCoordinator {
         }
     }
 
-    /// Coordinates the writes of one request.
+    /// Coordinates the writes of one request. `observed` has the entries that its touches apply to.
     pub(crate) async fn coordinate(
         self: &Arc<Self>,
         mut commands: Vec<WriteCommand>,
+        observed: ObservedEntries,
         context: RequestContext,
     ) -> WriteResults {
         if let Some(error) = self.fence_error() {
@@ -144,8 +141,11 @@ impl WriteCoordinator {
         }
         let ack = context.ack;
         let trace = context.trace.into();
-        let needs_version_round = self.needs_version_round(ack);
-        let mut request = WriteRequest { commands, ack, trace, needs_version_round, observed: None, is_copy: false };
+        // A touch has to exceed only the entry that it has read.
+        let mut operations = commands.iter().flat_map(|command| &command.operations);
+        let needs_version_round =
+            self.needs_version_round(ack) && operations.any(|operation| !matches!(operation, Operation::Touch { .. }));
+        let mut request = WriteRequest { commands, ack, trace, needs_version_round, observed, is_copy: false };
         let mut time_left = context.timeout;
         if self.has_crdts && removal_read::is_needed(&request) {
             let began = Instant::now();
@@ -153,7 +153,7 @@ impl WriteCoordinator {
             let late = WriteError::DeadlineExceeded { shard, deadline: time_left, effect: Effect::None };
             let read = timeout(time_left, Box::pin(removal_read::read(&self.core, &request))).await;
             match read.unwrap_or(Err(late)) {
-                Ok(observed) => request.observed = Some(Box::new(observed)),
+                Ok(observed) => request.observed = observed,
                 Err(error) => return vec![Err(error); request.commands.len()],
             }
             time_left = time_left.saturating_sub(began.elapsed());
@@ -191,8 +191,8 @@ impl WriteCoordinator {
         let ack = WriteAck::All;
         self.check_may_coordinate(&RequestContext { ack, ..RequestContext::default() })?;
         let needs_version_round = self.needs_version_round(ack);
-        let request =
-            WriteRequest { commands, ack, trace: Bytes::new(), needs_version_round, observed: None, is_copy: true };
+        let observed = ObservedEntries::new();
+        let request = WriteRequest { commands, ack, trace: Bytes::new(), needs_version_round, observed, is_copy: true };
         for result in self.enqueue_and_wait(request, time_left).await {
             result?;
         }
@@ -208,7 +208,8 @@ impl WriteCoordinator {
 
     /// The planted bug `put-stamped-twice`.
     async fn write_again_if_superseded(self: &Arc<Self>, request: WriteRequest, time_left: Duration) -> WriteResults {
-        let again = WriteRequest { commands: request.commands.clone(), trace: Bytes::new(), observed: None, ..request };
+        let observed = request.observed.clone();
+        let again = WriteRequest { commands: request.commands.clone(), trace: Bytes::new(), observed, ..request };
         let results = self.enqueue_and_wait(request, time_left).await;
         if let [Ok(written)] = &results[..]
             && let Ok(Some(stored)) = self.core.get_entry(again.commands[0].operations[0].key().clone()).await
@@ -250,12 +251,12 @@ impl WriteCoordinator {
         WriteError::Stopped { shard: self.core.shard_id(), why, effect: Effect::None }
     }
 
-    fn fence_error(&self) -> Option<WriteError> {
+    pub(super) fn fence_error(&self) -> Option<WriteError> {
         self.core.fence().write_error(self.core.shard_id())
     }
 
     /// Checks that can refuse a request before anything is written.
-    fn check_may_coordinate(&self, context: &RequestContext) -> Result<(), WriteError> {
+    pub(super) fn check_may_coordinate(&self, context: &RequestContext) -> Result<(), WriteError> {
         if self.core.stop_reason().is_some() {
             return Err(stopped_error(&self.core, Effect::None));
         }
@@ -387,17 +388,18 @@ impl WriteCoordinator {
         let rule = self.core.config().ap.rule;
         let epoch = self.core.config().settings.epoch;
         let (ap_record, waiters) = match rule {
-            MergeRule::Lww => self.plan(queued),
+            MergeRule::Lww => lww::plan(&self.core, queued).await,
             rule => CrdtPlanner::new(&self.core, &self.pending_entries, rule).plan(queued, &self.queue).await,
         };
         let ap_record = ApRecord { epoch, ..ap_record };
-        let Some(last) = ap_record.writes.last().map(|write| write.entry.version.stamp) else {
+        let Some(last) = ap_record.writes.last().map(|write| write.entry.last_write().stamp) else {
             for waiter in waiters {
                 waiter.fail(|_| unreachable!("nothing was planned"));
             }
             return;
         };
-        let writes: Vec<_> = ap_record.writes.iter().map(|write| (write.key.clone(), write.entry.version)).collect();
+        let writes = ap_record.writes.iter().map(|write| (write.key.clone(), write.entry.last_write()));
+        let writes: Vec<_> = writes.collect();
         let bytes = ap_record.encode();
         let first = ap_record.first.map_or(0, |first| first.number);
         let is_crdt = ap_record.writes.iter().any(|write| write.entry.rule != MergeRule::Lww);
@@ -436,93 +438,6 @@ impl WriteCoordinator {
             }
         }
         readable
-    }
-
-    /// Builds the record of an LWW round, and a waiter for each request.
-    fn plan(&self, queued: Vec<QueuedWrite>) -> (ApRecord, Vec<Waiter>) {
-        let time_doubt = self.core.node.health.time_doubt();
-        let later_wall_ms = if time_doubt.is_some() { self.later_wall_ms() } else { None };
-        let ttl_start_ms = later_wall_ms.unwrap_or_else(|| self.core.node.hlc.physical_ms());
-        let first = next_dot(&self.core);
-        let actor = first.actor;
-        let mut stamp = self.core.next_stamp();
-        let mut record = ApRecord { first: Some(first), ..ApRecord::default() };
-        let waiters = queued.into_iter().map(|QueuedWrite { request, deadline, responder: answer, .. }| {
-            let no_space = disk_space::rejection(&self.core, request.ack);
-            let has_asked_majority = request.needs_version_round && request.ack != WriteAck::LocalQuorum;
-            let planned = request.commands.into_iter().map(|mut command| {
-                if let Some(why) = &time_doubt
-                    && self.needs_time(&command, has_asked_majority, later_wall_ms.is_some())
-                {
-                    return Err(WriteError::ClockSuspect { why: why.clone() });
-                }
-                let principal = command.principal.take();
-                let ApWrite { key, entry } = self.write_of(command, ttl_start_ms, no_space.as_ref())?;
-                let write_index = record.writes.len() as u32;
-                let version = Version { stamp, actor };
-                stamp = stamp.next();
-                let number = first.number + u64::from(write_index);
-                record.writes.push(ApWrite { key, entry: Entry { version, number, ..entry } });
-                record.set_principal(write_index, principal);
-                Ok(PlannedWrite { version, dot: number, number: None })
-            });
-            Waiter { ack: request.ack, writes: planned.collect(), deadline, responder: answer }
-        });
-        let waiters = waiters.collect();
-        (record, waiters)
-    }
-
-    /// The wall clock's time, if this node only estimates the time and the wall clock is ahead of the estimate. An
-    /// expiry that is computed from it is correct after a long downtime, and merely late if the wall clock is fast.
-    fn later_wall_ms(&self) -> Option<u64> {
-        let node = &self.core.node;
-        let wall_ms = node.peers.wall_ms();
-        let estimated_ms = node.hlc.physical_ms().max(node.hlc.highest().ms());
-        let is_ahead = wall_ms > estimated_ms + node.timing.clock_offset_max.as_millis() as u64;
-        (is_ahead && node.health.is_time_estimated()).then_some(wall_ms)
-    }
-
-    /// Whether the write needs a trusted time. With a time that is too early, a key with a time to live would expire
-    /// early, and a delete without a version round at a majority would lose to a value that this replica has missed.
-    fn needs_time(&self, command: &WriteCommand, has_asked_majority: bool, has_ttl_start: bool) -> bool {
-        let is_ordered_by_clock = !has_asked_majority && !self.core.others().is_empty();
-        command.operations.iter().any(|operation| match operation {
-            Operation::Put { ttl_ms, .. } => ttl_ms.is_some() && !has_ttl_start,
-            Operation::Delete { .. } => is_ordered_by_clock,
-            Operation::Increment { .. } => false,
-        })
-    }
-
-    /// Converts a command into an entry without a version. Refuses operations that AP shards do not support, as the
-    /// frontend also does.
-    fn write_of(
-        &self,
-        command: WriteCommand,
-        now_ms: u64,
-        no_space: Option<&WriteError>,
-    ) -> Result<ApWrite, WriteError> {
-        let refuse = |problem: &str| Refused::Malformed { field: "operations", problem: problem.to_owned() };
-        let [operation] = <[Operation; 1]>::try_from(command.operations)
-            .map_err(|_| refuse("an ap keyspace takes one operation at a time: send several writes"))?;
-        let (key, value, expires_ms) = match operation {
-            Operation::Put { key, value, ttl_ms, condition: Condition::Always, return_previous: false } => {
-                (key, Some(value), ttl_ms.map(|ttl_ms| Expiry::from_ttl_ms(ttl_ms).unix_ms(now_ms)))
-            }
-            Operation::Delete { key, condition: Condition::Always, return_previous: false } => (key, None, None),
-            Operation::Put { .. } | Operation::Delete { .. } | Operation::Increment { .. } => {
-                return Err(
-                    refuse("an ap keyspace takes blind puts and deletes: use a cp keyspace for the rest").into()
-                );
-            }
-        };
-        if let Some(error) = no_space
-            && value.is_some()
-        {
-            return Err(error.clone());
-        }
-        check_key(&self.core, &key)?;
-        let version = Version::default();
-        Ok(ApWrite { key, entry: Entry::plain(version, value, expires_ms) })
     }
 
     /// Sends a round to all replicas, responds to each waiter once enough have acknowledged, and records hints for

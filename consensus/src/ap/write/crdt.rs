@@ -9,8 +9,7 @@
 
 use super::{
     coordinator::{append_error, check_key, next_dot},
-    queue::{QueuedWrite, WriteQueue},
-    removal_read::ObservedEntries,
+    queue::{ObservedEntries, QueuedWrite, WriteQueue},
     waiter::{PlannedWrite, Waiter},
 };
 use crate::ap::replica_core::ReplicaCore;
@@ -84,9 +83,7 @@ impl<'a> CrdtPlanner<'a> {
             let mut writes = Vec::with_capacity(request.commands.len());
             let no_space = super::disk_space::rejection(self.core, request.ack);
             for command in request.commands {
-                writes.push(
-                    self.plan_one(command, request.is_copy, request.observed.as_deref(), no_space.as_ref()).await,
-                );
+                writes.push(self.plan_one(command, request.is_copy, &request.observed, no_space.as_ref()).await);
             }
             waiters.push(Waiter { ack: request.ack, writes, deadline, responder: answer });
         }
@@ -98,7 +95,7 @@ impl<'a> CrdtPlanner<'a> {
         &mut self,
         mut command: WriteCommand,
         is_copy: bool,
-        observed: Option<&ObservedEntries>,
+        observed: &ObservedEntries,
         no_space: Option<&WriteError>,
     ) -> Result<PlannedWrite, WriteError> {
         let principal = command.principal.take();
@@ -117,7 +114,7 @@ impl<'a> CrdtPlanner<'a> {
         if known.is_none() && self.bytes > RECORD_BYTES_MAX {
             return Err(Refused::Overloaded { limit: "record_bytes_max", max: RECORD_BYTES_MAX as u64 }.into());
         }
-        let observed = observed.and_then(|observed| observed.get(&key));
+        let observed = observed.get(&key);
         let held = match (known.map(|position| &self.drafts[position]), observed) {
             (Some(draft), None) => draft.state.clone(),
             (Some(draft), Some(_)) => {
@@ -150,7 +147,7 @@ impl<'a> CrdtPlanner<'a> {
         self.bytes = (self.bytes + state.bytes()).saturating_sub(before);
         self.drafts[position].state = state;
         self.drafts[position].principal = principal;
-        Ok(PlannedWrite { version, dot: dot.number, number })
+        Ok(PlannedWrite { version, dot, number })
     }
 
     /// The key's entry, including all writes coordinated here so far.
@@ -217,7 +214,7 @@ fn assignment_of(rule: MergeRule, mut command: WriteCommand) -> Result<(Bytes, C
     let (key, source) = match command.operations.pop() {
         Some(Operation::Put { key, value, .. }) => (key, CrdtState::decode(value).map_err(|_| malformed())?),
         Some(Operation::Delete { key, .. }) => (key, CrdtState::default()),
-        Some(Operation::Increment { .. }) | None => return Err(malformed()),
+        Some(Operation::Increment { .. } | Operation::Touch { .. }) | None => return Err(malformed()),
     };
     Ok((key, CrdtOp::Assign(rule, source)))
 }
@@ -231,7 +228,7 @@ fn change_of(rule: MergeRule, command: WriteCommand) -> Result<(Bytes, CrdtOp), 
         // Only a restore sends several puts of one key: the frontend refuses batches.
         let value = |operation: &Operation| match operation {
             Operation::Put { key, value, .. } if key == first.key() => Some(value.clone()),
-            Operation::Put { .. } | Operation::Delete { .. } | Operation::Increment { .. } => None,
+            _ => None,
         };
         if let Some(values) = command.operations.iter().map(value).collect() {
             return Ok((first.key().clone(), CrdtOp::AddAll(values)));

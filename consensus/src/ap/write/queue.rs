@@ -9,12 +9,12 @@
 //! **Invariant.** A request whose caller stopped waiting is dropped. Otherwise it would get a late version and
 //! overwrite what the same client has since written elsewhere.
 
-use super::{removal_read::ObservedEntries, version_round::VersionRound};
+use super::version_round::VersionRound;
 use bytes::Bytes;
 use kvorum_api::{Refused, WriteAck, WriteError};
-use kvorum_storage::{Operation, WriteCommand};
+use kvorum_storage::{Entry, Operation, WriteCommand};
 use parking_lot::Mutex;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use tokio::{sync::oneshot, time::Instant};
 
 use crate::replicator::WriteResult;
@@ -25,6 +25,9 @@ const WRITE_OVERHEAD_BYTES: usize = 96;
 /// One result per command, in order.
 pub(crate) type WriteResults = Vec<Result<WriteResult, WriteError>>;
 
+/// The entries that a request has read before it was queued, by key.
+pub(crate) type ObservedEntries = BTreeMap<Bytes, Entry>;
+
 /// The commands of one request.
 pub(crate) struct WriteRequest {
     pub(crate) commands: Vec<WriteCommand>,
@@ -33,8 +36,8 @@ pub(crate) struct WriteRequest {
     pub(crate) trace: Bytes,
     /// Whether the request's stamps must exceed those of other replicas, which a version round first fetches.
     pub(crate) needs_version_round: bool,
-    /// For removals from CRDT values: what other replicas have under their keys.
-    pub(crate) observed: Option<Box<ObservedEntries>>,
+    /// For removals from CRDT values and for touches: what was read under their keys.
+    pub(crate) observed: ObservedEntries,
     /// Whether the request copies rows for a conversion. A put to a CRDT value then carries a whole state, and replaces
     /// the value.
     pub(crate) is_copy: bool,
@@ -221,7 +224,7 @@ impl WriteQueue {
 fn weight_of(operation: &Operation) -> usize {
     let value = match operation {
         Operation::Put { value, .. } => value.len(),
-        Operation::Delete { .. } | Operation::Increment { .. } => 0,
+        Operation::Delete { .. } | Operation::Increment { .. } | Operation::Touch { .. } => 0,
     };
     WRITE_OVERHEAD_BYTES + operation.key().len() + value
 }
@@ -244,7 +247,7 @@ mod tests {
             ack: WriteAck::One,
             trace: Bytes::new(),
             needs_version_round: false,
-            observed: None,
+            observed: ObservedEntries::new(),
             is_copy: false,
         }
     }

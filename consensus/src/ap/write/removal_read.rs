@@ -6,22 +6,14 @@
 //! **Invariant.** A removal covers every write that was acknowledged before it began by replicas that intersect its own
 //! quorum. If too few replicas respond, it fails without effect.
 
-use super::{queue::WriteRequest, quorum_call};
+use super::{
+    queue::{ObservedEntries, WriteRequest},
+    quorum_call,
+};
 use crate::ap::replica_core::ReplicaCore;
 use bytes::Bytes;
 use kvorum_api::{WriteAck, WriteError};
-use kvorum_storage::{Condition, Entry, Operation};
-use std::collections::BTreeMap;
-
-/// By key, the merged entries of the other replicas that differ from the coordinator's.
-#[derive(Debug, Default)]
-pub(crate) struct ObservedEntries(BTreeMap<Bytes, Entry>);
-
-impl ObservedEntries {
-    pub(super) fn get(&self, key: &Bytes) -> Option<&Entry> {
-        self.0.get(key)
-    }
-}
+use kvorum_storage::{Condition, Operation};
 
 /// Whether a request to a CRDT shard must read other replicas first.
 pub(super) fn is_needed(request: &WriteRequest) -> bool {
@@ -35,16 +27,18 @@ fn removed_keys(request: &WriteRequest) -> impl Iterator<Item = &Bytes> {
     operations.filter_map(|operation| match operation {
         Operation::Delete { condition: Condition::Seen(_), .. }
         | Operation::Put { .. }
-        | Operation::Increment { .. } => None,
+        | Operation::Increment { .. }
+        | Operation::Touch { .. } => None,
         Operation::Delete { key, .. } => Some(key),
     })
 }
 
-/// Reads the keys of the request's removals. Writes that are planned afterwards get stamps above all that was read.
+/// Reads the keys of the request's removals, and returns the merged entries of the other replicas that differ from the
+/// coordinator's. Writes that are planned afterwards get stamps above all that was read.
 pub(super) async fn read(core: &ReplicaCore, request: &WriteRequest) -> Result<ObservedEntries, WriteError> {
     // Keys outside this shard are skipped here, because the planner refuses them later.
     let keys = removed_keys(request).filter(|key| core.shard.spec().range.contains(key)).cloned().collect();
-    let mut observed = BTreeMap::new();
+    let mut observed = ObservedEntries::new();
     quorum_call::read_keys(core, request.ack, keys, |key, entry| drop(observed.insert(key, entry))).await?;
-    Ok(ObservedEntries(observed))
+    Ok(observed)
 }

@@ -26,9 +26,9 @@ const RESPONSE_MARGIN: Duration = Duration::from_millis(250);
 /// The version and dot that a round assigned to a command.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PlannedWrite {
+    /// The version of the entry, which a touch keeps.
     pub(crate) version: Version,
-    /// The counter of its dot.
-    pub(crate) dot: u64,
+    pub(crate) dot: Dot,
     /// A CRDT counter's value after the write.
     pub(crate) number: Option<i64>,
 }
@@ -84,9 +84,8 @@ impl Waiter {
     /// The writer's session vector, once its writes have been applied locally.
     fn session_vector(&self, core: &ReplicaCore) -> VersionVector {
         let mut seen = session_vector(core, &core.shard.vector(), None);
-        let own = self.writes.iter().flatten().map(|planned| Dot { actor: planned.version.actor, number: planned.dot });
-        for dot in own {
-            seen.add(dot);
+        for planned in self.writes.iter().flatten() {
+            seen.add(planned.dot);
         }
         seen
     }

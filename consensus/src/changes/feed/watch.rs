@@ -382,7 +382,7 @@ fn lacks_value(event: &WatchEvent) -> bool {
 /// Whether the row is still what the change made it.
 fn is_current(change: &Change, row: &Entry) -> bool {
     let is_delete = matches!(change.kind, ChangeKind::Remove | ChangeKind::RemoveAbsent);
-    change.new.as_ref().map_or(row.version == change.version && row.is_deleted() == is_delete, |new| row == new)
+    change.new.as_ref().map_or(change.has_versions_of(row) && row.is_deleted() == is_delete, |new| row == new)
 }
 
 /// Notes the seq of the last change of each key, from `from_seq` until the changelog covers `required`. The subscriber
@@ -417,6 +417,7 @@ fn initial_event(Row { key, entry }: Row) -> WatchEvent {
         request: None,
         principal: Bytes::new(),
         time_ms: 0,
+        touch: entry.touch.clone(),
         new: Some(entry),
         old: None,
         pages: None,

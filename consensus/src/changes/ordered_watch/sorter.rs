@@ -318,6 +318,7 @@ mod tests {
                 old: None,
                 pages: None,
                 evicted: None,
+                touch: None,
             });
             self.0.last_mut().unwrap()
         }

@@ -61,8 +61,8 @@ impl ChangeRecords {
         }
         if entry.is_none() {
             entry = source.current_row(&change.key)?;
-            self.has_gaps |= entry.as_ref().is_none_or(|row| row.version != change.version);
-            if entry.as_ref().is_some_and(|row| row.version != change.version) {
+            self.has_gaps |= entry.as_ref().is_none_or(|row| !change.has_versions_of(row));
+            if entry.as_ref().is_some_and(|row| !change.has_versions_of(row)) {
                 return Ok(());
             }
         }

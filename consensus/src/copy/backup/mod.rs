@@ -356,7 +356,7 @@ pub async fn load(
     if mode == Mode::Cp {
         let row = |RestoredRow { key, version, mut values, expires_ms, collection, is_protected }| Row {
             key,
-            entry: Entry { version, value: values.pop(), expires_ms, number: 0, rule, collection, is_protected },
+            entry: Entry { rule, collection, is_protected, ..Entry::plain(version, values.pop(), expires_ms) },
         };
         return node.transactions().load(shard, rows.into_iter().map(row).collect(), timeout).await;
     }

@@ -442,7 +442,7 @@ pub(crate) fn needs_disk_space(command: &Command) -> bool {
         Command::Txn(_) => command.steps().any(|step| {
             matches!(
                 step,
-                Step::Write(Table::Data, Operation::Put { .. } | Operation::Increment { .. })
+                Step::Write(Table::Data, Operation::Put { .. } | Operation::Increment { .. } | Operation::Touch { .. })
                     | Step::PutCollection(_)
                     | Step::SpliceCollection(_)
             )

@@ -9,7 +9,7 @@ use super::{
     operator::{check_idle, settled_shard},
 };
 use crate::metadata::{
-    ClusterMap, ConvertState, KeyspaceOptions, KeyspaceRow, KeyspaceSpec, LayoutOptions, SplitNotice, Task,
+    ClusterMap, ConvertState, KeyspaceOptions, KeyspaceRow, KeyspaceSpec, LayoutOptions, SplitNotice, Task, check_bound,
 };
 use kvorum_api::{AdminError, MergeRule, Mode, NodeId, Sharding, bound};
 use std::collections::BTreeSet;
@@ -106,7 +106,7 @@ pub(super) fn check(
     lost: &BTreeSet<NodeId>,
 ) -> Result<(), AdminError> {
     check_source(map, source)?;
-    check_contents(source, target)?;
+    check_contents(map, source, target)?;
     let row = &target.row;
     if (row.mode, row.sharding) == (source.mode, source.sharding)
         && (row.replicas, &row.options.zones.replicas) == (source.replicas, &source.options.zones.replicas)
@@ -171,7 +171,7 @@ fn check_source(map: &ClusterMap, source: &KeyspaceRow) -> Result<(), AdminError
 }
 
 /// Refuses what this target cannot hold.
-fn check_contents(source: &KeyspaceRow, target: &NewKeyspace) -> Result<(), AdminError> {
+fn check_contents(map: &ClusterMap, source: &KeyspaceRow, target: &NewKeyspace) -> Result<(), AdminError> {
     let name = &source.name;
     let rule = source.merge;
     let options = &source.options;
@@ -199,12 +199,12 @@ fn check_contents(source: &KeyspaceRow, target: &NewKeyspace) -> Result<(), Admi
         );
         return Err(invalid("index", problem));
     }
-    if options.bound.is_set() {
+    if options.bound.bytes_max > 0 {
         let problem = format!(
-            "keyspace {name:?} has a bound or a default time to live, which an ap keyspace cannot have: first run \
-             `kvctl keyspace alter {name} --max-bytes off --default-ttl off`"
+            "keyspace {name:?} has a bound, which an ap keyspace cannot have: first run `kvctl keyspace alter {name} \
+             --max-bytes off`"
         );
-        return Err(invalid(if options.bound.bytes_max > 0 { "max_bytes" } else { "default_ttl" }, problem));
+        return Err(invalid("max_bytes", problem));
     }
-    Ok(())
+    check_bound(map, &target.row, options.bound)
 }

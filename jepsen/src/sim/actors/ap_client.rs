@@ -1,5 +1,6 @@
 //! Simulated clients of the LWW keyspace. They write, delete and read through any node, and never retry a write.
-//! Some use every level, in sessions. The others share registers that they use only at `quorum` and `all`.
+//! Some use every level, in sessions. The others share registers that they use only at `quorum` and `all`. One more
+//! touches all those keys, which must not show in any value.
 //!
 //! **Invariant.** A client that drops its stamp starts a new session, because its writes are no longer guaranteed to
 //! supersede its earlier ones.
@@ -41,6 +42,9 @@ const FIRST_ID: u64 = 101;
 /// The numbers of the clients that use the registers.
 const REGISTER_CLIENTS: Range<u64> = 50..53;
 
+/// The number of the client that touches keys.
+const TOUCHING_CLIENT: u64 = 53;
+
 /// A register with deletes takes a search to check, so it is used only for this long.
 const REGISTER_SECONDS: u64 = 4;
 
@@ -68,6 +72,9 @@ pub fn spawn_clients(tasks: &mut JoinSet<()>, seed: u64, ctx: &WorkloadContext) 
     for actor in REGISTER_CLIENTS.filter_map(|number| ApClient::new(number, seed, ctx)) {
         tasks.spawn(actor.run(ApClient::next_register_op));
     }
+    if let Some(actor) = ApClient::new(TOUCHING_CLIENT, seed, ctx) {
+        tasks.spawn(actor.keep_touching());
+    }
 }
 
 impl ApClient {
@@ -84,6 +91,29 @@ impl ApClient {
             let (name, op) = next_op(&mut self);
             self.perform(name, op).await;
             sleep(self.client.rng.millis(0..self.scenario.think_ms_max)).await;
+        }
+    }
+
+    /// Touches without a time to live, so that the other clients' history needs no expiry.
+    async fn keep_touching(mut self) {
+        while Instant::now() < self.client.ctx.until {
+            let (name, _) = if self.client.rng.hits(500) { self.next_op() } else { self.next_register_op() };
+            let key = Key { keyspace: self.keyspace, name };
+            let ack = *self.client.rng.pick(&WriteAck::ALL);
+            let ack = if self.scenario.interval_ms.is_some() { ack.max(WriteAck::Quorum) } else { ack };
+            if let Some(Target { boot, replicator, placement, context, .. }) =
+                self.client.pick_target(&key, false).await
+            {
+                let operations = vec![Operation::Touch { key: placement, ttl_ms: None }];
+                let command = WriteCommand { request: None, principal: None, operations };
+                let is_answered = tokio::select! {
+                    biased;
+                    () = boot.ended() => false,
+                    written = replicator.write(command, RequestContext { ack, ..context }) => written.is_ok(),
+                };
+                self.client.ctx.trace.event(format_args!("a touch of {key} at {ack} is answered: {is_answered}"));
+            }
+            sleep(self.client.rng.millis(0..2 * self.scenario.think_ms_max)).await;
         }
     }
 

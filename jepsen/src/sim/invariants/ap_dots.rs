@@ -12,7 +12,7 @@ use bytes::Bytes;
 use kvorum_api::{Dot, NodeId, PlacementRange, ReplicaId, Stamp, Version, VersionVector};
 use kvorum_consensus::ap::ApReplica;
 use kvorum_storage::{
-    Entry, Journal, StorageError,
+    Entry, EntryDigest, Journal, StorageError,
     ap_shard::{ApRecord, ApShard},
 };
 use std::{
@@ -20,13 +20,20 @@ use std::{
     sync::Arc,
 };
 
+/// The version of an entry and that of its touch, which order the entries of a key.
+type Versions = (Version, Option<Version>);
+
+fn versions_of(digest: EntryDigest) -> Versions {
+    (digest.version, digest.touch)
+}
+
 /// All dots and versions observed so far.
 #[derive(Default)]
 pub struct DotChecker {
     /// The write that each dot identifies.
-    writes: BTreeMap<Dot, (Bytes, Version)>,
+    writes: BTreeMap<Dot, (Bytes, Versions)>,
     /// The entry that each version identifies.
-    entries: BTreeMap<Version, (Bytes, Entry)>,
+    entries: BTreeMap<Versions, (Bytes, Entry)>,
     /// The nodes that covered each dot explicitly, before its actor was retired, and still have their disks. Any other
     /// dot of a retired actor was lost in its coordinator's power failure and identifies nothing.
     explicitly_covered: BTreeMap<Dot, BTreeSet<NodeId>>,
@@ -37,7 +44,7 @@ pub struct DotChecker {
 #[derive(Default)]
 struct ReplicaState {
     /// Its rows as last seen; kept across restarts, unlike the other fields.
-    held: BTreeMap<Bytes, Version>,
+    held: BTreeMap<Bytes, Versions>,
     /// Index of the last log record read.
     read: u64,
     /// Its vector at the last check, and the number of dots known then.
@@ -110,7 +117,7 @@ impl DotChecker {
     /// Registers the writes of one log record.
     fn register(&mut self, id: NodeId, merge: ApRecord, violations: &mut Vec<String>) {
         for write in merge.writes {
-            let version = write.entry.version;
+            let version = versions_of(write.entry.digest());
             if let Some(dot) = write.entry.dot() {
                 let known = self.writes.entry(dot).or_insert_with(|| (write.key.clone(), version));
                 if *known != (write.key.clone(), version) {
@@ -130,8 +137,8 @@ impl DotChecker {
 
     /// Whether a key with this version may be garbage-collected: this or a later version is a delete or has expired, at
     /// or below the GC watermark.
-    fn may_be_collected(&self, key: &Bytes, version: Version, watermark: Stamp) -> bool {
-        let since = self.entries.range(version..).take_while(|(version, _)| version.stamp <= watermark);
+    fn may_be_collected(&self, key: &Bytes, version: Versions, watermark: Stamp) -> bool {
+        let since = self.entries.range(version..).take_while(|((version, _), _)| version.stamp <= watermark);
         let is_gone = |entry: &Entry| entry.value.is_none() || entry.is_expired_at(watermark.ms());
         since.into_iter().any(|(_, (deleted, entry))| deleted == key && is_gone(entry))
     }
@@ -143,11 +150,11 @@ impl DotChecker {
         violations: &mut Vec<String>,
     ) -> Result<(), StorageError> {
         let rows = shard.versions(&PlacementRange::all(), usize::MAX)?.into_iter();
-        let rows: BTreeMap<Bytes, Version> = rows.map(|(key, digest)| (key, digest.version)).collect();
+        let rows: BTreeMap<Bytes, Versions> = rows.map(|(key, digest)| (key, versions_of(digest))).collect();
         if rows.values().any(|version| !self.entries.contains_key(version)) {
             // A record can be logged and purged between two checks.
             for (key, entry) in shard.scan_page(&PlacementRange::all(), false, usize::MAX)?.rows {
-                self.entries.entry(entry.version).or_insert((key, entry));
+                self.entries.entry(versions_of(entry.digest())).or_insert((key, entry));
             }
         }
         let watermark = shard.marks().gc_watermark;

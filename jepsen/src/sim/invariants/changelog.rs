@@ -115,6 +115,7 @@ mod tests {
             old: None,
             pages: None,
             evicted: None,
+            touch: None,
         }
     }
 

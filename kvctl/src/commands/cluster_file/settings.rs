@@ -201,12 +201,14 @@ impl Settings {
     pub fn is_dumped(&self, name: &str) -> bool {
         match name {
             "merge" | "durability" | "write-ack" => self.spec.mode == "ap",
-            "leases" | "history" | "history-bytes-max" | "max-bytes" | "eviction" | "default-ttl" | "split"
-            | "leader-zone" | "leaders" => self.spec.mode == "cp",
+            "leases" | "history" | "history-bytes-max" | "max-bytes" | "eviction" | "split" | "leader-zone"
+            | "leaders" => self.spec.mode == "cp",
+            "default-ttl" => self.spec.mode == "cp" || self.spec.merge == "lww",
             "split-at" | "keep-together" => self.spec.shard_by == "range",
             "split-size" => self.placement.split == Some(SplitMode::Auto),
             "replicas" => self.options.default_replicas != Some(true),
             "redis-db" => self.options.redis_db.is_some(),
+            "conditions" => self.options.conditions.is_some(),
             "shards" => false,
             _ => mode_problem(name, &self.spec.mode, &self.spec.merge).is_none(),
         }

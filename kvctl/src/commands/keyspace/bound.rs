@@ -17,7 +17,7 @@ pub struct BoundFlags {
     /// allkeys-lru, volatile-lru, volatile-ttl or noeviction [default: safe]
     #[arg(long, value_name = "POLICY", value_parser = eviction)]
     eviction: Option<EvictionPolicy>,
-    /// The time to live of strings that are written without one (cp): 1h, off [default: off]
+    /// The time to live of strings that are written without one (cp, or ap with lww): 1h, off [default: off]
     #[arg(long, value_name = "TIME|off", value_parser = default_ttl)]
     default_ttl: Option<Duration>,
 }
@@ -71,7 +71,7 @@ pub fn flag_in_use(options: BoundOptions) -> Option<&'static str> {
 
 /// Refuses what the cluster would refuse only after the keyspace was created or altered otherwise.
 pub fn check(options: BoundOptions, mode: &str, shards: usize) -> Result<(), String> {
-    if let Some(flag) = flag_in_use(options)
+    if let Some(flag) = flag_in_use(options).filter(|flag| *flag != "--default-ttl")
         && mode == Mode::Ap.as_str()
     {
         return Err(format!("{flag}: {}", bound::NEEDS_CP));

@@ -80,7 +80,7 @@ pub fn of_alter(flags: KeyspaceFlags, replicas: Option<&Replicas>) -> Result<Key
     if flags == KeyspaceSpec::default() && !has_options {
         let flag_names = "--replicas, --read-level, --write-ack, --value-bytes-max, --changes, --leases, --protect, --columnar, \
              --row-cache, --history, --max-bytes, --default-ttl, --split, --split-size, --keep-together, --region, \
-             --eviction, --write-order, --read-only, --redis-db, --leader-zone or --leaders";
+             --eviction, --write-order, --read-only, --redis-db, --conditions, --leader-zone or --leaders";
         return Err(format!("nothing to alter: pass {flag_names}. For the mode and shards, use `keyspace convert`"));
     }
     Ok(flags)

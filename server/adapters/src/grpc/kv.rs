@@ -1,4 +1,4 @@
-//! The `kv.v1.Kv` service: handshake, get, put, delete, increment, batch and scan; and the versions of a key.
+//! The `kv.v1.Kv` service: handshake, get, put, delete, increment, touch, batch and scan; and the versions of a key.
 
 use super::{
     Replies, Reply,
@@ -71,6 +71,11 @@ pub async fn delete(call: &Call, request: proto::DeleteRequest) -> Result<proto:
 pub async fn increment(call: &Call, request: proto::IncrementRequest) -> Result<proto::WriteReply, Error> {
     let kind = Kind::Increment(request.increment.unwrap_or_default());
     write(call, Op::Increment, batch_of(request.header, request.request_id, kind)).await
+}
+
+pub async fn touch(call: &Call, request: proto::TouchRequest) -> Result<proto::WriteReply, Error> {
+    let kind = Kind::Touch(request.touch.unwrap_or_default());
+    write(call, Op::Touch, batch_of(request.header, request.request_id, kind)).await
 }
 
 pub async fn batch(call: &Call, request: proto::BatchRequest) -> Result<proto::WriteReply, Error> {

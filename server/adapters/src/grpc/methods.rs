@@ -65,6 +65,7 @@ pub static METHODS: &[Method] = &[
     method("Kv/Put", HANDLER, unary!(proto::PutRequest, kv::put)),
     method("Kv/Delete", HANDLER, unary!(proto::DeleteRequest, kv::delete)),
     method("Kv/Increment", HANDLER, unary!(proto::IncrementRequest, kv::increment)),
+    method("Kv/Touch", HANDLER, unary!(proto::TouchRequest, kv::touch)),
     method("Kv/Batch", HANDLER, unary!(proto::BatchRequest, kv::batch)),
     method("Kv/Scan", STREAM, Handler::Stream(kv::encoded_scan)),
     method("Kv/Handshake", HANDLER, unary!(proto::HandshakeRequest, kv::handshake)),

@@ -133,6 +133,7 @@ pub(super) fn event(change: Change) -> proto::WatchEvent {
         seq: 0,
         principal: change.principal,
         transaction: change.transaction,
+        touch: change.touch.map(to_proto::version),
     }
 }
 

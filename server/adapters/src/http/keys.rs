@@ -121,15 +121,19 @@ pub async fn get(request: &Request<'_>) -> Result<Response, Problem> {
     })
 }
 
-fn set_change(request: &Request<'_>, key: Bytes) -> Result<Operation, Problem> {
+/// A change of a set, or of the key's expiry.
+fn patch(request: &Request<'_>, key: Bytes) -> Result<Operation, Problem> {
     let mut body = json::parse(&request.body)?;
     let add = body.take("add", json::bytes)?;
     let remove = body.take("remove", json::bytes)?;
+    let ttl_ms = body.take("ttl", json::duration_ms)?;
+    let persists = body.flag("persist")?;
     body.finish()?;
-    match (add, remove) {
-        (Some(element), None) => Ok(Operation::Add { key, element }),
-        (None, Some(element)) => Ok(Operation::Remove { key, element }),
-        _ => Err(Problem::malformed("body", "write one member, add or remove, with the element")),
+    match (add, remove, ttl_ms, persists) {
+        (Some(element), None, None, false) => Ok(Operation::Add { key, element }),
+        (None, Some(element), None, false) => Ok(Operation::Remove { key, element }),
+        (None, None, Some(_), false) | (None, None, None, true) => Ok(Operation::Touch { key, ttl_ms }),
+        _ => Err(Problem::malformed("body", "write one member: add or remove with the element, ttl, or persist")),
     }
 }
 
@@ -147,7 +151,7 @@ fn operation(request: &Request<'_>, condition: Condition) -> Result<Operation, P
             let delta = request.parse("increment", read)?.ok_or_else(missing)?;
             Ok(Operation::Increment { key, delta, return_previous })
         }
-        Handler::ChangeSet => set_change(request, key),
+        Handler::Patch => patch(request, key),
         _ => Ok(Operation::Delete { key, condition, return_previous }),
     }
 }
@@ -182,6 +186,11 @@ pub async fn write(request: &Request<'_>) -> Result<Response, Problem> {
     }
     if !is_applied || request.route.handler != Handler::Delete {
         headers.extend(entity_tag(outcome.version, outcome.rule));
+    }
+    if !is_applied && request.route.handler == Handler::Patch {
+        return Err(
+            Problem::new(StatusCode::NOT_FOUND, "KEY_NOT_FOUND", "the key does not exist").with_headers(headers)
+        );
     }
     if !is_applied {
         return Err(Problem::not_applied(outcome.status, StatusCode::PRECONDITION_FAILED).with_headers(headers));

@@ -217,9 +217,7 @@ impl Server {
         // Only the most frequent routes are left unboxed, to keep this future small.
         let result = match request.route.handler {
             Handler::Get => keys::get(&request).await,
-            Handler::Put | Handler::Delete | Handler::Increment | Handler::ChangeSet => {
-                keys::write(&request).boxed().await
-            }
+            Handler::Put | Handler::Delete | Handler::Increment | Handler::Patch => keys::write(&request).boxed().await,
             Handler::Scan => request.until_revoked(scan::page(&request)).boxed().await,
             Handler::Transact => txn::transact(&request).boxed().await,
             Handler::GrantLease => leases::grant(&request).boxed().await,

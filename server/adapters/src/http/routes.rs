@@ -14,7 +14,7 @@ pub enum Handler {
     Put,
     Delete,
     Increment,
-    ChangeSet,
+    Patch,
     Scan,
     Transact,
     GrantLease,
@@ -177,16 +177,16 @@ const HEAD: Route = Route::new("HEAD", KEY, "Kv/Get", Handler::Get)
 const INCREMENT: Route = Route::new("POST", KEY, "Kv/Increment", Handler::Increment)
     .about("Add to a number", &[(200, "Number")])
     .takes(Input::None, "increment ttl ack zone timeout Idempotency-Key Kvorum-Session");
-const CHANGE_SET: Route = Route::new("PATCH", KEY, "Kv/Batch", Handler::ChangeSet)
-    .about("Add an element to a set, or remove one", WRITTEN)
-    .takes(Input::Json("SetChange", LARGE_JSON_BYTES_MAX), "ack zone timeout Kvorum-Session");
+const PATCH: Route = Route::new("PATCH", KEY, "Kv/Batch", Handler::Patch)
+    .about("Change the expiry of a key, or add or remove an element of a set", WRITTEN)
+    .takes(Input::Json("KeyChange", LARGE_JSON_BYTES_MAX), "ack zone timeout Idempotency-Key Kvorum-Session");
 
 /// The most frequent come first.
 #[rustfmt::skip]
 pub static ROUTES: &[Route] = &[
-    GET, PUT, DELETE, HEAD, INCREMENT, CHANGE_SET,
+    GET, PUT, DELETE, HEAD, INCREMENT, PATCH,
     GET.at(KEY_IN_QUERY), PUT.at(KEY_IN_QUERY), DELETE.at(KEY_IN_QUERY), HEAD.at(KEY_IN_QUERY),
-    INCREMENT.at(KEY_IN_QUERY), CHANGE_SET.at(KEY_IN_QUERY),
+    INCREMENT.at(KEY_IN_QUERY), PATCH.at(KEY_IN_QUERY),
     Route::new("GET", "/v1/keyspaces/{keyspace}/keys", "Kv/Scan", Handler::Scan)
         .about("Scan one page of keys", &[(200, "Page")])
         .takes(Input::None, "prefix start end limit reverse keys_only full_scan per_shard continuation level zone at \

@@ -134,6 +134,14 @@ fn step(op: &str, line: &mut Object) -> Result<Step, Problem> {
             let operation = Operation::Increment { key, delta: by.unwrap_or(1), return_previous: line.flag("prev")? };
             Ok(Step::Write { operation, lease: None })
         }
+        "touch" => {
+            let key = line.require("key", json::bytes)?;
+            let ttl_ms = line.take("ttl", json::duration_ms)?;
+            if line.flag("persist")? == ttl_ms.is_some() {
+                return Err(line.malformed("op", "needs one of ttl, persist"));
+            }
+            Ok(Step::Write { operation: Operation::Touch { key, ttl_ms }, lease: None })
+        }
         "get" => Ok(Step::Get(line.require("key", json::bytes)?)),
         "check" => {
             let key = line.require("key", json::bytes)?;
@@ -154,7 +162,7 @@ fn step(op: &str, line: &mut Object) -> Result<Step, Problem> {
             let fingerprint = line.require("fingerprint", |value| token::decode(&json::string(value)?))?;
             Ok(Step::CheckRange { range: range(line)?, fingerprint })
         }
-        _ => Err(line.malformed("op", "use put, del, incr, get, check, scan or check_range")),
+        _ => Err(line.malformed("op", "use put, del, incr, touch, get, check, scan or check_range")),
     }
 }
 

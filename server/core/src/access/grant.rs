@@ -147,7 +147,7 @@ pub fn reveals_value(operation: &Operation) -> bool {
         Operation::Put { condition, return_previous, .. } | Operation::Delete { condition, return_previous, .. } => {
             *return_previous || !matches!(condition, Condition::None | Condition::Seen(_))
         }
-        Operation::Increment { .. } => true,
+        Operation::Increment { .. } | Operation::Touch { .. } => true,
         Operation::Add { .. } | Operation::Remove { .. } => false,
     }
 }

@@ -129,6 +129,7 @@ impl Frontend {
         }
         let ack = validate::write_ack(ack, row)?;
         for operation in mutations.as_slice() {
+            validate::check_finalized(operation, &resolved.table.map)?;
             if let Operation::Put { value, .. } = operation {
                 resolved.keyspace.stats.value_size.raise(value.len().min(row.limits.value_bytes_max));
             }

@@ -141,6 +141,7 @@ pub(super) fn op_of(operation: &Operation) -> Op {
         Operation::Put { .. } => Op::Put,
         Operation::Delete { .. } => Op::Delete,
         Operation::Increment { .. } => Op::Increment,
+        Operation::Touch { .. } => Op::Touch,
         Operation::Add { .. } | Operation::Remove { .. } => Op::Batch,
     }
 }
@@ -154,7 +155,7 @@ pub fn operation_bytes(operation: &Operation) -> usize {
     match operation {
         Operation::Put { key, value, condition, .. } => key.len() + value.len() + condition_bytes(condition),
         Operation::Delete { key, condition, .. } => key.len() + condition_bytes(condition),
-        Operation::Increment { key, .. } => key.len(),
+        Operation::Increment { key, .. } | Operation::Touch { key, .. } => key.len(),
         Operation::Add { key, element } | Operation::Remove { key, element } => key.len() + element.len(),
     }
 }

@@ -28,6 +28,7 @@ pub enum Op {
     Put,
     Delete,
     Increment,
+    Touch,
     Batch,
     Scan,
     Txn,
@@ -37,12 +38,13 @@ pub enum Op {
 }
 
 impl Op {
-    const ALL: [Op; 11] = [
+    const ALL: [Op; 12] = [
         Op::Handshake,
         Op::Get,
         Op::Put,
         Op::Delete,
         Op::Increment,
+        Op::Touch,
         Op::Batch,
         Op::Scan,
         Op::Txn,
@@ -59,6 +61,7 @@ impl Op {
             Op::Put => "put",
             Op::Delete => "delete",
             Op::Increment => "increment",
+            Op::Touch => "touch",
             Op::Batch => "batch",
             Op::Scan => "scan",
             Op::Txn => "txn",

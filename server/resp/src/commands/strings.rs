@@ -33,6 +33,7 @@ enum Condition<'a> {
 
 impl Condition<'_> {
     fn holds(self, view: &mut View<'_>, key: &Bytes) -> Result<bool> {
+        view.has_conditions |= self != Condition::Always;
         Ok(match self {
             Condition::Always => true,
             Condition::Absent => view.head(key).is_none(),
@@ -92,6 +93,12 @@ fn store(view: &mut View<'_>, key: &Bytes, bytes: &Bytes, expiry: Option<ExpiryC
     view.put(key, Value { bytes: bytes.clone(), expiry });
 }
 
+/// The value that a write is about to replace. Only one client may get it.
+fn replaced_value(view: &mut View<'_>, key: &Bytes) -> Result<Option<Bytes>> {
+    view.has_conditions = true;
+    view.bytes(key)
+}
+
 /// Stores all of the keys and values in `pairs` if the condition holds for every key.
 fn store_all(
     view: &mut View<'_>,
@@ -124,7 +131,7 @@ pub fn mget(view: &mut View<'_>, args: &[Bytes]) -> Result {
 pub fn set(view: &mut View<'_>, args: &[Bytes]) -> Result {
     let options = Options::parse("set", &["nx", "xx", "ifeq", "get", "keepttl"], &args[3..], view.now_ms)?;
     if options.returns_previous {
-        let previous = view.bytes(&args[1])?;
+        let previous = replaced_value(view, &args[1])?;
         store_all(view, &args[1..3], options.condition, options.expiry)?;
         return Ok(previous.into());
     }
@@ -166,13 +173,13 @@ pub fn msetex(view: &mut View<'_>, args: &[Bytes]) -> Result {
 }
 
 pub fn getset(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let previous = view.bytes(&args[1])?;
+    let previous = replaced_value(view, &args[1])?;
     store(view, &args[1], &args[2], None);
     Ok(previous.into())
 }
 
 pub fn getdel(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let bytes = view.bytes(&args[1])?;
+    let bytes = replaced_value(view, &args[1])?;
     view.remove(&args[1]);
     Ok(bytes.into())
 }
@@ -188,8 +195,10 @@ pub fn delifeq(view: &mut View<'_>, args: &[Bytes]) -> Result {
 pub fn getex(view: &mut View<'_>, args: &[Bytes]) -> Result {
     let options = Options::parse("getex", &["persist"], &args[2..], view.now_ms)?;
     let Some(value) = view.get(&args[1])? else { return Ok(Reply::Null) };
-    if options.expiry.is_some_and(|expiry| expiry != ExpiryChange::Remove || value.expiry.is_some()) {
-        store(view, &args[1], &value.bytes, options.expiry);
+    match options.expiry {
+        Some(ExpiryChange::Set(expiry)) => view.set_expiry(&args[1], Some(expiry))?,
+        Some(ExpiryChange::Remove) if value.expiry.is_some() => view.set_expiry(&args[1], None)?,
+        Some(ExpiryChange::Remove | ExpiryChange::Keep) | None => {}
     }
     Ok(Reply::Bulk(value.bytes))
 }

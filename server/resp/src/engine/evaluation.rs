@@ -13,7 +13,7 @@ use bytes::Bytes;
 use kvorum_api::{
     Expiry, Version,
     collection::{Descriptor, Kind},
-    frame::{Condition, Entry},
+    frame::{Condition, Entry, Operation},
 };
 use kvorum_collections::Collection;
 use kvorum_server_core::{
@@ -38,6 +38,8 @@ pub struct Evaluation {
     pub lookups: Lookups,
     /// Set if a command is one of a collection.
     pub collection_kind: Option<Kind>,
+    /// As [`View::has_conditions`].
+    pub has_conditions: bool,
     tested: BTreeSet<Key>,
     writes: BTreeMap<Key, Option<Item>>,
     discarded: BTreeSet<Key>,
@@ -163,6 +165,7 @@ impl Replies {
 
 impl Evaluation {
     pub fn new(view: View<'_>, replies: Replies) -> Evaluation {
+        let has_conditions = view.has_conditions;
         let View { db, reads, tested, writes, discarded, publications, lookups, collection_kind, pages, .. } = view;
         let pages = if writes.is_empty() { PageMap::new() } else { pages };
         let replies = replies.replies;
@@ -175,6 +178,7 @@ impl Evaluation {
             publications,
             lookups,
             collection_kind,
+            has_conditions,
             tested,
             writes,
             discarded,
@@ -197,6 +201,18 @@ impl Evaluation {
     /// The keys that it reads or writes, in no order and each once.
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         self.writes.keys().chain(self.reads.iter().filter(|key| !self.writes.contains_key(*key)))
+    }
+
+    /// The writes to an AP keyspace, which checks no read. A new expiry is a touch, because writing the value again
+    /// could undo another client's write.
+    pub fn blind_writes(&self) -> Vec<Operation> {
+        let operation = |((_, key), write): (&Key, &Option<Item>)| match write {
+            Some(Item { is_touch: true, expiry, .. }) => {
+                Operation::Touch { key: key.clone(), ttl_ms: expiry.map(Expiry::ttl_ms) }
+            }
+            _ => view::operation(key.clone(), write.as_ref(), Condition::None),
+        };
+        self.writes.iter().map(operation).collect()
     }
 
     pub fn commit(&self, fetched: &Fetched, server: &Server) -> Commit {

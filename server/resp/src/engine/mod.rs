@@ -3,6 +3,7 @@
 //! ```text
 //!   client ─▶ table ─┬─ pipeline     runs of GETs, or of blind writes ────┬─▶ store
 //!                    ├─ transaction  pure commands over a view; MULTI ────┘
+//!                    ├─ leaderless   the same in an AP keyspace: read, evaluate, write
 //!                    ├─ group_commit one transaction for the commands of many clients
 //!                    ├─ forward      sends them to their shard's leader
 //!                    ├─ blocking     pops and reads of streams that wait
@@ -21,6 +22,7 @@ mod evaluation;
 pub mod forward;
 pub mod group_commit;
 mod large_reads;
+mod leaderless;
 mod many_keys;
 mod pipeline;
 pub mod scripts;

@@ -266,16 +266,18 @@ async fn write_ap(
         }
     }
     let mut rest = &results[..];
-    let reply = |write: &Write| ap_reply(write, rest.split_off(..write.operations.len()).unwrap_or_default());
+    let reply = |write: &Write| match all_or_error(rest.split_off(..write.operations.len()).unwrap_or_default()) {
+        Ok(results) => write.reply(&results),
+        Err(error) => Reply::Error(error),
+    };
     Ok(writes.iter().map(reply).collect())
 }
 
-/// The reply to a command whose operations succeed or fail one by one.
-fn ap_reply(write: &Write, results: &[Result<WriteResult>]) -> Reply {
+/// The results of a command whose operations succeed or fail one by one.
+pub fn all_or_error(results: &[Result<WriteResult>]) -> Result<Vec<WriteResult>> {
     let is_without_effect = |result: &Result<WriteResult>| matches!(result, Err(error) if error.code != Code::Unknown);
     match results.iter().cloned().collect::<Result<Vec<_>>>() {
-        Ok(results) => write.reply(&results),
-        Err(error) if results.iter().all(is_without_effect) => Reply::Error(error),
-        Err(error) => Reply::Error(error.after_a_write()),
+        Err(error) if !results.iter().all(is_without_effect) => Err(error.after_a_write()),
+        all => all,
     }
 }

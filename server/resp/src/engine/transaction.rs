@@ -11,7 +11,7 @@ use super::{
     forward,
     group_commit::{Batch, WITHDRAWN, during_turn},
     large_reads::{fetch_apart, fetch_together},
-    scripts,
+    leaderless, scripts,
     table::{Command, Shortcut},
 };
 use crate::{
@@ -188,7 +188,11 @@ impl Transaction<'_> {
     async fn run_until_decided(&mut self, timeout: Duration) -> Result<Option<Execution>> {
         let mut output = loop {
             let table = self.store.server.frontend.router.table();
-            let Some(output) = optimistic::run(self, timeout).await else {
+            let output = match leaderless::keyspace_of(self) {
+                Some(keyspace) => Some(Box::pin(leaderless::run(self, &keyspace)).await.map(Some)),
+                None => optimistic::run(self, timeout).await,
+            };
+            let Some(output) = output else {
                 return Err(Error::coded(
                     Code::TryAgain,
                     "other clients kept changing its keys: send the command again",
@@ -433,7 +437,7 @@ impl Transaction<'_> {
 
     /// Runs one pass over the commands. A command that lacks a page is repeated on its own, so that a pass takes linear
     /// time.
-    async fn evaluate(&mut self, stored: &Entries, pages: &mut PageReads) -> Result<Evaluation> {
+    pub async fn evaluate(&mut self, stored: &Entries, pages: &mut PageReads) -> Result<Evaluation> {
         let commands = self.commands;
         self.store.check_time(|| {
             let has_expiry = has_expiry(stored);
@@ -508,11 +512,7 @@ impl Transaction<'_> {
         if self.watches.is_some() {
             return "MULTI".to_owned();
         }
-        match self.commands[0].spec.name {
-            "set" => "SET with NX, XX, IFEQ, GET or KEEPTTL".to_owned(),
-            _ if scripts::is_among(self.commands) => "a script".to_owned(),
-            name => name.to_uppercase().replace('|', " "),
-        }
+        if scripts::is_among(self.commands) { "a script".to_owned() } else { self.commands[0].spec.shown_name() }
     }
 }
 

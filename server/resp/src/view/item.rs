@@ -34,6 +34,8 @@ pub struct Item {
     pub expiry: Option<Expiry>,
     /// The size of the longest element that commands have added to a collection.
     pub element_bytes: usize,
+    /// Whether commands have changed only the expiry of the stored value.
+    pub is_touch: bool,
 }
 
 impl Head {
@@ -47,7 +49,7 @@ impl Head {
 
 impl Item {
     pub fn new(content: Content, expiry: Option<Expiry>) -> Item {
-        Item { content, expiry, element_bytes: 0 }
+        Item { content, expiry, element_bytes: 0, is_touch: false }
     }
 
     /// Decodes a stored entry without reading any page.

@@ -89,6 +89,8 @@ pub struct View<'a> {
     pub missing_pages: MissingPages,
     /// The first type of collection that a command has asked for.
     pub collection_kind: Option<Kind>,
+    /// Whether a command that writes promises that its key did not change since it was read, as `SET NX` does.
+    pub has_conditions: bool,
     pub publications: Vec<Publication>,
     pub lookups: Lookups,
     stored: Cow<'a, Entries>,
@@ -129,6 +131,7 @@ impl<'a> View<'a> {
             missing: Vec::new(),
             missing_pages: MissingPages::new(),
             collection_kind: None,
+            has_conditions: false,
             publications: Vec::new(),
             lookups: Lookups::default(),
             stored: Cow::Borrowed(stored),
@@ -299,7 +302,8 @@ impl<'a> View<'a> {
     pub fn set_expiry(&mut self, key: &Bytes, expiry: Option<Expiry>) -> Result<()> {
         let key = (self.db, key.clone());
         if let Some(item) = self.find_item(&key)? {
-            self.write_expiring(key, Item { expiry, ..item });
+            let is_touch = item.is_touch || !self.writes.contains_key(&key);
+            self.write_expiring(key, Item { expiry, is_touch, ..item });
         }
         Ok(())
     }
@@ -315,7 +319,7 @@ impl<'a> View<'a> {
             *collection = collection.detach(&mut pages, TXN_BYTES_MAX as u64)?;
             self.charge(collection.bytes() as usize)?;
         }
-        self.write((db, target.clone()), item);
+        self.write((db, target.clone()), Item { is_touch: false, ..item });
         Ok(true)
     }
 
@@ -393,7 +397,7 @@ impl<'a> View<'a> {
             if added_count(collection) >= count_before {
                 item.element_bytes = item.element_bytes.max(self.argument_bytes);
             }
-            self.writes.insert(key, Some(item));
+            self.writes.insert(key, Some(Item { is_touch: false, ..item }));
         } else {
             self.keep_opened(key, item);
         }

@@ -239,6 +239,10 @@ fn request(method: &str) -> Vec<u8> {
             let increment = Some(proto::Increment { key, delta: 1, return_previous: true });
             proto::IncrementRequest { header, request_id: None, increment }.encode_to_vec()
         }
+        "Kv/Touch" => {
+            let touch = Some(proto::Touch { key, ttl_ms: Some(3_600_000) });
+            proto::TouchRequest { header, request_id: None, touch }.encode_to_vec()
+        }
         "Kv/Batch" => {
             let allowed = proto::operation::Kind::Put(proto::Put { key: "app0/x".into(), ..Default::default() });
             let operations = [allowed, proto::operation::Kind::Delete(delete)];

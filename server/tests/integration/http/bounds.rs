@@ -35,3 +35,26 @@ async fn bound_is_set_described_and_removed() {
     curl.put(&format!("{KEYS}/large"), &"v".repeat(70_000)).is(204);
     assert_eq!(curl.get("/v1/keyspaces").json()["keyspaces"][0]["bound"], Value::Null);
 }
+
+#[tokio::test]
+async fn expiry_is_changed_without_the_value() {
+    let cluster = Cluster::start(1).await;
+    let curl = Curl::of(&cluster.nodes[0]);
+    curl.json("POST", "/v1/keyspaces", json!({ "name": "carts", "spec": { "mode": "ap" } })).json();
+    let expires = |keys: &str| curl.get(keys).json()["entries"][0]["expires_ms"].is_u64();
+    for keys in [KEYS, "/v1/keyspaces/carts/keys"] {
+        let key = format!("{keys}/k");
+        curl.json("PATCH", &key, json!({ "ttl": "1h" })).fails(404, "KEY_NOT_FOUND");
+        curl.put(&key, "v").is(204);
+        curl.json("PATCH", &key, json!({ "ttl": "1h", "persist": true })).is(400);
+        curl.json("PATCH", &key, json!({ "ttl": null })).is(400);
+        curl.json("PATCH", &key, json!({ "ttl": "1h" })).is(204);
+        assert!(expires(keys));
+        curl.json("PATCH", &key, json!({ "persist": true })).is(204);
+        assert!(!expires(keys));
+    }
+    curl.json("POST", "/v1/transactions", json!({ "operations": [{ "op": "touch", "key": "k" }] })).is(400);
+    curl.json("POST", "/v1/transactions", json!({ "operations": [{ "op": "touch", "key": "k", "ttl": "1h" }] }))
+        .is(200);
+    assert!(expires(KEYS));
+}

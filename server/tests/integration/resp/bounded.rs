@@ -337,7 +337,7 @@ async fn bound_is_declared_in_a_file_follows_the_busy_range_and_refuses_bad_sett
     assert!(text.contains("at most 512.0 KiB, default TTL 7d") && text.contains("EVICTED"), "{text}");
 
     run(&cluster, "keyspace alter carts --max-bytes 1MiB").await.refused(&["mode cp"]);
-    run(&cluster, "keyspace create other --mode ap --default-ttl 1h").await.refused(&["--default-ttl", "mode cp"]);
+    run(&cluster, "keyspace create other --mode ap --max-bytes 1MiB").await.refused(&["--max-bytes", "mode cp"]);
     run(&cluster, "keyspace create other --shard-by hash:8 --max-bytes 64KiB").await.refused(&["at least 512KiB"]);
     run(&cluster, "keyspace alter cache --max-bytes 0").await.refused(&["or off"]);
     run(&cluster, "keyspace alter cache --default-ttl 60").await.refused(&["no unit"]);

@@ -202,11 +202,11 @@ fn ap_keyspaces_refuse_what_needs_consensus(cluster: &Cluster) {
             ["SET k 1", "SET k 2", "GET k", "MSET k 3 j 4", "MGET k j", "DEL k j i", "GET k", "SETEX k 99 x"];
         assert_eq!(redis.pipeline(&commands), ["+OK", "+OK", "$1 2", "+OK", "*2 $1 3 $1 4", ":2", "$-1", "+OK"]);
         assert!(number(&redis.call("TTL k")) > 0);
-        for command in ["SET k 1 NX", "APPEND k x", "EXPIRE k 1", "RENAME k j", "WATCH k", "INCR k"] {
+        for command in ["SET k 1 NX", "APPEND k x", "GETDEL k", "RENAME k j", "WATCH k", "INCR k"] {
             let reply = redis.call(command).to_lowercase();
             assert!(reply.starts_with("-err") && reply.contains("ap keyspace"), "{command}: {reply}");
         }
-        assert!(redis.pipeline(&["MULTI", "SET k 5", "EXEC"])[2].starts_with("-ERR MULTI needs consensus"));
+        assert!(redis.exec(&["SET k 5", "SET j 5"]).starts_with("-ERR MULTI of several keys needs consensus"));
         assert_eq!(redis.pipeline(&["GET k", "FLUSHDB", "DBSIZE"]), ["$1 x", "+OK", ":0"]);
     }
     let mut counters = Redis::connect(&cluster.nodes[0], 3);

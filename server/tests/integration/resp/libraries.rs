@@ -6,7 +6,7 @@ use super::{
     clients::{node_script, run, run_through_kill, run_with_kills, script},
     start,
 };
-use crate::cluster::{Kvd, prerequisite};
+use crate::cluster::{Kvd, prerequisite, program::kvctl};
 use std::process::Command;
 
 fn urls(nodes: &[Kvd], db: usize) -> Vec<String> {
@@ -52,6 +52,28 @@ async fn run_in_both_keyspaces(program: impl Fn() -> Command) {
     for db in [0, 1] {
         run(program().args(urls(&cluster.nodes, db)), "");
     }
+}
+
+/// Runs a program in a CP keyspace, and in an AP keyspace.
+async fn run_in_both_modes(program: impl Fn() -> Command) {
+    let cluster = start(3).await;
+    kvctl(&cluster, &["keyspace", "alter", "ap", "--conditions", "relaxed"]).await.ok();
+    for db in [1, 2] {
+        run(program().args(urls(&cluster.nodes, db)), "");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs Django and Flask-Session: ./dev test installs them"]
+async fn python_libraries_for_sessions_work_in_both_modes() {
+    let python = prerequisite("KVORUM_TEST_PYTHON");
+    run_in_both_modes(|| script(&python, "libraries/web_sessions.py")).await;
+}
+
+#[tokio::test]
+#[ignore = "needs express-session: ./dev clients"]
+async fn express_session_works_in_both_modes() {
+    run_in_both_modes(|| node_script("web_sessions.js")).await;
 }
 
 fn job_queue(library: &str) -> Command {

@@ -33,6 +33,7 @@ mod sites;
 mod splices;
 mod stream_commands;
 mod stream_storage;
+mod touches;
 mod tracking;
 mod valkey;
 

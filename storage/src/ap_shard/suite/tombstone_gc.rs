@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 pub(super) const CASES: &[Case] = &[
     ("collected keys are not resurrected", collected_keys_are_not_resurrected),
+    ("touched entry waits for the second pass", touched_entry_waits_for_the_second_pass),
     ("shard tracks when GC is due", shard_tracks_when_gc_is_due),
     ("sweep keeps a row that was overwritten", sweep_keeps_a_row_that_was_overwritten),
     ("digests match at the same watermark, swept or not", digests_match_at_the_same_watermark),
@@ -18,7 +19,7 @@ pub(super) const CASES: &[Case] = &[
 ];
 
 fn entry_digest(stamp: u64) -> EntryDigest {
-    EntryDigest { version: version(stamp), context_hash: 0 }
+    EntryDigest::plain(version(stamp))
 }
 
 fn raise_watermark(shard: &ApShard, gc_watermark: u64) {
@@ -60,6 +61,24 @@ fn some_rows(shard: &ApShard) {
     expiring.entry.expires_ms = Some(9);
     let late = Stamp::from_ms(7).0;
     merge(shard, [record(1, vec![delete("a", 3), put("b", 1, ""), expired, delete("d", late), expiring])]);
+}
+
+fn touched_entry_waits_for_the_second_pass(fixture: &mut dyn Fixture) {
+    let shard = open(&fixture.restart());
+    let touched = |key, stamp, expires_ms| {
+        let mut write = put(key, 1, "v");
+        write.entry = write.entry.touched(version(stamp), expires_ms);
+        ApRecord { first: None, ..record(1, vec![write]) }
+    };
+    merge(&shard, [touched("a", 2, Some(1)), touched("b", 2, Some(1)), record(2, vec![delete("c", 3)])]);
+    let watermark = Stamp::from_ms(2);
+    raise_watermark(&shard, watermark.0);
+    assert_eq!((sweep(&shard), keys(&shard)), (1, vec!["a", "b"]));
+    merge(&shard, [touched("a", watermark.0 + 1, None), touched("c", watermark.0 + 2, None)]);
+    assert_eq!(shard.highest(), Stamp(watermark.0 + 2));
+    let marks = DurableMarks { crdt_watermark: watermark, ..DurableMarks::default() };
+    merge(&shard, [ApRecord { marks, ..ApRecord::default() }]);
+    assert_eq!((sweep(&shard), keys(&shard)), (1, vec!["a"]));
 }
 
 fn collected_keys_are_not_resurrected(fixture: &mut dyn Fixture) {

@@ -92,7 +92,9 @@ pub fn commands_growth_max(commands: &[Command]) -> u64 {
     const NUMBER_BYTES_MAX: usize = 20;
     let operation_bytes = |operation: &Operation| match operation {
         Operation::Put { key, value, .. } => key.len() + value.len(),
-        Operation::Delete { key, .. } | Operation::Increment { key, .. } => key.len() + NUMBER_BYTES_MAX,
+        Operation::Delete { key, .. } | Operation::Increment { key, .. } | Operation::Touch { key, .. } => {
+            key.len() + NUMBER_BYTES_MAX
+        }
     };
     let step_bytes = |step: &Step| match step {
         Step::Write(_, operation) => operation_bytes(operation),

@@ -102,7 +102,14 @@ pub(crate) struct RowChange {
 pub(super) enum RowAction {
     Nothing,
     Remove,
-    Put { value: Bytes, expires_ms: Option<u64>, number: Option<i64>, is_protected: bool },
+    Put {
+        value: Bytes,
+        expires_ms: Option<u64>,
+        number: Option<i64>,
+        is_protected: bool,
+    },
+    /// Writes this entry, whose value and pages are those of the row.
+    Touch(Entry),
 }
 
 /// Evaluates a write. `stored` returns a key's stored entry, even if expired.
@@ -141,6 +148,7 @@ pub(crate) fn evaluate(
             RowAction::Put { value, expires_ms, number, is_protected } => {
                 (Some(Entry { is_protected, ..Entry::plain(Version::default(), Some(value), expires_ms) }), number)
             }
+            RowAction::Touch(entry) => (Some(entry), None),
         };
         let version = context.next_version();
         let after = after.map(|entry| Entry { version, ..entry });
@@ -186,6 +194,16 @@ pub(super) fn evaluate_operation(
             let value = Bytes::from(number.to_string());
             Ok(RowAction::Put { value, expires_ms, number: Some(number), is_protected: rules.is_lock(found) })
         }
+        Operation::Touch { ttl_ms, .. } => {
+            let entry = found.ok_or(OperationStatus::ConditionFailed)?;
+            let expires_ms = match ttl_ms {
+                Some(ttl_ms) => Some(Expiry::from_ttl_ms(*ttl_ms).unix_ms(time_ms)),
+                None if entry.collection.is_some() => None,
+                None => rules.default_expiry(time_ms),
+            };
+            // As after any write, the key is no longer attached to a lease.
+            Ok(RowAction::Touch(Entry { expires_ms, number: 0, is_protected: rules.is_lock(found), ..entry.clone() }))
+        }
     }
 }
 
@@ -217,6 +235,7 @@ pub(super) fn returns_previous(operation: &Operation) -> bool {
         Operation::Put { return_previous, .. }
         | Operation::Delete { return_previous, .. }
         | Operation::Increment { return_previous, .. } => *return_previous,
+        Operation::Touch { .. } => false,
     }
 }
 

@@ -609,6 +609,7 @@ impl<'a> ApplyContext<'a> {
             old: pending.old,
             pages: pending.pages,
             evicted: pending.evicted,
+            touch: None,
         };
         self.state.change_next_seq += 1;
         if let Some(collected) = &mut self.collected {

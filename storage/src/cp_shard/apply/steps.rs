@@ -188,9 +188,7 @@ impl<Source: RowSource> Evaluator<'_, Source> {
             Step::Touch(key) => {
                 let found = self.find(key)?.ok_or_else(|| failure(key, Cause::Condition, None))?;
                 let is_protected = self.rules(key.0).is_lock(Some(&found));
-                let edits = self.staged.get(key).and_then(|staged| staged.edits.clone());
-                let plain = Intent::plain(key.clone(), found.value, found.expires_ms, false);
-                self.stage(Intent { is_protected, collection: found.collection, edits, ..plain });
+                self.stage_again(key.clone(), Entry { is_protected, ..found }, false);
             }
             Step::Ensure(key) => match self.find(key)? {
                 Some(found) => result.found = Previous::VersionOnly(found.version),
@@ -262,6 +260,13 @@ impl<Source: RowSource> Evaluator<'_, Source> {
                 self.stage(Intent { is_protected, ..Intent::plain(key, Some(value), expires_ms, has_ttl) });
                 result.number = number;
             }
+            RowAction::Touch(entry) => {
+                let has_ttl = match operation {
+                    Operation::Touch { ttl_ms: Some(ttl_ms), .. } => is_relative(Some(*ttl_ms)),
+                    _ => entry.expires_ms.is_some(),
+                };
+                self.stage_again(key, entry, has_ttl);
+            }
         }
         if returns_previous(operation) {
             result.found = previous(found.as_ref());
@@ -328,6 +333,13 @@ impl<Source: RowSource> Evaluator<'_, Source> {
 
     fn stage(&mut self, intent: Intent) {
         self.staged.insert(intent.key.clone(), intent);
+    }
+
+    /// Stages an entry that has the value of its row, so that edits of its pages which are staged already stay.
+    fn stage_again(&mut self, key: Key, entry: Entry, has_ttl: bool) {
+        let edits = self.staged.get(&key).and_then(|staged| staged.edits.clone());
+        let plain = Intent::plain(key, entry.value, entry.expires_ms, has_ttl);
+        self.stage(Intent { is_protected: entry.is_protected, collection: entry.collection, edits, ..plain });
     }
 
     fn stage_delete(&mut self, key: Key) {

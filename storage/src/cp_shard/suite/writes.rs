@@ -20,6 +20,7 @@ pub(super) const CASES: &[Case] = &[
     ("later operations see earlier ones", later_operations_see_earlier_ones),
     ("an increment counts in decimal", an_increment_counts_in_decimal),
     ("an increment keeps the expiry", an_increment_keeps_the_expiry),
+    ("a touch changes only the expiry", a_touch_changes_only_the_expiry),
     ("versions grow though clocks go back", versions_grow_though_clocks_go_back),
     ("previous entry is returned on request", previous_entry_is_returned_on_request),
     ("unknown feature version stops apply", unknown_feature_version_stops_apply),
@@ -157,6 +158,21 @@ fn an_increment_keeps_the_expiry(fixture: &mut dyn Fixture) {
     assert_eq!(replica.shard.get(b"n").unwrap().entry.unwrap().expires_ms, expires_ms);
     replica.write_ok(vec![put("n", "1")]);
     assert_eq!(replica.shard.get(b"n").unwrap().entry.unwrap().expires_ms, None, "a put without one takes it away");
+}
+
+fn a_touch_changes_only_the_expiry(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::new(fixture);
+    let touch = |ttl_ms| vec![Operation::Touch { key: bytes("k"), ttl_ms }];
+    replica.write_ok(vec![put_ttl("k", "v", 500)]);
+    for ttl_ms in [Some(9_000), None, Some(700)] {
+        replica.time_ms += 400;
+        let version = replica.write_ok(touch(ttl_ms))[0].version.unwrap();
+        let expected = Entry::plain(version, Some(bytes("v")), ttl_ms.map(|ttl_ms| replica.time_ms + ttl_ms));
+        assert_eq!(replica.shard.get(b"k").unwrap().entry, Some(expected));
+    }
+    replica.time_ms += 700;
+    assert!(matches!(replica.write(touch(None)), Outcome::Written { applied: false, .. }), "it has expired");
+    assert_eq!(replica.value("k"), None);
 }
 
 fn versions_grow_though_clocks_go_back(fixture: &mut dyn Fixture) {

@@ -101,7 +101,6 @@ impl Target {
             ("--leaders", placement.leaders.take().is_some_and(|mode| mode != "auto")),
             ("--history", take(&mut backup.history_keep_ms) > 0),
             ("--max-bytes", take(&mut backup.max_bytes) > 0),
-            ("--default-ttl", take(&mut backup.default_ttl_ms) > 0),
             ("indexes", !take(&mut backup.indexes).is_empty()),
             ("consumers", !take(&mut backup.consumers).is_empty()),
         ];

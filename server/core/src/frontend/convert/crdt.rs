@@ -96,6 +96,7 @@ fn unsupported_operation(rule: MergeRule, operation: &frame::Operation) -> Refus
     let (field, required_rule) = match operation {
         frame::Operation::Put { .. } | frame::Operation::Delete { .. } => ("put", "lww or siblings"),
         frame::Operation::Increment { .. } => ("increment", "counter, or a cp keyspace"),
+        frame::Operation::Touch { .. } => ("touch", "lww, or a cp keyspace"),
         frame::Operation::Add { .. } => ("add", "set"),
         frame::Operation::Remove { .. } => ("remove", "set"),
     };

@@ -100,9 +100,10 @@ pub fn request_id(id: &proto::RequestId) -> Result<RequestId, Refused> {
 /// The operation or its condition has no kind.
 pub fn operation(operation: proto::Operation) -> Result<Operation, Refused> {
     match operation.kind {
-        None => {
-            Err(malformed("operations", "has an operation without a kind: use put, delete, increment, add or remove"))
-        }
+        None => Err(malformed(
+            "operations",
+            "has an operation without a kind: use put, delete, increment, touch, add or remove",
+        )),
         Some(operation::Kind::Put(put)) => Ok(Operation::Put {
             key: put.key,
             value: put.value,
@@ -120,6 +121,7 @@ pub fn operation(operation: proto::Operation) -> Result<Operation, Refused> {
             delta: increment.delta,
             return_previous: increment.return_previous,
         }),
+        Some(operation::Kind::Touch(touch)) => Ok(Operation::Touch { key: touch.key, ttl_ms: touch.ttl_ms }),
         Some(operation::Kind::Add(add)) => Ok(Operation::Add { key: add.key, element: add.element }),
         Some(operation::Kind::Remove(remove)) => Ok(Operation::Remove { key: remove.key, element: remove.element }),
     }

@@ -123,6 +123,7 @@ pub fn operation(operation: Operation) -> proto::Operation {
         Operation::Increment { key, delta, return_previous } => {
             Kind::Increment(proto::Increment { key, delta, return_previous })
         }
+        Operation::Touch { key, ttl_ms } => Kind::Touch(proto::Touch { key, ttl_ms }),
         Operation::Add { key, element } => Kind::Add(proto::Add { key, element }),
         Operation::Remove { key, element } => Kind::Remove(proto::Remove { key, element }),
     };

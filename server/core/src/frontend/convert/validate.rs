@@ -3,9 +3,9 @@
 use super::{crdt, malformed};
 use bytes::Bytes;
 use kvorum_api::{
-    Expiry, Limits, MergeRule, Mode, ReadLevel, Refused, Sharding, WriteAck, capabilities, frame, limits,
+    Expiry, Feature, Limits, MergeRule, Mode, ReadLevel, Refused, Sharding, WriteAck, capabilities, frame, limits,
 };
-use kvorum_consensus::metadata::KeyspaceRow;
+use kvorum_consensus::metadata::{ClusterMap, KeyspaceRow};
 use kvorum_storage::{Condition, Operation, RequestId, WriteCommand};
 
 /// The earliest absolute expiry that a `ttl_ms` may encode, in the year 2001. Without this bound, a time to live just
@@ -60,6 +60,20 @@ fn ttl_ms(ttl_ms: Option<u64>) -> Result<Option<u64>, Refused> {
     }
 }
 
+/// The default time to live of an AP keyspace. In CP the shard applies the default, from its replicated settings.
+fn ap_default_ttl_ms(keyspace: &KeyspaceRow) -> Option<u64> {
+    let ttl_ms = keyspace.options.bound.default_ttl_ms;
+    if keyspace.mode == Mode::Ap && ttl_ms > 0 { Some(ttl_ms) } else { None }
+}
+
+/// Refuses an operation that a node of the last release could not read.
+pub(crate) fn check_finalized(operation: &frame::Operation, map: &ClusterMap) -> Result<(), Refused> {
+    if let frame::Operation::Touch { .. } = operation {
+        Feature::Touches.require(map.feature_version.0).map_err(|refusal| refusal.malformed("touch"))?;
+    }
+    Ok(())
+}
+
 pub(crate) fn condition(condition: frame::Condition, limits: &Limits) -> Result<Condition, Refused> {
     Ok(match condition {
         frame::Condition::None => Condition::Always,
@@ -96,7 +110,7 @@ fn placed(operation: frame::Operation, keyspace: &KeyspaceRow, sharding: Shardin
         frame::Operation::Put { value: new, ttl_ms: ttl, condition: expected, return_previous, .. } => Operation::Put {
             key,
             value: value("value", new, limits)?,
-            ttl_ms: ttl_ms(ttl)?,
+            ttl_ms: ttl_ms(ttl)?.or(ap_default_ttl_ms(keyspace)),
             condition: condition(expected, limits)?,
             return_previous,
         },
@@ -105,6 +119,9 @@ fn placed(operation: frame::Operation, keyspace: &KeyspaceRow, sharding: Shardin
         }
         frame::Operation::Increment { delta, return_previous, .. } => {
             Operation::Increment { key, delta, return_previous }
+        }
+        frame::Operation::Touch { ttl_ms: ttl, .. } => {
+            Operation::Touch { key, ttl_ms: ttl_ms(ttl)?.or(ap_default_ttl_ms(keyspace)) }
         }
         frame::Operation::Add { .. } | frame::Operation::Remove { .. } => {
             return crdt::operation(operation, key, keyspace.id, MergeRule::Lww);
@@ -121,7 +138,7 @@ fn operation_bytes(operation: &Operation) -> usize {
     match operation {
         Operation::Put { key, value, condition, .. } => key.len() + value.len() + condition_bytes(condition),
         Operation::Delete { key, condition, .. } => key.len() + condition_bytes(condition),
-        Operation::Increment { key, .. } => key.len(),
+        Operation::Increment { key, .. } | Operation::Touch { key, .. } => key.len(),
     }
 }
 
@@ -129,7 +146,7 @@ fn returns_previous(operation: &Operation) -> bool {
     match operation {
         Operation::Put { return_previous, .. } | Operation::Delete { return_previous, .. } => *return_previous,
         // The previous value of an increment is a small number.
-        Operation::Increment { .. } => false,
+        Operation::Increment { .. } | Operation::Touch { .. } => false,
     }
 }
 
@@ -261,6 +278,7 @@ pub fn check_write_supported(command: &WriteCommand, keyspace: &KeyspaceRow) -> 
         Operation::Put { condition, return_previous, .. } | Operation::Delete { condition, return_previous, .. } => {
             (condition, *return_previous)
         }
+        Operation::Touch { .. } => return Ok(()),
         Operation::Increment { .. } => {
             let problem = "is not supported in an ap keyspace that merges by lww, where concurrent increments would be lost: \
                  put a value, use one that merges by counter";

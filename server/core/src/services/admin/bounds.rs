@@ -6,7 +6,7 @@ use crate::{
     frontend::{Cost, Deadline, Frontend},
     services::bounds,
 };
-use kvorum_api::{AdminError, EvictionPolicy, Retry, ShardId, proto, text};
+use kvorum_api::{AdminError, EvictionPolicy, Mode, Retry, ShardId, proto, text};
 use kvorum_consensus::metadata::{BoundOptions, ClusterMap, KeyspaceRow, MetadataCommand, check_bound};
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -38,9 +38,9 @@ pub(super) async fn check(
     after: BoundOptions,
     deadline: Deadline,
 ) -> Result<(), Error> {
-    // The metadata leader checks this too. Checking first keeps an AP keyspace from being asked for its leases.
+    // The metadata leader checks this too, but only after the leases are listed.
     check_bound(&frontend.node.map(), row, after)?;
-    if !after.is_set() || row.options.bound.is_set() {
+    if !after.is_set() || row.options.bound.is_set() || row.mode == Mode::Ap {
         return Ok(());
     }
     // The keys of a lease would get the default time to live, and could end before it.

@@ -8,7 +8,8 @@ use crate::{
 };
 use kvorum_analytics::keyspace::parse_schema;
 use kvorum_api::{
-    AdminError, Feature, KeyspaceOptions, MergeRule, Mode, RedisNumbers, Sharding, placement::zone_counts, proto,
+    AdminError, Conditions, Feature, KeyspaceOptions, MergeRule, Mode, RedisNumbers, Sharding, placement::zone_counts,
+    proto,
 };
 use kvorum_consensus::metadata::{
     ClusterMap, ConvertCommand, DropCommand, KeyspaceRow, KeyspaceSpec, MetadataCommand, Region,
@@ -119,6 +120,10 @@ async fn authorized_spec(
     if let Some(numbers) = &spec.options.redis_db {
         check_redis_numbers(call, &request.name, numbers)?;
     }
+    if spec.options.conditions.is_some() {
+        let version = call.frontend().node.map().feature_version;
+        Feature::RelaxedConditions.require(version.0).map_err(|refusal| refusal.invalid("conditions"))?;
+    }
     Ok(spec)
 }
 
@@ -169,9 +174,9 @@ async fn change(
     request: &proto::ChangeKeyspaceRequest,
 ) -> Result<proto::KeyspaceDescription, Error> {
     let further = further_commands(request)?;
-    let has_redis_db = request.options.as_ref().is_some_and(|options| options.redis_db.is_some());
+    let is_for_redis = request.options.as_ref().is_some_and(|it| it.redis_db.is_some() || it.conditions.is_some());
     if further.is_empty()
-        && !has_redis_db
+        && !is_for_redis
         && let Some(command) = first
     {
         return call.change_keyspace(command).await;
@@ -185,15 +190,16 @@ async fn change(
     if request.history.is_some() {
         Box::pin(frontend.node.snapshots().wait_for_history_settings(keyspace.row.id, deadline.time_left())).await;
     }
-    if request.bound.is_some() {
+    if request.bound.is_some() && keyspace.row.mode == Mode::Cp {
         Box::pin(bounds::wait_for_shards(frontend, &table.map, &keyspace.row, deadline)).await?;
     }
     if read_only(request).is_some() {
         let fenced = Box::pin(frontend.node.conversions().wait_for_fence(keyspace.row.id, deadline.time_left())).await;
         fenced.map_err(|error| Error::from(error).with_unknown_effect())?;
     }
-    // An AP replica also refuses writes by its map, and each node's Redis port takes its numbers from there.
-    if read_only(request).is_some() || has_redis_db {
+    // In AP each node refuses writes and applies the default time to live by its own map. Its Redis port uses that too.
+    let has_ap_default = request.bound.is_some() && keyspace.row.mode == Mode::Ap;
+    if read_only(request).is_some() || is_for_redis || has_ap_default {
         frontend.node.metadata().nodes_behind(table.map.revision, PROPAGATION_WAIT.min(deadline.time_left())).await;
     }
     Ok(describe::description(&table, keyspace))
@@ -249,6 +255,7 @@ pub fn options(map: &ClusterMap, row: &KeyspaceRow) -> proto::KeyspaceOptions {
     let mut named = map.named_options(row);
     named.retain_valid(*mode, *merge);
     named.read_only.take_if(|is_on| !*is_on);
+    named.conditions.take_if(|conditions| *conditions == Conditions::Exact);
     named.zone_replicas = Some(options.zones.replicas_text()).filter(|text| !text.is_empty());
     named.default_replicas = map.has(Feature::DefaultReplicas).then_some(options.has_default_replicas);
     named.into()

@@ -160,7 +160,8 @@ fn record_of(record: Record) -> BackupRecord {
         Record::Unchanged(key) => BackupRecord { kind: Kind::Unchanged.into(), key, ..BackupRecord::default() },
         Record::Deleted(key, version) => new(Kind::Deleted, key, version),
         Record::Present(Row { key, entry }) => {
-            let mut record = new(Kind::Present, key, entry.version);
+            // A restore to a time goes by this version, so it must be that of the write which set the expiry.
+            let mut record = new(Kind::Present, key, entry.last_write());
             record.expires_ms = entry.expires_ms;
             record.is_protected = entry.is_protected;
             if let Some(descriptor) = &entry.collection {

@@ -33,6 +33,7 @@ impl TryFrom<proto::TxnOperation> for TxnOperation {
             }
             Some(Kind::Delete(delete)) => write(operation::Kind::Delete(delete))?,
             Some(Kind::Increment(increment)) => write(operation::Kind::Increment(increment))?,
+            Some(Kind::Touch(touch)) => write(operation::Kind::Touch(touch))?,
             Some(Kind::Get(get)) => Step::Get(get.key),
             Some(Kind::Check(proto::TxnCheck { condition: None, .. })) => {
                 return Err(malformed("condition", "is missing from a check: use absent, present, version or value"));
@@ -45,8 +46,7 @@ impl TryFrom<proto::TxnOperation> for TxnOperation {
                 Step::CheckRange { range: key_range(check.range), fingerprint: check.fingerprint }
             }
             None => {
-                let problem =
-                    "has an operation without a kind: use put, delete, increment, get, check, scan or range_check";
+                let problem = "has an operation without a kind: use put, delete, increment, touch, get, check, scan or range_check";
                 return Err(malformed("operations", problem));
             }
         };
@@ -83,6 +83,7 @@ fn operation_to_proto(TxnOperation { keyspace, step }: TxnOperation) -> proto::T
             Some(operation::Kind::Put(put)) => Some(Kind::Put(put)),
             Some(operation::Kind::Delete(delete)) => Some(Kind::Delete(delete)),
             Some(operation::Kind::Increment(increment)) => Some(Kind::Increment(increment)),
+            Some(operation::Kind::Touch(touch)) => Some(Kind::Touch(touch)),
             // Sets exist only in AP keyspaces, which have no transactions.
             Some(operation::Kind::Add(_) | operation::Kind::Remove(_)) | None => None,
         },

@@ -497,11 +497,15 @@ impl<'a> OpenCall<'a> {
         let mut bytes = 0;
         let mut actions = Vec::with_capacity(operations.len());
         let mut last: Option<Arc<Keyspace>> = None;
+        let map = self.frontend.node.map();
         for TxnOperation { keyspace: name, step } in operations {
             let keyspace = match last {
                 Some(keyspace) if keyspace.row.name == name => keyspace,
                 _ => self.cp_keyspace(&name).await?,
             };
+            if let Step::Write { operation, .. } = &step {
+                validate::check_finalized(operation, &map)?;
+            }
             let action = request::action(step, &keyspace.row, &mut bytes)?;
             actions.push((keyspace.row.id, action));
             last = Some(keyspace);

@@ -490,6 +490,7 @@ mod tests {
             old: None,
             pages: None,
             evicted: None,
+            touch: None,
         };
         let end = Point { next_seq: seq + 1, ..Point::default() };
         let batch = ChangeBatch { changes: vec![change], dots: Vec::new(), end: end.clone() };

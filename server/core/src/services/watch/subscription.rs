@@ -726,6 +726,7 @@ impl Sink {
             principal: String::from_utf8_lossy(&change.principal).into_owned(),
             transaction: change.transaction.map(|id| id.to_string()).unwrap_or_default(),
             seq: if self.mode == Mode::Cp { change.seq } else { dot.map_or(0, |dot| dot.number) },
+            touch: change.touch.map(|touch| to_proto::version(*touch)),
         }
     }
 }

@@ -530,6 +530,11 @@ impl Spec {
     }
 
     /// Whether it is a command of hashes, sets, sorted sets, lists or streams.
+    /// Its name as users write it.
+    pub fn shown_name(&self) -> String {
+        self.name.to_uppercase().replace('|', " ")
+    }
+
     pub fn is_collection(&self) -> bool {
         self.is_collection
     }

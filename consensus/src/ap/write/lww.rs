@@ -1,0 +1,188 @@
+//! Plans the writes of an LWW keyspace: gives each put, delete and touch of a round its version and its dot.
+//!
+//! **Invariant.** A touch never prolongs an entry that the GC may collect on some replica.
+
+use super::{
+    coordinator::{append_error, check_key, next_dot},
+    disk_space,
+    queue::{ObservedEntries, QueuedWrite},
+    waiter::{PlannedWrite, Waiter},
+};
+use crate::ap::replica_core::ReplicaCore;
+use bytes::Bytes;
+use kvorum_api::{Dot, Effect, Expiry, Refused, Version, WriteAck, WriteError};
+use kvorum_storage::{
+    Condition, Entry, Operation, WriteCommand,
+    ap_shard::{ApRecord, ApWrite},
+};
+use std::collections::BTreeMap;
+
+/// By key, this replica's rows of the keys that a round touches.
+type OwnRows = BTreeMap<Bytes, Result<Option<Entry>, WriteError>>;
+
+/// What the commands of one request have in common.
+struct RequestInputs<'a> {
+    observed: &'a ObservedEntries,
+    no_space: Option<WriteError>,
+    has_asked_majority: bool,
+}
+
+/// Builds the record of one round.
+struct LwwPlanner<'a> {
+    core: &'a ReplicaCore,
+    own_rows: OwnRows,
+    /// Why this node does not know the time.
+    time_doubt: Option<String>,
+    /// See [`later_wall_ms`].
+    later_wall_ms: Option<u64>,
+    /// The time from which a time to live counts.
+    ttl_start_ms: u64,
+    /// The version and the dot of the next write.
+    version: Version,
+    dot: Dot,
+    record: ApRecord,
+}
+
+/// Returns the record of a round, and a waiter for each request.
+pub(super) async fn plan(core: &ReplicaCore, queued: Vec<QueuedWrite>) -> (ApRecord, Vec<Waiter>) {
+    let mut own_rows = OwnRows::new();
+    if queued.iter().any(|write| !write.request.observed.is_empty()) {
+        own_rows = Box::pin(read_own_rows(core, &queued)).await;
+    }
+    let mut planner = LwwPlanner::new(core, own_rows);
+    let mut waiters = Vec::with_capacity(queued.len());
+    for QueuedWrite { request, deadline, responder, .. } in queued {
+        let inputs = RequestInputs {
+            observed: &request.observed,
+            no_space: disk_space::rejection(core, request.ack),
+            has_asked_majority: request.needs_version_round && request.ack != WriteAck::LocalQuorum,
+        };
+        let writes = request.commands.into_iter().map(|command| planner.add(command, &inputs)).collect();
+        waiters.push(Waiter { ack: request.ack, writes, deadline, responder });
+    }
+    (planner.record, waiters)
+}
+
+/// Reads the rows of the touched keys, and raises the next stamp above them and above what the touches have read.
+async fn read_own_rows(core: &ReplicaCore, queued: &[QueuedWrite]) -> OwnRows {
+    let mut rows = OwnRows::new();
+    for write in queued {
+        for (key, observed) in &write.request.observed {
+            core.observe(observed.last_write().stamp);
+            if !rows.contains_key(key) {
+                let row = core.get_entry(key.clone()).await.map_err(|error| append_error(core, error));
+                if let Ok(Some(row)) = &row {
+                    core.observe(row.last_write().stamp);
+                }
+                rows.insert(key.clone(), row);
+            }
+        }
+    }
+    rows
+}
+
+/// The wall clock's time, if this node only estimates the time and the wall clock is ahead of the estimate. An expiry
+/// that is computed from it is correct after a long downtime, and merely late if the wall clock is fast.
+fn later_wall_ms(core: &ReplicaCore) -> Option<u64> {
+    let node = &core.node;
+    let wall_ms = node.peers.wall_ms();
+    let estimated_ms = node.hlc.physical_ms().max(node.hlc.highest().ms());
+    let is_ahead = wall_ms > estimated_ms + node.timing.clock_offset_max.as_millis() as u64;
+    (is_ahead && node.health.is_time_estimated()).then_some(wall_ms)
+}
+
+fn malformed(problem: &str) -> WriteError {
+    Refused::Malformed { field: "operations", problem: problem.to_owned() }.into()
+}
+
+impl<'a> LwwPlanner<'a> {
+    fn new(core: &'a ReplicaCore, own_rows: OwnRows) -> Self {
+        let time_doubt = core.node.health.time_doubt();
+        let later_wall_ms = if time_doubt.is_some() { later_wall_ms(core) } else { None };
+        let ttl_start_ms = later_wall_ms.unwrap_or_else(|| core.node.hlc.physical_ms());
+        let dot = next_dot(core);
+        let version = Version { stamp: core.next_stamp(), actor: dot.actor };
+        let record = ApRecord { first: Some(dot), ..ApRecord::default() };
+        LwwPlanner { core, own_rows, time_doubt, later_wall_ms, ttl_start_ms, version, dot, record }
+    }
+
+    fn add(&mut self, mut command: WriteCommand, inputs: &RequestInputs<'_>) -> Result<PlannedWrite, WriteError> {
+        if let Some(why) = &self.time_doubt
+            && self.needs_time(&command, inputs)
+        {
+            return Err(WriteError::ClockSuspect { why: why.clone() });
+        }
+        let principal = command.principal.take();
+        let ApWrite { key, entry } = self.write_of(command, inputs)?;
+        let planned = PlannedWrite { version: entry.version, dot: self.dot, number: None };
+        let position = self.record.writes.len() as u32;
+        self.record.writes.push(ApWrite { key, entry: Entry { number: self.dot.number, ..entry } });
+        self.record.set_principal(position, principal);
+        self.version.stamp = self.version.stamp.next();
+        self.dot.number += 1;
+        Ok(planned)
+    }
+
+    /// Whether the write needs a trusted time. With a time that is too early, a key with a time to live would expire
+    /// early, a delete without a version round at a majority would lose to a value that this replica has missed, and a
+    /// touch would prolong a key that has expired.
+    fn needs_time(&self, command: &WriteCommand, inputs: &RequestInputs<'_>) -> bool {
+        let is_ordered_by_clock = !inputs.has_asked_majority && !self.core.others().is_empty();
+        command.operations.iter().any(|operation| match operation {
+            Operation::Put { ttl_ms, .. } => ttl_ms.is_some() && self.later_wall_ms.is_none(),
+            Operation::Delete { .. } => is_ordered_by_clock,
+            Operation::Touch { .. } => true,
+            Operation::Increment { .. } => false,
+        })
+    }
+
+    /// Converts a command into an entry with the next version. Refuses operations that AP shards do not support, as
+    /// the frontend also does.
+    fn write_of(&self, command: WriteCommand, inputs: &RequestInputs<'_>) -> Result<ApWrite, WriteError> {
+        let [operation] = <[Operation; 1]>::try_from(command.operations)
+            .map_err(|_| malformed("an ap keyspace takes one operation at a time: send several writes"))?;
+        let expiry = |ttl_ms: Option<u64>| ttl_ms.map(|ttl_ms| Expiry::from_ttl_ms(ttl_ms).unix_ms(self.ttl_start_ms));
+        let (key, entry) = match operation {
+            Operation::Put { key, value, ttl_ms, condition: Condition::Always, return_previous: false } => {
+                (key, Entry::plain(self.version, Some(value), expiry(ttl_ms)))
+            }
+            Operation::Delete { key, condition: Condition::Always, return_previous: false } => {
+                (key, Entry::plain(self.version, None, None))
+            }
+            Operation::Touch { key, ttl_ms } => {
+                let entry = self.entry_to_touch(&key, inputs.observed)?;
+                (key, entry.touched(self.version, expiry(ttl_ms)))
+            }
+            Operation::Put { .. } | Operation::Delete { .. } | Operation::Increment { .. } => {
+                return Err(malformed("an ap keyspace takes blind puts and deletes: use a cp keyspace for the rest"));
+            }
+        };
+        if let Some(error) = &inputs.no_space
+            && entry.value.is_some()
+        {
+            return Err(error.clone());
+        }
+        check_key(self.core, &key)?;
+        Ok(ApWrite { key, entry })
+    }
+
+    /// The entry that a touch has read, unless the GC may remove it. A newer put or delete is no obstacle: the
+    /// touch then loses to that, as if it had come first.
+    fn entry_to_touch(&self, key: &Bytes, observed: &ObservedEntries) -> Result<Entry, WriteError> {
+        let Some((observed, own)) = observed.get(key).zip(self.own_rows.get(key)) else {
+            return Err(malformed("has a touch whose key was not read"));
+        };
+        // The fence is read after the row, so it covers the sweep that may have removed that.
+        let fence = self.core.shard.marks().gc_fence;
+        let own = own.clone()?;
+        // A value below the fence that this replica lacks may have been collected, or lost by all that had it.
+        let is_unknown = own.as_ref().is_none_or(|own| own.version < observed.version);
+        let newest = own.into_iter().fold(observed.clone(), Entry::merge);
+        let has_expired = newest.is_expired_at(fence.ms()) || observed.is_expired_at(fence.ms());
+        if has_expired || is_unknown && observed.version.stamp <= fence {
+            let why = "its replica on this node lacks the value that the touch has read: ask another node".to_owned();
+            return Err(WriteError::Stopped { shard: self.core.shard_id(), why, effect: Effect::None });
+        }
+        Ok(observed.clone())
+    }
+}
