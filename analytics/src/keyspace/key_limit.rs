@@ -15,7 +15,7 @@ use super::{RowKind, condition::Verdict, selection::Selector};
 use crate::query::{KeyRange, Statement, key_ranges};
 use std::sync::Arc;
 
-/// Each shard reads at least this many rows.
+/// Each shard reads at least this many rows if values decide the type of a column.
 const LIMITED_ROWS_MIN: u64 = 1_000;
 
 /// Decides which rows of one shard a query needs, as they are read in its direction. From [`super::Plan::key_limit`].
@@ -31,7 +31,7 @@ pub struct KeyLimit {
 
 impl KeyLimit {
     /// `None` unless the statement has this form, and its whole filter can be judged before the types are known.
-    pub(super) fn new(statement: &Statement, selector: &Arc<Selector>) -> Option<KeyLimit> {
+    pub(super) fn new(statement: &Statement, selector: &Arc<Selector>, infers_types: bool) -> Option<KeyLimit> {
         let order = statement.order.first()?;
         let wanted = statement.limit?.saturating_add(statement.offset);
         if !statement.selects_rows || !key_ranges::is_key(&order.term.syntax) {
@@ -43,7 +43,7 @@ impl KeyLimit {
         Some(KeyLimit {
             selector: selector.clone(),
             is_descending: order.is_descending,
-            remaining: wanted.max(LIMITED_ROWS_MIN),
+            remaining: wanted.max(if infers_types { LIMITED_ROWS_MIN } else { 1 }),
             text_max: key_ranges::upper_bound(statement),
         })
     }
@@ -108,10 +108,10 @@ mod tests {
     fn only_an_order_by_key_over_selected_rows_stops_early() {
         for (sql, rows) in [
             ("SELECT y ORDER BY _key DESC LIMIT 5", Some(1_000)),
-            ("SELECT x + 1 ORDER BY _key DESC, x LIMIT 5", Some(1_000)),
+            ("SELECT x + 1 ORDER BY _key DESC, x LIMIT 5", Some(5)),
             ("SELECT y + 1 ORDER BY _key LIMIT 5", None),
             ("SELECT _key AS k ORDER BY k LIMIT 5 OFFSET 2000", Some(2_005)),
-            ("SELECT _key WHERE _key > 'a' AND x IN (1, 2) ORDER BY 1 LIMIT 5", Some(1_000)),
+            ("SELECT _key WHERE _key > 'a' AND x IN (1, 2) ORDER BY 1 LIMIT 5", Some(5)),
             ("SELECT y ORDER BY _key", None),
             ("SELECT x ORDER BY x, _key LIMIT 5", None),
             ("SELECT y AS _key ORDER BY _key LIMIT 5", None),

@@ -42,7 +42,7 @@ impl KeyRange {
 type Ranges = Option<Vec<KeyRange>>;
 
 pub(crate) fn of_statement(statement: &Statement) -> Ranges {
-    let ranges = of_condition(&statement.filter.as_ref()?.syntax, false)?;
+    let ranges = intersection(of_condition(&statement.filter.as_ref()?.syntax, false), between_bounds(statement))?;
     // A condition such as `_key LIKE '%a'` selects nothing in advance.
     if ranges == [KeyRange::default()] { None } else { Some(ranges) }
 }
@@ -69,6 +69,30 @@ pub(crate) fn upper_bound(statement: &Statement) -> Option<String> {
         _ => None,
     };
     statement.conjuncts().into_iter().filter_map(bound).min()
+}
+
+/// The highest text below which a condition of the filter excludes all keys.
+fn lower_bound(statement: &Statement) -> Option<String> {
+    let bound = |syntax: &Syntax| match syntax {
+        Syntax::BinaryOp { left, op, right } => match comparison_of(op)? {
+            Comparison::Greater | Comparison::GreaterOrEqual if is_key(left) => literal(right),
+            Comparison::Less | Comparison::LessOrEqual if is_key(right) => literal(left),
+            _ => None,
+        },
+        Syntax::Between { expr, negated: false, low, .. } if is_key(expr) => literal(low),
+        _ => None,
+    };
+    statement.conjuncts().into_iter().filter_map(bound).max()
+}
+
+/// The keys that begin with what the two bounds of the filter share, as every text between those does. An upper bound
+/// alone admits keys that are not UTF-8 from far above it, which would take a query out of its partition.
+fn between_bounds(statement: &Statement) -> Ranges {
+    let low = lower_bound(statement)?;
+    let high = upper_bound(statement)?;
+    let pairs = low.chars().zip(high.chars());
+    let shared: String = pairs.take_while(|(one, other)| one == other).map(|(letter, _)| letter).collect();
+    Some(vec![keys_like(&shared, true)])
 }
 
 /// An upper bound also admits keys above it, so it must not be one of several alternatives.
@@ -335,7 +359,9 @@ mod tests {
             ("_key in ('a', 'c') and n > 1", "x..x."),
             ("_key like 'b%1'", ".xx.."),
             ("starts_with(_key, 'b/')", "..x.."),
-            ("_key between 'b' and 'b/2'", ".xx.x"),
+            ("_key between 'b' and 'b/2'", ".xx.."),
+            ("_key > 'b/' and 'b/2' > _key", "..x.."),
+            ("_key between 'A' and 'b'", "xx..x"),
             ("'b' < _key", "..xxx"),
             ("_key <= 'b'", "xx..x"),
             (r"_key > 'b\a'", "...xx"),
@@ -360,6 +386,20 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn two_bounds_never_lose_a_key(
+            key in prop::collection::vec(prop::sample::select(&b"A\\\\axf\xc3\xa9\xff"[..]), 1..4),
+            cut in 0..8_usize,
+        ) {
+            let pieces = key.utf8_chunks().map(|it| format!("{}{}", it.valid(), it.invalid().escape_ascii()));
+            let shown: String = pieces.collect();
+            let low: String = shown.chars().take(cut).collect();
+            let sql = format!("select 1 where _key between '{low}' and '{shown}'");
+            let statement = Statement::parse(&sql, &[], &Bindings::default()).unwrap();
+            let is_held = of_statement(&statement).is_none_or(|ranges| ranges.iter().any(|it| it.contains(&key)));
+            prop_assert!(is_held, "{sql}");
+        }
+
         #[test]
         fn ranges_never_lose_a_key(
             key in prop::collection::vec(prop::sample::select(&b"A\\\\axf\xc3\xa9\xff"[..]), 0..4),

@@ -273,8 +273,9 @@ impl Plan {
     #[must_use]
     pub fn with_ordered_keys(mut self) -> Plan {
         // How an expression converts an inferred column depends on the majority of all its values.
-        if self.statement.only_lists_columns() || self.specs().all(|spec| spec.fixed_type().is_some()) {
-            self.key_limit = KeyLimit::new(&self.statement, &self.selector);
+        let infers_types = self.specs().any(|spec| spec.fixed_type().is_none());
+        if self.statement.only_lists_columns() || !infers_types {
+            self.key_limit = KeyLimit::new(&self.statement, &self.selector, infers_types);
         }
         self
     }
