@@ -49,6 +49,7 @@ features! {
     BatchedRenewals = 7, "one renewal for all transactions of a coordinator";
     ClientLists = 7, "lists of the clients that a converted keyspace's old shards know";
     ContinuousBackups = 7, "keyspaces that remember that their backup is continuous";
+    CounterConversions = 7, "the conversion of integers into counters";
     DefaultReplicas = 7, "replica counts that rise with the cluster";
     DepartedReplicas = 7, "replaced AP replicas that hand over their writes";
     EncryptedFiles = 7, "the encryption of whole files";
@@ -58,6 +59,7 @@ features! {
     LockQueues = 7, "locks that keep their queue and their tokens in the lease table";
     LockReleases = 7, "leases that remember the locks which they have released";
     PartialAcks = 7, "the acknowledgement of a part of a batch";
+    PartitionKeys = 7, "--keep-together with hash sharding";
     RedisDatabases = 7, "Redis database numbers in the cluster map";
     SafeEviction = 7, "a policy `safe` that evicts no row without a time to live";
     SchemaWithoutMirror = 7, "a schema of a keyspace that is not columnar";

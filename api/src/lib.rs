@@ -30,6 +30,7 @@ pub mod lock_keys;
 pub mod merge;
 #[doc(hidden)]
 pub mod ordered_watch;
+pub mod partition;
 mod permission;
 pub mod placement;
 mod placement_modes;

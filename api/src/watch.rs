@@ -1,6 +1,6 @@
 //! What a watch selects, and how far it has come in one shard.
 
-use crate::{PlacementRange, Sharding, VersionVector, prefix_end, proto};
+use crate::{PlacementRange, Sharding, VersionVector, proto};
 use bytes::Bytes;
 
 /// The keys that a watch reports.
@@ -33,10 +33,7 @@ impl KeyFilter {
             let start = sharding.placement_key(&self.key);
             return PlacementRange { end: Some([&start[..], &[0]].concat().into()), start };
         }
-        if sharding == Sharding::Hash {
-            return PlacementRange::all();
-        }
-        PlacementRange { start: self.key.clone(), end: prefix_end(&self.key).map(Bytes::from) }
+        sharding.ordered_range(&PlacementRange::of_prefix(&self.key)).unwrap_or_else(PlacementRange::all)
     }
 }
 

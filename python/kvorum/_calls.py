@@ -203,7 +203,8 @@ class Client(Resource[_native.Client]):
 
         With `split="auto"`, the default for ranges in CP, its shards split by load, and at `split_size` bytes. With
         `"manual"` they split only on request. Keys that are equal up to the delimiter `keep_together` stay in one
-        shard. `regions` keeps prefixes in zones, as in `{"eu/": ["zone-a", "zone-b"]}`.
+        shard. With `shards` they also keep their order, so that a scan of such a prefix reads one shard, and `"{}"`
+        stands for Redis's hash tags. `regions` keeps prefixes in zones, as in `{"eu/": ["zone-a", "zone-b"]}`.
         `leaders="together"` keeps the leaders on one node if it holds every shard, or else on a few. That saves CPU,
         but one failure can interrupt every shard. `"spread"` uses all nodes, and `"auto"`, the default, spreads them
         only while the load needs it.

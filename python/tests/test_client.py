@@ -71,7 +71,7 @@ def test_bad_arguments_are_refused(client: Client, store: Keyspace) -> None:
         (kvorum.InvalidRequest, "split", lambda: client.create_keyspace("bad", mode="ap", split="auto")),
         (kvorum.InvalidRequest, "write_order", lambda: client.create_keyspace("bad", write_order="clock")),
         (kvorum.InvalidRequest, "leaders", lambda: client.create_keyspace("bad", mode="ap", leaders="together")),
-        (kvorum.InvalidRequest, "keep_together", lambda: client.create_keyspace("bad", shards=2, keep_together="/")),
+        (kvorum.InvalidRequest, "keep_together", lambda: client.create_keyspace("bad", keep_together="{}")),
         (kvorum.InvalidRequest, "nowhere", lambda: client.create_keyspace("bad", regions={"eu/": ["nowhere"]})),
         (kvorum.Conflict, "store", lambda: client.create_keyspace("store")),
     ]

@@ -163,7 +163,10 @@ pub fn check_splits(split_sizes: &Result<BTreeMap<String, u64>, String>, sample:
             text::size(*limit),
             named("shard", &ids)
         );
-        let fix = format!("if it lasts, `kvctl keyspace alter {name} --keep-together off`, or raise --split-size");
+        let fix = format!(
+            "if it lasts, `kvctl keyspace alter {name} --keep-together off` (`convert` with hash sharding), or raise \
+             --split-size"
+        );
         found.warn("oversized_shard", message, fix);
     }
     found.0

@@ -122,6 +122,7 @@ impl Admin {
     /// # Errors
     /// As [`Admin::convert_keyspace`].
     pub async fn plan_conversion(&self, name: &str, options: ConvertOptions) -> Result<ConversionPlan, ClientError> {
+        Box::pin(self.require_features_of(options.0.spec.as_ref())).await?;
         let request = proto::ConvertRequest { name: name.to_owned(), dry_run: true, ..options.0 };
         Ok(self.convert(request).await.map_err(Failure::without_effect)?)
     }
@@ -132,6 +133,7 @@ impl Admin {
     /// [`crate::FailureKind::Request`] if the keyspace cannot be converted, a node is down or lacks disk space, or
     /// another conversion runs. Otherwise as [`Admin::alter_keyspace`].
     pub async fn convert_keyspace(&self, name: &str, options: ConvertOptions) -> Result<ConversionPlan, ClientError> {
+        Box::pin(self.require_features_of(options.0.spec.as_ref())).await?;
         Ok(self.convert(proto::ConvertRequest { name: name.to_owned(), ..options.0 }).await?)
     }
 

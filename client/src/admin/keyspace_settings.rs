@@ -142,7 +142,18 @@ impl Admin {
         if let Some(feature) = settings.options.required_feature() {
             Box::pin(self.require(feature)).await?;
         }
-        self.send_keyspace_change(change, settings.into_request(name)).await
+        let request = settings.into_request(name);
+        Box::pin(self.require_features_of(request.spec.as_ref())).await?;
+        self.send_keyspace_change(change, request).await
+    }
+
+    /// Refuses a spec with a field that a node of release 0.1.1 would ignore, until the upgrade is finalized.
+    #[doc(hidden)]
+    pub async fn require_features_of(&self, spec: Option<&KeyspaceSpec>) -> Result<(), ClientError> {
+        if spec.is_some_and(|spec| spec.keep_together.is_some()) {
+            self.require(Feature::PartitionKeys).await?;
+        }
+        Ok(())
     }
 
     /// Sends one request, of which the cluster applies all settings or none.

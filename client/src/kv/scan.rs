@@ -123,7 +123,8 @@ impl Scan {
         self
     }
 
-    /// Allows key bounds on a hash-sharded keyspace, which requires reading every shard.
+    /// Allows key bounds on a hash-sharded keyspace, which requires reading every shard. Bounds within one partition of
+    /// `--keep-together` do not need it: they read one shard, in key order.
     pub fn full_scan(mut self) -> Self {
         self.request.full_scan = true;
         self
@@ -184,10 +185,19 @@ impl Scan {
     /// Waits for the first message.
     async fn begin(&self, skips_leased: bool) -> Result<ScanStream, ClientError> {
         let sharding = known_sharding(&self.context.inner, &self.context).await?;
-        if sharding == Sharding::Hash && self.is_bounded() && !self.request.full_scan {
-            let problem = "a keyspace sharded by hash has no ranges of keys: set full_scan to read every shard for \
-                           them, or scan without bounds";
-            return Err(Refused::Malformed { field: "start", problem: problem.to_owned() }.into());
+        let keys = self.bounds();
+        if keys != PlacementRange::all() && !self.request.full_scan && sharding.ordered_range(&keys).is_none() {
+            let problem = match sharding.delimiter() {
+                Some(delimiter) => format!(
+                    "these bounds are not within one partition of --keep-together {}: narrow them, or set full_scan \
+                     to read every shard for them",
+                    delimiter.escape_ascii()
+                ),
+                None => "a keyspace sharded by hash has no ranges of keys: set full_scan to read every shard for \
+                         them, or scan without bounds"
+                    .to_owned(),
+            };
+            return Err(Refused::Malformed { field: "start", problem }.into());
         }
         let mut stream = self.stream(sharding, skips_leased);
         if self.at.is_some() || self.request.per_shard {
@@ -220,8 +230,10 @@ impl Scan {
 
     /// A stream that has opened no shard yet.
     fn stream(&self, sharding: Sharding, skips_leased: bool) -> ScanStream {
+        let placed = sharding.ordered_range(&self.bounds());
         ScanStream {
-            cursor: Cursor::begin(self, sharding),
+            cursor: Cursor::begin(self, sharding, placed.clone()),
+            placed: placed.unwrap_or_else(PlacementRange::all),
             remaining: if self.request.limit > 0 { Some(self.request.limit) } else { None },
             request: self.request.clone(),
             context: self.context.clone(),
@@ -252,8 +264,9 @@ impl Scan {
         Ok(create.timeout(self.context.timeout).await?.id.into())
     }
 
-    fn is_bounded(&self) -> bool {
-        !self.request.start.is_empty() || !self.request.end.is_empty()
+    fn bounds(&self) -> PlacementRange {
+        let end = Some(self.request.end.clone()).filter(|end| !end.is_empty());
+        PlacementRange { start: self.request.start.clone(), end }
     }
 }
 
@@ -340,14 +353,14 @@ enum Cursor {
 }
 
 impl Cursor {
-    fn begin(scan: &Scan, sharding: Sharding) -> Self {
-        let after = Some(&scan.request.after).filter(|key| !key.is_empty()).map(|key| sharding.placement_key(key));
-        let (start, end) = match sharding {
-            Sharding::Range => (scan.request.start.clone(), scan.request.end.clone()),
-            Sharding::Hash => (Bytes::new(), Bytes::new()),
-        };
+    /// `placed` is the [ordered range](Sharding::ordered_range) of the scan's bounds.
+    fn begin(scan: &Scan, sharding: Sharding, placed: Option<PlacementRange>) -> Self {
+        // A partition is in one shard, wherever `after` is.
+        let is_in_partition = sharding.is_hashed() && placed.is_some();
+        let after = Some(&scan.request.after).filter(|key| !key.is_empty() && !is_in_partition);
+        let after = after.map(|key| sharding.placement_key(key));
+        let PlacementRange { start, end } = placed.unwrap_or_else(PlacementRange::all);
         if scan.request.reverse {
-            let end = Some(end).filter(|end| !end.is_empty());
             // A missing bound sorts above every key.
             Cursor::Backward(match (after, end) {
                 (Some(after), Some(end)) => Some(after.min(end)),
@@ -365,6 +378,8 @@ pub struct ScanStream {
     context: ReadContext,
     request: proto::ScanRequest,
     sharding: Sharding,
+    /// The placement keys that the bounds leave.
+    placed: PlacementRange,
     /// The keyspace id from the first response.
     keyspace: Option<KeyspaceId>,
     cursor: Cursor,
@@ -568,15 +583,10 @@ impl ScanStream {
 
     /// The cursor position after the shard with this range.
     fn cursor_after(&self, range: &PlacementRange) -> Cursor {
-        // Key bounds limit the shards only under range sharding.
-        let (first, last) = match self.sharding {
-            Sharding::Range => (self.request.start.clone(), self.request.end.clone()),
-            Sharding::Hash => (Bytes::new(), Bytes::new()),
-        };
         match &range.end {
-            _ if self.request.reverse && range.start <= first => Cursor::End,
+            _ if self.request.reverse && range.start <= self.placed.start => Cursor::End,
             _ if self.request.reverse => Cursor::Backward(Some(range.start.clone())),
-            Some(end) if last.is_empty() || *end < last => Cursor::Forward(end.clone()),
+            Some(end) if self.placed.end.as_ref().is_none_or(|last| end < last) => Cursor::Forward(end.clone()),
             Some(_) | None => Cursor::End,
         }
     }

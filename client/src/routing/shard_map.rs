@@ -81,7 +81,7 @@ impl KeyspaceMap {
             mode: Mode::parse(&keyspace.mode).unwrap_or(Mode::Cp),
             merge: keyspace.merge.clone(),
             value_bytes_max: keyspace.value_bytes_max,
-            sharding: Sharding::parse(&keyspace.shard_by).unwrap_or(Sharding::Range),
+            sharding: Sharding::of_handshake(keyspace),
             read_level: parse_level(&keyspace.read_level),
             local_defaults: LocalDefaults {
                 reads: keyspace.read_level == LOCAL_QUORUM_LEVEL,

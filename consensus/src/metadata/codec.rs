@@ -16,6 +16,7 @@
 //!            │                                   format 11 the eviction policy (1), and format 12 (any mode) the
 //!            │                                   conversion state and the zone options; format 13 is format 12 with a
 //!            │                                   replica count that was not chosen
+//!   (sharding) │ 1 = range, 2 = hash, or 3 = hash of a partition key │ delimiter, with 3
 //!   (layout) │ split mode │ split bytes (8) │ notice │ serial (8)? │ delimiter │ count (4) │ (prefix, zones) …
 //!            │ leader zone │ leader mode │ spread by load
 //!   counters │ 2 │ serial (8) │ node (8) │ keyspace (4) │ shard (8) │ replica (8) │ operator (8)
@@ -60,7 +61,7 @@ use super::{
 use bytes::Bytes;
 use kvorum_api::{
     EvictionPolicy, KeyspaceId, LeaderMode, Limits, MergeRule, Mode, NodeId, OperatorId, PlacementRange, ReadLevel,
-    ReplicaId, ShardId, Sharding, SplitMode, WriteAck,
+    ReplicaId, ShardId, Sharding, SplitMode, WriteAck, partition::Delimiter,
 };
 use kvorum_storage::{
     StorageError,
@@ -148,7 +149,7 @@ record!(RecoveredShard { shard, source, successor, last, committed, written_ms, 
 record!(Limits as Meta { key_bytes_max, value_bytes_max, batch_operations_max, batch_bytes_max });
 
 tagged!(Mode as Meta { 1 => Cp {}, 2 => Ap {} });
-tagged!(Sharding as Meta { 1 => Range {}, 2 => Hash {} });
+tagged!(Sharding as Meta { 1 => Range {}, 2 => Hash {}, 3 => Partitioned { 0: delimiter as Meta } });
 tagged!(WriteAck as Meta { 1 => One {}, 2 => Quorum {}, 3 => All {}, 4 => LocalQuorum {} });
 tagged!(SplitMode as Meta { 0 => Off {}, 1 => Manual {}, 2 => Auto {} });
 tagged!(LeaderMode as Meta { 0 => Spread {}, 1 => Together {}, 2 => Auto {} });
@@ -173,6 +174,17 @@ tagged!(Task {
 } get(reader) {
     1 => change(reader)?,
 });
+
+impl Field<Meta> for Delimiter {
+    fn put(&self, writer: &mut Writer) {
+        writer.bytes(self.as_bytes());
+    }
+
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
+        let bytes = reader.bytes()?;
+        Delimiter::new(&bytes).ok_or_else(|| reader.format_error(format!("a delimiter of {} bytes", bytes.len())))
+    }
+}
 
 impl RowKey {
     /// The key in group 0.
@@ -916,6 +928,19 @@ pub(super) mod tests {
         0, 0, 0, 0, 0, 0, 0, 1,  0, 0, 0, 0, 0, 0, 0, 1,
     ];
         assert_eq!(ClusterMap::decode(Bytes::from_static(expected)).unwrap(), map);
+    }
+
+    #[test]
+    fn partitioned_sharding_golden_bytes() {
+        let Row::Keyspace(hashed) = orders() else { panic!() };
+        let row = Row::Keyspace(KeyspaceRow { sharding: Sharding::Hash.keeping_together(b"::"), ..hashed });
+        // The sharding follows the format, the name and the mode.
+        let plain = orders().encode();
+        let with_sharding = |bytes: &[u8]| Bytes::from([&plain[..12], bytes, &plain[13..]].concat());
+        let expected = with_sharding(&[3, 0, 0, 0, 2, b':', b':']);
+        assert_eq!(row.encode(), expected);
+        assert_eq!(Row::decode(row.key(), expected).unwrap(), row);
+        assert!(Row::decode(row.key(), with_sharding(&[3, 0, 0, 0, 0])).is_err());
     }
 
     /// Also covers keyspace formats 3 and 4, and the kinds of rows introduced with format 2.

@@ -117,18 +117,26 @@ impl<'a> Shards<'a> {
     }
 
     fn spanned(&self, range: &PlacementRange) -> impl Iterator<Item = (ShardId, Span)> {
-        let overlaps = |row: &&&ShardRow| {
-            let shared = row.range.intersection(range);
-            self.sharding == Sharding::Hash || shared.contains(&shared.start) || row.range.contains(&range.start)
-        };
-        self.rows.iter().filter(overlaps).map(move |row| (row.shard, self.span_in(row, range)))
+        let placed = self.sharding.ordered_range(range);
+        self.rows.iter().filter_map(move |row| {
+            let span = match &placed {
+                Some(placed) => self.span_in(row, placed)?,
+                None => Span { table: Table::Data, is_hashed: true, bounds: range.clone() },
+            };
+            Some((row.shard, span))
+        })
     }
 
+    /// The span of a shard for a range of placement keys, or `None` if the shard has no part in it.
+    ///
     /// A shard logs its span, and a bound in another shard may be a key of another region, so that bound is cut off.
-    fn span_in(&self, row: &ShardRow, range: &PlacementRange) -> Span {
+    fn span_in(&self, row: &ShardRow, placed: &PlacementRange) -> Option<Span> {
+        let shared = row.range.intersection(placed);
+        if !shared.contains(&shared.start) && !row.range.contains(&placed.start) {
+            return None;
+        }
         let is_cut = self.sharding == Sharding::Range && !self.keyspace.options.layout.regions.is_empty();
-        let bounds = if is_cut { row.range.intersection(range) } else { range.clone() };
-        Span { table: Table::Data, sharding: self.sharding, bounds }
+        Some(Span::of(Table::Data, if is_cut { shared } else { placed.clone() }))
     }
 
     /// `is_final` says that no later action writes the same key, which would detach it from a lease.

@@ -180,7 +180,7 @@ pub struct Scan {
     /// Print only values
     #[arg(long)]
     pub values_only: bool,
-    /// Allow bounds on a hash-sharded keyspace, by reading every shard
+    /// Allow bounds on a hash-sharded keyspace, by reading every shard; not needed within one partition
     #[arg(long)]
     pub full_scan: bool,
     /// Take no snapshot, and read each shard at its own moment, so that a transaction may show in part

@@ -1,7 +1,11 @@
 //! Arguments of the admin commands: `keyspace`, `node`, `shard`, `operator` and `workers`.
 
 use super::parse;
-use clap::{Args, Subcommand};
+use bytes::Bytes;
+use clap::{
+    Args, Subcommand,
+    builder::{OsStringValueParser, TypedValueParser as _},
+};
 use kvorum_client::WriteAck;
 use std::{ffi::OsString, time::Duration};
 
@@ -115,8 +119,20 @@ pub struct Alter {
 }
 
 /// The flags that describe a new conversion.
-const CONVERT_FLAGS: [&str; 8] =
-    ["mode", "shard_by", "split_at", "replicas", "rate", "pause_max", "dry_run", "no_wait"];
+const CONVERT_FLAGS: [&str; 12] = [
+    "mode",
+    "shard_by",
+    "split_at",
+    "keep_together",
+    "replicas",
+    "read_level",
+    "write_ack",
+    "merge",
+    "rate",
+    "pause_max",
+    "dry_run",
+    "no_wait",
+];
 
 #[derive(Debug, Args)]
 pub struct ConvertKeyspace {
@@ -131,9 +147,22 @@ pub struct ConvertKeyspace {
     /// A key at which a shard begins; may be given more than once, in ascending order (`range`)
     #[arg(long, value_name = "KEY")]
     pub split_at: Vec<OsString>,
+    /// Keep keys in one shard if they are equal up to the first DELIMITER, as in `keyspace create` [default: as it is]
+    #[arg(long, value_name = "DELIMITER|off", value_parser = OsStringValueParser::new().try_map(parse::delimiter))]
+    pub keep_together: Option<Bytes>,
     /// Replicas of each shard, odd; in ap also a count for each zone: eu=3,us=3
     #[arg(long, value_name = "N|ZONE=N,…", value_parser = parse::replicas)]
     pub replicas: Option<parse::Replicas>,
+    /// Default read level afterwards [default: as it is, if the new mode has it]
+    #[arg(long, value_name = "LEVEL", value_parser = parse::default_level)]
+    pub read_level: Option<parse::DefaultLevel>,
+    /// Default number of replicas that must acknowledge a write afterwards (ap) [default: as it is, or quorum]
+    #[arg(long, value_name = "ACK", value_parser = parse::ack)]
+    pub write_ack: Option<WriteAck>,
+    /// From cp to ap: `counter` makes a counter of each integer, and any other value cancels the conversion
+    /// [default: lww]
+    #[arg(long, value_name = "lww|counter", value_parser = ["lww", "counter"], hide_possible_values = true)]
+    pub merge: Option<String>,
     /// Copy at most this much a second: 32MiB [default: unlimited]
     #[arg(long, value_name = "SIZE", value_parser = parse::size)]
     pub rate: Option<u64>,

@@ -27,6 +27,15 @@ pub fn shard(text: &str) -> Result<u64, String> {
     shard.ok_or_else(|| "a shard is named by its number, 0 for the metadata: kvctl shard list".to_owned())
 }
 
+/// The delimiter of `--keep-together`, which is empty for `off`.
+pub fn delimiter(text: OsString) -> Result<Bytes, &'static str> {
+    match text.as_bytes() {
+        b"" => Err("write the text that ends a key's first part, such as /, or off"),
+        b"off" => Ok(Bytes::new()),
+        _ => Ok(text.into_vec().into()),
+    }
+}
+
 /// An operator id.
 pub fn operator(text: &str) -> Result<u64, String> {
     number(text).ok_or_else(|| "an operator is named by its number, 1 or more: kvctl operator list".to_owned())

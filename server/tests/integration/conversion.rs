@@ -67,6 +67,25 @@ async fn session_of_the_library_goes_on_across_conversions() {
 }
 
 #[tokio::test]
+async fn counters_go_to_cp_and_back_with_the_levels_that_are_asked_for() {
+    let cluster = Cluster::start(1).await;
+    run(&cluster, "keyspace create likes --mode ap --merge counter").await.ok();
+    run(&cluster, "-k likes incr kettle 5").await.ok();
+    convert_now(&cluster, "likes --mode cp").await;
+
+    run(&cluster, "-k likes put note text").await.ok();
+    planned(&cluster, "likes --mode ap --merge counter").await;
+    let cancelled = run(&cluster, "keyspace convert likes --mode ap --merge counter --yes").await;
+    assert!(cancelled.code != 0 && cancelled.err.contains("not plain 64-bit integers"), "{cancelled:?}");
+    run(&cluster, "-k likes del note").await.ok();
+
+    convert_now(&cluster, "likes --mode ap --merge counter --write-ack all --read-level one").await;
+    until_printed(&cluster, "keyspace describe likes", "reads one, writes all, merges by counter").await;
+    assert!(run(&cluster, "-k likes incr kettle 1").await.ok().out.starts_with('6'));
+    run(&cluster, "keyspace convert likes --write-ack quorum --yes").await.refused(&["keyspace alter likes"]);
+}
+
+#[tokio::test]
 async fn carts_go_to_ap_and_back_with_every_acknowledged_write() {
     let cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
     run(&cluster, "keyspace create carts --protect").await.ok();

@@ -51,6 +51,7 @@ mod minimum_version;
 mod one_full_disk;
 mod operations;
 mod operators;
+mod partition_keys;
 mod peers;
 mod priorities;
 mod protocols;

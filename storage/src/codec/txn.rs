@@ -49,7 +49,6 @@ use crate::{
     },
 };
 use bytes::Bytes;
-use kvorum_api::Sharding;
 
 /// The format of the rows this build writes.
 const FORMAT: u8 = 1;
@@ -170,7 +169,7 @@ impl Field for Intent {
 
 record!(TxnId { 0 });
 record!(Key { 0, 1 });
-record!(Span { table, sharding, bounds });
+record!(Span { table, is_hashed, bounds });
 record!(Row { key, entry });
 record!(CopiedRow { key, entry, needs_root });
 record!(CopyBatch { source, epoch, sequence, rows, pages });
@@ -183,7 +182,6 @@ record!(CommitRecord { version, participants });
 record!(Pending { id, state, locks });
 
 tagged!(Table { 0 => Data {}, 1 => Leases {} });
-tagged!(Sharding { 0 => Range {}, 1 => Hash {} });
 tagged!(Hold { 0 => Nothing {}, 1 => Locks {}, 2 => Reservation {}, 3 => Shard {} });
 tagged!(Cause {
     1 => Condition {},

@@ -70,7 +70,8 @@ impl Footprint {
     /// A read of these ranges of the user's keys.
     #[must_use]
     pub fn of_key_ranges(sharding: Sharding, ranges: impl IntoIterator<Item = PlacementRange>) -> Self {
-        let spans = ranges.into_iter().map(|bounds| Span { table: Table::Data, sharding, bounds });
+        let is_hashed = sharding.is_hashed();
+        let spans = ranges.into_iter().map(|bounds| Span { table: Table::Data, is_hashed, bounds });
         Footprint::new(Hold::Nothing, Vec::new(), spans.collect())
     }
 
@@ -125,8 +126,8 @@ fn covers_key(spans: &[Span], keys: &[(Key, bool)], counts_reads: bool) -> bool 
     if spans.len().min(keys.len()) <= PAIRWISE_MAX {
         return spans.iter().any(|span| counted().any(|key| span.contains(key)));
     }
-    for group in [Sharding::Range, Sharding::Hash] {
-        let mut spans = spans.iter().filter(|span| span.sharding == group).peekable();
+    for is_hashed in [false, true] {
+        let mut spans = spans.iter().filter(|span| span.is_hashed == is_hashed).peekable();
         let Some(first) = spans.peek() else { continue };
         let mut sorted: Vec<(Table, &[u8])> = counted().map(|key| (key.0, first.bounded_part(&key.1))).collect();
         sorted.sort_unstable();
@@ -142,7 +143,7 @@ fn covers_key(spans: &[Span], keys: &[(Key, bool)], counts_reads: bool) -> bool 
 
 fn may_overlap(left: &Span, right: &Span) -> bool {
     let shared = left.bounds.intersection(&right.bounds);
-    left.table == right.table && (left.sharding != right.sharding || shared.contains(&shared.start))
+    left.table == right.table && (left.is_hashed != right.is_hashed || shared.contains(&shared.start))
 }
 
 #[cfg(test)]
@@ -171,7 +172,7 @@ mod tests {
             let keys: Vec<_> = keys.into_iter().map(key).collect();
             let span = |(start, is_hashed, is_data): (u8, bool, bool)| Span {
                 table: if is_data { Table::Data } else { Table::Leases },
-                sharding: if is_hashed { Sharding::Hash } else { Sharding::Range },
+                is_hashed,
                 bounds: PlacementRange { start: vec![start].into(), end: Some(vec![start + 1].into()) },
             };
             let spans: Vec<_> = spans.into_iter().map(span).collect();

@@ -30,7 +30,7 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::{
-    PlacementRange, ShardId, Sharding, Stamp, Version,
+    PlacementRange, ShardId, Stamp, Version,
     limits::{OUTCOME_VALUE_BYTES_MAX, TXN_OPERATIONS_MAX},
 };
 use std::{fmt, sync::Arc};
@@ -67,8 +67,8 @@ pub struct Key(pub Table, pub Bytes);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Span {
     pub table: Table,
-    /// With `Hash`, the bounds apply to what follows the hash, so every row must be examined.
-    pub sharding: Sharding,
+    /// Whether the bounds apply to what follows the hash, so that every row must be examined.
+    pub is_hashed: bool,
     pub bounds: PlacementRange,
 }
 
@@ -76,7 +76,7 @@ impl Span {
     /// A range of the table's own keys.
     #[must_use]
     pub fn of(table: Table, bounds: PlacementRange) -> Self {
-        Span { table, sharding: Sharding::Range, bounds }
+        Span { table, is_hashed: false, bounds }
     }
 
     #[must_use]
@@ -85,8 +85,8 @@ impl Span {
     }
 
     /// The part of a row's key to which the bounds apply.
-    fn bounded_part<'a>(&self, key: &'a [u8]) -> &'a [u8] {
-        let skipped = if self.sharding == Sharding::Hash { kvorum_api::placement::HASH_BYTES } else { 0 };
+    pub(crate) fn bounded_part<'a>(&self, key: &'a [u8]) -> &'a [u8] {
+        let skipped = if self.is_hashed { kvorum_api::placement::HASH_BYTES } else { 0 };
         key.get(skipped..).unwrap_or_default()
     }
 }

@@ -324,6 +324,7 @@ impl Kv for FakeNode {
                 value_bytes_max: 1 << 20,
                 shards: ids.map(|id| self.shard(&world, *id)).collect(),
                 shard_by: world.sharding.as_str().to_owned(),
+                keep_together: world.sharding.delimiter().unwrap_or_default(),
                 read_level: world.read_level.to_owned(),
                 write_ack: "majority".to_owned(),
                 merge: String::new(),
@@ -409,7 +410,7 @@ impl Kv for FakeNode {
         // Any key of the shard will do, but its start may be shorter than a hash and so belong to no key.
         let key = match sharding {
             Sharding::Range => start,
-            Sharding::Hash => (0_u32..)
+            Sharding::Hash | Sharding::Partitioned(_) => (0_u32..)
                 .map(|n| Bytes::from(n.to_string()))
                 .find(|key| self.world.lock().shard_of(key).id == scan.shard)
                 .unwrap(),

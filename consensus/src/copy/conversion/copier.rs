@@ -21,7 +21,7 @@ use super::{
 };
 use crate::changes::feed::Subscription;
 use bytes::Bytes;
-use kvorum_api::backoff;
+use kvorum_api::{MergeRule, Mode, backoff};
 use kvorum_storage::{Entry, backup::CopiedRow, cp_shard::Row, fence::Fence, planted};
 use parking_lot::MutexGuard;
 use std::{
@@ -299,7 +299,10 @@ impl<'a> Copier<'a> {
         if let LocalReplica::Cp(replica) = &self.replica {
             entry.is_protected = replica.shard().is_lock(&entry);
         }
-        rows::convert(entry, self.sender.attempt.source.mode, self.sender.attempt.target.mode)
+        let attempt = &self.sender.attempt;
+        let entry = rows::convert(entry, attempt.source.mode, attempt.target.mode)?;
+        let becomes_counter = attempt.source.mode == Mode::Cp && attempt.target.merge == MergeRule::Counter;
+        if becomes_counter { rows::into_counter(&entry) } else { Ok(entry) }
     }
 
     async fn send_pages(&self, mut tasks: VecDeque<PageTask>, cause: Cause) -> Result<(), Failure> {

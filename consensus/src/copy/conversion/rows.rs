@@ -5,13 +5,14 @@
 use super::wire::Failure;
 use crate::changes::feed::Changes;
 use bytes::Bytes;
-use kvorum_api::{MergeRule, Mode, collection::PageId};
+use kvorum_api::{Actor, Dot, MergeRule, Mode, collection::PageId};
 use kvorum_storage::{
     Entry, StorageError,
     backup::CopiedRow,
     changelog::{ChangeSource, RowSnapshot},
     codec::field::encode,
     cp_shard::{Row, ScanRange},
+    crdt::{CrdtOp, CrdtState},
     pages::{PageRead, StoredPage},
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -129,6 +130,23 @@ pub(super) fn convert(entry: Entry, from: Mode, to: Mode) -> Result<Entry, Failu
     }
 }
 
+/// The counter with the value of a plain entry. The loader keeps only that value, so the dot does not matter.
+pub(super) fn into_counter(entry: &Entry) -> Result<Entry, Failure> {
+    if entry.expires_ms.is_some() {
+        return Err(Failure::Cancel("it has keys that expire, which counters cannot: merge by lww".to_owned()));
+    }
+    let text = entry.value.as_deref().and_then(|value| str::from_utf8(value).ok()).unwrap_or_default();
+    // A counter would read `007` as `7`, and a conversion changes no value.
+    let Some(number) = text.parse::<i64>().ok().filter(|number| number.to_string() == text) else {
+        let why = "it has values that are not plain 64-bit integers, as counters are: delete them, or merge by lww";
+        return Err(Failure::Cancel(why.to_owned()));
+    };
+    let dot = Dot { actor: Actor::default(), number: 1 };
+    let mut state = CrdtState::default();
+    state.change(dot, CrdtOp::Increment(number)).expect("one increment of an empty counter fits into 64 bits");
+    Ok(Entry::from_crdt(MergeRule::Counter, entry.version, dot.number, &state))
+}
+
 pub(super) fn blocked_by(what: &str) -> Failure {
     Failure::Cancel(format!("it has {what}, which a conversion cannot carry over"))
 }
@@ -176,6 +194,20 @@ mod tests {
         let numbered = Entry { number: 3, ..entry(None) };
         assert_eq!(convert(numbered.clone(), Mode::Ap, Mode::Cp), Ok(entry(None)));
         assert!(matches!(convert(numbered, Mode::Cp, Mode::Cp), Err(Failure::Cancel(_))));
+    }
+
+    #[test]
+    fn only_plain_integers_without_an_expiry_become_counters() {
+        let with_value = |text: &'static str| Entry { value: Some(text.into()), ..entry(None) };
+        for text in ["0", "5", "-9223372036854775808"] {
+            let counter = Entry::decode(into_counter(&with_value(text)).unwrap().encode()).unwrap();
+            assert_eq!(counter.rule, MergeRule::Counter);
+            assert_eq!(digest(Some(&counter), Mode::Ap), digest(Some(&with_value(text)), Mode::Ap));
+        }
+        for text in ["", "v", "007", "+7", "1.5", "9223372036854775808"] {
+            assert!(matches!(into_counter(&with_value(text)), Err(Failure::Cancel(_))), "{text}");
+        }
+        assert!(into_counter(&Entry { expires_ms: Some(7), ..with_value("5") }).is_err());
     }
 
     #[test]

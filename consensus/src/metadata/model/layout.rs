@@ -5,8 +5,7 @@
 use super::{ClusterMap, ShardRow};
 use bytes::Bytes;
 use kvorum_api::{
-    KeyspaceId, LeaderMode, NodeId, PlacementRange, ShardId, SplitMode,
-    placement::{HASH_BYTES, kept_prefix},
+    KeyspaceId, LeaderMode, NodeId, PlacementRange, ShardId, SplitMode, partition::kept_prefix, placement::HASH_BYTES,
     prefix_end,
 };
 use kvorum_storage::{record, tagged};
@@ -45,7 +44,8 @@ pub struct LayoutOptions {
     /// The size above which a shard splits automatically; 0 = the default.
     pub split_bytes: u64,
     pub notice: SplitNotice,
-    /// Keys that are equal up to the first occurrence of this delimiter stay in one shard; empty = none.
+    /// Keys that are equal up to the first occurrence of this delimiter stay in one shard; empty = none. With hash
+    /// sharding, it equals the delimiter in the keyspace's `sharding`.
     pub keep_together: Bytes,
     /// In the order of their prefixes.
     pub regions: Vec<Region>,
@@ -119,6 +119,12 @@ impl LayoutOptions {
     #[must_use]
     pub fn split_bytes_limit(&self) -> u64 {
         if self.split_bytes == 0 { SPLIT_BYTES_DEFAULT } else { self.split_bytes }
+    }
+
+    /// `keep_together` as `--keep-together` takes it.
+    #[must_use]
+    pub fn delimiter_text(&self) -> String {
+        if self.keep_together.is_empty() { "off".to_owned() } else { self.keep_together.escape_ascii().to_string() }
     }
 
     /// The key, cut after its first delimiter: the nearest boundary that separates no keys which are kept together.

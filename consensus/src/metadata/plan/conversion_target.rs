@@ -11,7 +11,7 @@ use super::{
 use crate::metadata::{
     ClusterMap, ConvertState, KeyspaceOptions, KeyspaceRow, KeyspaceSpec, LayoutOptions, SplitNotice, Task,
 };
-use kvorum_api::{AdminError, MergeRule, Mode, NodeId, Sharding, bound};
+use kvorum_api::{AdminError, Feature, MergeRule, Mode, NodeId, ReadLevel, Sharding, WriteAck, bound};
 use std::collections::BTreeSet;
 
 impl PlanBuilder<'_> {
@@ -36,7 +36,7 @@ fn inherited_spec(map: &ClusterMap, source: &KeyspaceRow, request: &KeyspaceSpec
         let ranges = map.ranges_of(source.id);
         spec.sharding = Some(source.sharding);
         match source.sharding {
-            Sharding::Hash => spec.shards = spec.shards.or(Some(ranges.len() as u32)),
+            Sharding::Hash | Sharding::Partitioned(_) => spec.shards = spec.shards.or(Some(ranges.len() as u32)),
             Sharding::Range => spec.split_at = ranges.into_iter().filter_map(|range| range.end).collect(),
         }
     }
@@ -54,6 +54,9 @@ fn inherited_spec(map: &ClusterMap, source: &KeyspaceRow, request: &KeyspaceSpec
         spec.images = spec.images.or(Some(source.images));
     }
     if mode != source.mode {
+        if spec.options.reads_locally != Some(true) {
+            spec.read_level = spec.read_level.or(level_of_both_modes(map, source));
+        }
         return spec;
     }
     let mut spec = defaults::with_following_read_level(source, &spec);
@@ -68,6 +71,18 @@ fn inherited_spec(map: &ClusterMap, source: &KeyspaceRow, request: &KeyspaceSpec
         spec.write_ack = spec.write_ack.or(Some(source.write_ack));
     }
     spec
+}
+
+/// The source's read level, if both modes have it and it was chosen. A default of AP must not weaken reads in CP.
+fn level_of_both_modes(map: &ClusterMap, source: &KeyspaceRow) -> Option<ReadLevel> {
+    // `session` is the default with `--write-ack one`, and before feature version 7 with any write level.
+    let may_be_default =
+        source.mode == Mode::Ap && (source.write_ack == WriteAck::One || !map.has(Feature::DefaultReplicas));
+    match source.read_level {
+        ReadLevel::Session if may_be_default => None,
+        level @ (ReadLevel::Session | ReadLevel::Bounded(_)) => Some(level),
+        _ => None,
+    }
 }
 
 /// The options that the target has during the copy. The swap adds the bound, the protection and read-only.
@@ -106,12 +121,20 @@ pub(super) fn check(
     lost: &BTreeSet<NodeId>,
 ) -> Result<(), AdminError> {
     check_source(map, source)?;
-    check_contents(source, target)?;
+    check_contents(map, source, target)?;
     let row = &target.row;
     if (row.mode, row.sharding) == (source.mode, source.sharding)
         && (row.replicas, &row.options.zones.replicas) == (source.replicas, &source.options.zones.replicas)
         && target.ranges == map.ranges_of(source.id)
     {
+        if has_other_settings(source, row) {
+            let problem = format!(
+                "keyspace {0:?} keeps its mode, shards and replicas, so these settings need no copy: use `kvctl \
+                 keyspace alter {0}`",
+                source.name
+            );
+            return Err(invalid("request", problem));
+        }
         let problem = format!(
             "keyspace {:?} already has this mode, these shards and these replicas, so there is nothing to convert: \
              give another --mode, --shard-by, --split-at or --replicas",
@@ -136,6 +159,14 @@ pub(super) fn check(
         }
     }
     Ok(())
+}
+
+/// Whether the two differ in a setting that both a conversion and `keyspace alter` can change.
+fn has_other_settings(source: &KeyspaceRow, target: &KeyspaceRow) -> bool {
+    source.options.layout.keep_together != target.options.layout.keep_together
+        || source.write_ack != target.write_ack
+        || source.read_level != target.read_level
+        || source.options.zones.reads_locally != target.options.zones.reads_locally
 }
 
 /// Refuses what no conversion carries over.
@@ -171,7 +202,7 @@ fn check_source(map: &ClusterMap, source: &KeyspaceRow) -> Result<(), AdminError
 }
 
 /// Refuses what this target cannot hold.
-fn check_contents(source: &KeyspaceRow, target: &NewKeyspace) -> Result<(), AdminError> {
+fn check_contents(map: &ClusterMap, source: &KeyspaceRow, target: &NewKeyspace) -> Result<(), AdminError> {
     let name = &source.name;
     let rule = source.merge;
     let options = &source.options;
@@ -185,8 +216,12 @@ fn check_contents(source: &KeyspaceRow, target: &NewKeyspace) -> Result<(), Admi
             None => Ok(()),
         };
     }
-    if target.row.merge != rule {
-        return Err(invalid("merge", format!("a conversion keeps the merge rule, {rule}: leave it out")));
+    if (source.mode, target.row.merge) == (Mode::Cp, MergeRule::Counter) {
+        Feature::CounterConversions.require(map.feature_version.0).map_err(|refusal| refusal.invalid("merge"))?;
+    } else if target.row.merge != rule {
+        let problem =
+            format!("a conversion keeps the merge rule, {rule}, unless it is from cp to counter: leave it out");
+        return Err(invalid("merge", problem));
     }
     if target.row.interval_ms != source.interval_ms {
         return Err(invalid("durability", "a conversion keeps the durability: leave it out"));

@@ -196,6 +196,20 @@ fn target_inherits_what_its_mode_can_have() {
 }
 
 #[test]
+fn chosen_read_level_survives_a_round_trip_and_a_default_does_not() {
+    for level in [ReadLevel::Session, ReadLevel::Bounded(std::time::Duration::from_millis(200))] {
+        let mut map = cluster_with(&[0], KeyspaceSpec { read_level: Some(level), ..KeyspaceSpec::default() });
+        map.feature_version.0 = 7;
+        for mode in [Mode::Ap, Mode::Cp] {
+            assert_eq!(convert(&mut map, to(mode)).read_level, level);
+        }
+    }
+    let mut map = cluster_with(&[0], KeyspaceSpec { write_ack: Some(WriteAck::One), ..to(Mode::Ap) });
+    map.feature_version.0 = 7;
+    assert_eq!(convert(&mut map, to(Mode::Cp)).read_level, ReadLevel::Linearizable);
+}
+
+#[test]
 fn first_claim_of_a_node_stays_until_the_target_is_replaced() {
     let mut map = plain();
     let node = NodeId(1);
@@ -250,7 +264,12 @@ fn keyspace_that_cannot_be_converted_is_refused() {
         (begin(KEYSPACE, hashed(3)), hashed(2), "is being converted"),
         (read_only(false), to(Mode::Cp), "nothing to convert"),
         (read_only(false), by_zone(&[("z0", 5)]), "ask for z0=4"),
-        (read_only(false), KeyspaceSpec { merge: Some(MergeRule::Counter), ..to(Mode::Ap) }, "keeps the merge rule"),
+        (read_only(false), KeyspaceSpec { merge: Some(MergeRule::Set), ..to(Mode::Ap) }, "keeps the merge rule"),
+        (
+            read_only(false),
+            with_layout(LayoutSpec { keep_together: Some("/".into()), ..LayoutSpec::default() }),
+            "need no copy",
+        ),
         (read_only(false), KeyspaceSpec { interval_ms: Some(10), ..to(Mode::Ap) }, "keeps the durability"),
     ] {
         let mut map = plain();

@@ -3,7 +3,7 @@
 //! **Invariant.** Every error names the field, the limit and the nearest valid alternative.
 
 use crate::metadata::{
-    KeyspaceSpec,
+    KeyspaceSpec, LayoutOptions,
     model::{ClusterMap, KeyspaceRow},
 };
 use bytes::Bytes;
@@ -13,7 +13,6 @@ use kvorum_api::{
     limits::{INTERVAL_MS_MAX, KEY_BYTES_MAX, REPLICAS_DEFAULT, VALUE_BYTES_CEILING},
     placement::SHARDS_MAX,
 };
-use std::collections::BTreeSet;
 
 pub use kvorum_api::limits::{CLUSTER_SHARDS_MAX, KEYSPACE_NAME_BYTES_MAX as NAME_BYTES_MAX, SPLIT_BYTES_MAX};
 
@@ -135,11 +134,11 @@ fn check_level(level: Option<ReadLevel>, mode: Mode) -> Result<(), AdminError> {
     }
 }
 
-/// Computes the shard ranges of a new keyspace. One that is sharded by range is also cut at `boundaries`.
-pub(crate) fn shard_layout(spec: &KeyspaceSpec, mut boundaries: BTreeSet<Bytes>) -> Result<ShardLayout, AdminError> {
-    let sharding = spec.sharding.unwrap_or(Sharding::Range);
+/// Computes the shard ranges of a new keyspace. One that is sharded by range is also cut around its regions.
+pub(crate) fn shard_layout(spec: &KeyspaceSpec, layout: &LayoutOptions) -> Result<ShardLayout, AdminError> {
+    let sharding = spec.sharding.unwrap_or(Sharding::Range).keeping_together(&layout.keep_together);
     let ranges = match sharding {
-        Sharding::Hash => {
+        Sharding::Hash | Sharding::Partitioned(_) => {
             if !spec.split_at.is_empty() {
                 return Err(invalid(
                     "split_at",
@@ -163,6 +162,7 @@ pub(crate) fn shard_layout(spec: &KeyspaceSpec, mut boundaries: BTreeSet<Bytes>)
         }
         Sharding::Range => {
             check_split_points(&spec.split_at)?;
+            let mut boundaries = layout.region_boundaries();
             boundaries.extend(spec.split_at.iter().cloned());
             let boundaries = Vec::from_iter(boundaries);
             check_split_points(&boundaries)?;
@@ -275,8 +275,17 @@ pub(crate) fn check_unalterable(spec: &KeyspaceSpec, row: &KeyspaceRow, shards: 
         let now = if row.interval_ms == 0 { "synced".to_owned() } else { format!("interval:{}ms", row.interval_ms) };
         return refuse("durability", format!("durability {now}"));
     }
-    if spec.sharding.is_some_and(|sharding| sharding != row.sharding) {
+    if spec.sharding.is_some_and(|sharding| sharding.is_hashed() != row.sharding.is_hashed()) {
         return refuse("shard_by", format!("sharding {}", row.sharding));
+    }
+    if let Some(delimiter) = &spec.options.layout.keep_together
+        && row.sharding.is_hashed()
+        && *delimiter != row.options.layout.keep_together
+    {
+        return refuse(
+            "keep_together",
+            format!("hash sharding with --keep-together {}", row.options.layout.delimiter_text()),
+        );
     }
     if spec.shards.is_some_and(|wanted| wanted as usize != shards) {
         return refuse("shards", format!("{shards} shards"));

@@ -12,8 +12,9 @@ use crate::metadata::{
 };
 use bytes::Bytes;
 use kvorum_api::{
-    AdminError, Mode, NodeId, PlacementRange, Sharding,
+    AdminError, Feature, Mode, NodeId, PlacementRange, Sharding,
     limits::{DELIMITER_BYTES_MAX, KEY_BYTES_MAX},
+    partition::HASH_TAG,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -102,12 +103,30 @@ pub(super) fn check_kept_together(
     Err(invalid(field, problem))
 }
 
+/// Checks that a keyspace with this sharding may be given the delimiter of `layout`.
+pub(super) fn check_delimiter(map: &ClusterMap, sharding: Sharding, layout: &LayoutOptions) -> Result<(), AdminError> {
+    match sharding {
+        Sharding::Partitioned(_) => {
+            Feature::PartitionKeys.require(map.feature_version.0).map_err(|refusal| refusal.invalid("keep_together"))
+        }
+        Sharding::Range if layout.keep_together == HASH_TAG => {
+            let problem = "{} stands for hash tags, which need --shard-by hash:N: with ranges, give --keep-together \
+                           '}' or off";
+            Err(invalid("keep_together", problem))
+        }
+        Sharding::Range | Sharding::Hash => Ok(()),
+    }
+}
+
 /// Checks the layout of a new keyspace with these shards.
 pub(super) fn check_new(map: &ClusterMap, row: &KeyspaceRow, ranges: &[PlacementRange]) -> Result<(), AdminError> {
     let layout = &row.options.layout;
     check_kind(row)?;
-    for range in ranges {
-        check_kept_together("split_at", layout, &range.start)?;
+    // A boundary between hashes separates no partition.
+    if !row.sharding.is_hashed() {
+        for range in ranges {
+            check_kept_together("split_at", layout, &range.start)?;
+        }
     }
     for region in &layout.regions {
         check_region_nodes(map, region, row.replicas)?;
@@ -126,10 +145,15 @@ pub(super) fn alter(
     row.options.layout = merged(old, spec)?;
     check_kind(row)?;
     let layout = &row.options.layout;
+    if layout.keep_together != old.keep_together {
+        check_delimiter(map, row.sharding, layout)?;
+    }
     let mut missing = layout.region_boundaries();
     // Pending children count too: their split may be sealed already.
     for shard in map.shards.values().filter(|shard| shard.keyspace == row.id) {
-        check_kept_together("keep_together", layout, &shard.range.start)?;
+        if !row.sharding.is_hashed() {
+            check_kept_together("keep_together", layout, &shard.range.start)?;
+        }
         missing.remove(&shard.range.start);
     }
     for region in &layout.regions {
@@ -174,12 +198,9 @@ fn check_kind(row: &KeyspaceRow) -> Result<(), AdminError> {
     if row.mode == Mode::Ap && layout.leaders != LeaderMode::Spread {
         return Err(invalid("leaders", "an ap keyspace has no leaders: leave it out, or use --mode cp"));
     }
-    let needs_range = "hashing scatters the keys of a prefix over all shards: use a keyspace that is sharded by range";
-    if row.sharding == Sharding::Hash && !layout.keep_together.is_empty() {
-        return Err(invalid("keep_together", needs_range));
-    }
-    if row.sharding == Sharding::Hash && layout.regions.iter().any(|region| !region.prefix.is_empty()) {
-        return Err(invalid("region", needs_range));
+    if row.sharding.is_hashed() && layout.regions.iter().any(|region| !region.prefix.is_empty()) {
+        let problem = "hashing scatters the keys of a prefix over all shards: use a keyspace that is sharded by range";
+        return Err(invalid("region", problem));
     }
     if !layout.regions.is_empty() && !row.options.zones.replicas.is_empty() {
         return Err(invalid("region", "regions and replicas by zone exclude each other: leave one of them out"));

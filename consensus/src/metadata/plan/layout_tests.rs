@@ -88,6 +88,22 @@ fn settle(map: &mut ClusterMap) {
 }
 
 #[test]
+fn partition_keys_need_their_feature_version_and_cannot_be_altered() {
+    // With this many shards, a boundary begins with the delimiter.
+    let spec = hashed(256, kept_together("/"));
+    let mut map = cluster(&[0], &[]);
+    map.feature_version.0 = 6;
+    assert_refused(&map, &create(spec.clone()), "needs feature version 7");
+    map.feature_version.0 = 7;
+    run(&mut map, &create(spec));
+    assert_eq!(map.keyspaces[&KEYSPACE].sharding, Sharding::Hash.keeping_together(b"/"));
+    run(&mut map, &alter(hashed(256, LayoutSpec { split: Some(SplitMode::Auto), ..kept_together("/") })));
+    for delimiter in ["", ":"] {
+        assert_refused(&map, &alter(with_layout(kept_together(delimiter))), "kvctl keyspace convert");
+    }
+}
+
+#[test]
 fn bad_options_are_refused_with_the_reason() {
     let map = cluster(&ZONES, &[]);
     let sized = |split, bytes| LayoutSpec { split: Some(split), split_bytes: Some(bytes), ..LayoutSpec::default() };
@@ -98,7 +114,7 @@ fn bad_options_are_refused_with_the_reason() {
         (ap(sized(SplitMode::Auto, 0)), "ap shards do not split"),
         (ap(led_from("z0")), "has no leaders"),
         (with_layout(led_from("z9")), "take one of z0, z1"),
-        (hashed(2, kept_together("/")), "sharded by range"),
+        (with_layout(kept_together("{}")), "need --shard-by hash:N"),
         (hashed(2, regions(&["eu/=z0"])), "sharded by range"),
         (with_layout(kept_together("a delimiter that is too long")), "at most 16 bytes"),
         (KeyspaceSpec { split_at: vec!["a/b".into()], ..with_layout(kept_together("/")) }, "the prefix \"a/\""),

@@ -318,7 +318,8 @@ impl<'a> PlanBuilder<'a> {
         if options.convert.converts.is_none() && self.map.keyspace(name).is_some() {
             return Err(AdminError::Exists { what: format!("keyspace {name:?}") });
         }
-        let ShardLayout { sharding, ranges } = keyspace_spec::shard_layout(spec, options.layout.region_boundaries())?;
+        let ShardLayout { sharding, ranges } = keyspace_spec::shard_layout(spec, &options.layout)?;
+        layout::check_delimiter(self.map, sharding, &options.layout)?;
         let replicas = if options.zones.replicas.is_empty() {
             keyspace_spec::replicas(spec, self.active_nodes())?
         } else {

@@ -210,7 +210,7 @@ pub fn check_split(
     check_keyspace(map, keyspace)?;
     let at = match keyspace.sharding {
         Sharding::Range => range_boundary(keyspace, row, at)?,
-        Sharding::Hash => hash_boundary(row, at)?,
+        Sharding::Hash | Sharding::Partitioned(_) => hash_boundary(row, at)?,
     };
     check_idle(map, shard)?;
     check_room(map, keyspace, 1)?;

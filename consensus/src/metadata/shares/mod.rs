@@ -10,7 +10,7 @@ use super::{
     model::layout::{HASH_POSITIONS, hash_positions},
 };
 use crate::shared::demand::Limit;
-use kvorum_api::{ShardId, Sharding};
+use kvorum_api::ShardId;
 use std::collections::BTreeMap;
 
 pub(crate) type Shares = BTreeMap<ShardId, u64>;
@@ -59,7 +59,7 @@ impl<'a> SharedLimit<'a> {
 
     /// An equal part, unless splits have left hash shards of unequal width. It rounds as released builds do.
     fn default_share(&self, shard: &ShardRow) -> u64 {
-        let (own, whole) = if self.row.sharding == Sharding::Hash && self.map.has_splits(self.row.id) {
+        let (own, whole) = if self.row.sharding.is_hashed() && self.map.has_splits(self.row.id) {
             (hash_positions(&shard.range).len() as u128, u128::from(HASH_POSITIONS))
         } else {
             (1, self.map.shard_count(self.row.id).max(1) as u128)

@@ -310,7 +310,7 @@ async fn local_split_point(
     let sharding = keyspace.sharding;
     let layout = keyspace.options.layout.clone();
     let round = move |key: &[u8]| match sharding {
-        Sharding::Hash => Bytes::copy_from_slice(&key[..HASH_BYTES.min(key.len())]),
+        Sharding::Hash | Sharding::Partitioned(_) => Bytes::copy_from_slice(&key[..HASH_BYTES.min(key.len())]),
         Sharding::Range => layout.boundary_at_or_before(&Bytes::copy_from_slice(key)),
     };
     let shard = replica.shard().clone();

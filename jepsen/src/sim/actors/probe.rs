@@ -26,7 +26,7 @@ pub fn unused_key(map: &ClusterMap, shard: ShardId) -> Option<Bytes> {
     let sharding = map.keyspaces.get(&row.keyspace)?.sharding;
     let prefix = match sharding {
         Sharding::Range => String::from_utf8_lossy(&row.range.start).into_owned(),
-        Sharding::Hash => String::new(),
+        Sharding::Hash | Sharding::Partitioned(_) => String::new(),
     };
     for number in 0..1_000 {
         let name = Bytes::from(format!("{prefix}!race{number}"));

@@ -144,13 +144,13 @@ fn draw_request(map: &ClusterMap, rng: &mut SimRng, ctx: &WorkloadContext) -> Op
     };
     let at = match keyspace.sharding {
         Sharding::Range => Bytes::from(split_point(rng.any())),
-        Sharding::Hash => Bytes::copy_from_slice(&(rng.any() as u16).to_be_bytes()),
+        Sharding::Hash | Sharding::Partitioned(_) => Bytes::copy_from_slice(&(rng.any() as u16).to_be_bytes()),
     };
     let row: &ShardRow = map.shard_of(keyspace.id, &at)?;
     let at = match keyspace.sharding {
         Sharding::Range => Some(at),
-        Sharding::Hash if hash_count(&row.range) < HASHES_MIN => return None,
-        Sharding::Hash => None,
+        Sharding::Hash | Sharding::Partitioned(_) if hash_count(&row.range) < HASHES_MIN => return None,
+        Sharding::Hash | Sharding::Partitioned(_) => None,
     };
     Some(SplitRequest { shard: row.shard, at, origin: Origin::User, cause: "simulated request".to_owned() })
 }

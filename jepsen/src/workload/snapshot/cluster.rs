@@ -124,7 +124,9 @@ impl Store for ClusterStore {
     fn paths(&self, keyspace: Sharding) -> &'static [Path] {
         match keyspace {
             Sharding::Range => &[Path::Get, Path::Scan, Path::Txn, Path::Aggregate, Path::Export, Path::Flight],
-            Sharding::Hash => &[Path::Get, Path::Scan, Path::Txn, Path::Mirror, Path::Export, Path::Flight],
+            Sharding::Hash | Sharding::Partitioned(_) => {
+                &[Path::Get, Path::Scan, Path::Txn, Path::Mirror, Path::Export, Path::Flight]
+            }
         }
     }
 
@@ -248,7 +250,7 @@ impl ClusterClient {
         match keyspace {
             Sharding::Range => command["raw"] = true.into(),
             // Columns can come from the mirror.
-            Sharding::Hash => command["columns"] = serde_json::json!(["_key", "_value"]),
+            Sharding::Hash | Sharding::Partitioned(_) => command["columns"] = serde_json::json!(["_key", "_value"]),
         }
         if let Some(at) = at {
             command["at"] = at_text(&at).into();

@@ -128,7 +128,7 @@ impl<'a> Loader<'a> {
             destination,
             progress,
             pace,
-            sharding: Sharding::parse(&spec.shard_by).unwrap_or(Sharding::Range),
+            sharding: Sharding::of_spec(&spec),
             has_counters: spec.merge == "counter",
             allows_partial: false,
             failures: routes.iter().map(|_| AtomicUsize::new(0)).collect(),

@@ -308,7 +308,7 @@ impl KeyspaceBackup {
             }
         }
         let spec = proto::BackupSettings::decode(self.settings.0.clone()).ok().and_then(|settings| settings.spec);
-        let sharding = spec.and_then(|spec| Sharding::parse(&spec.shard_by)).unwrap_or(Sharding::Range);
+        let sharding = Sharding::of_spec(&spec.unwrap_or_default());
         let mut shards = Vec::new();
         for shard in &self.shards {
             let mut files = by_shard.remove(&shard.id).unwrap_or_default();

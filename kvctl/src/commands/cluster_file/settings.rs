@@ -203,7 +203,8 @@ impl Settings {
             "merge" | "durability" | "write-ack" => self.spec.mode == "ap",
             "leases" | "history" | "history-bytes-max" | "max-bytes" | "eviction" | "default-ttl" | "split"
             | "leader-zone" | "leaders" => self.spec.mode == "cp",
-            "split-at" | "keep-together" => self.spec.shard_by == "range",
+            "split-at" => self.spec.shard_by == "range",
+            "keep-together" => self.spec.shard_by == "range" || self.placement.keep_together.is_some(),
             "split-size" => self.placement.split == Some(SplitMode::Auto),
             "replicas" => self.options.default_replicas != Some(true),
             "redis-db" => self.options.redis_db.is_some(),

@@ -16,7 +16,7 @@ pub struct ShardGrouping {
 impl ShardGrouping {
     /// Without a description, assumes a single shard.
     pub fn of(keyspace: Option<&KeyspaceDescription>) -> Self {
-        let sharding = keyspace.and_then(|keyspace| Sharding::parse(&keyspace.spec.as_ref()?.shard_by));
+        let sharding = keyspace.and_then(|keyspace| keyspace.spec.as_ref()).map(Sharding::of_spec);
         let mut starts: Vec<Bytes> = keyspace
             .map(|keyspace| keyspace.shards.iter().map(|shard| shard.start.clone()).collect())
             .unwrap_or_default();

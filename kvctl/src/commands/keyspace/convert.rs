@@ -97,7 +97,8 @@ async fn last_done(admin: &Admin, name: &str) -> Option<ConversionStatus> {
 fn options(args: &ConvertKeyspace) -> Result<ConvertOptions, String> {
     let spec = spec::of_convert(args)?;
     if spec == KeyspaceSpec::default() {
-        return Err("nothing to convert: pass --mode, --shard-by, --split-at or --replicas, or --status".to_owned());
+        let flags = "--mode, --shard-by, --split-at, --keep-together or --replicas";
+        return Err(format!("nothing to convert: pass {flags}, or --status"));
     }
     let mut options = ConvertOptions::from(spec).rate(args.rate.unwrap_or(0));
     if let Some(counts) = args.replicas.as_ref().and_then(|replicas| replicas.by_zone.as_deref()) {

@@ -258,6 +258,7 @@ pub fn keyspace_json(keyspace: &KeyspaceDescription, statuses: Option<&ShardStat
         "wish": {
             "mode": spec.mode,
             "shard_by": spec.shard_by,
+            "keep_together": spec.keep_together.as_deref().map(bytes_json),
             "shards": spec.shards,
             "split_at": spec.split_at.iter().map(|point| bytes_json(point)).collect::<Vec<_>>(),
             "replicas": spec.replicas,

@@ -16,7 +16,7 @@ use crate::{
     args::{Alter, Create, Globals, Keyspace, OutputFormat},
     client,
     exit::{NotFound, Usage, print_stderr},
-    output::{Output, table::table},
+    output::{Output, escaped, table::table},
 };
 pub use describe::{keyspace_json, level_text, point_text, range_text, shards_table};
 use kvorum_api::{MergeRule, Mode, WriteAck, proto::KeyspaceDescription};
@@ -246,7 +246,10 @@ async fn list(globals: &Globals, output: &Output) -> anyhow::Result<ExitCode> {
             keyspace.name.clone(),
             keyspace.id.to_string(),
             spec.mode.clone(),
-            spec.shard_by.clone(),
+            match &spec.keep_together {
+                Some(delimiter) => format!("{} ({})", spec.shard_by, escaped(delimiter)),
+                None => spec.shard_by.clone(),
+            },
             keyspace.shards.len().to_string(),
             ready.to_string(),
             spec.replicas.to_string(),

@@ -4,10 +4,12 @@ use crate::{
     args::parse,
     output::{bytes_json, escaped, non_empty},
 };
+use bytes::Bytes;
 use clap::{
     Args,
     builder::{NonEmptyStringValueParser, OsStringValueParser, TypedValueParser as _},
 };
+use kvorum_api::partition::HASH_TAG;
 use kvorum_client::admin::{LeaderMode, Placement, PlacementOptions, Region, SplitMode};
 use serde_json::{Value, json};
 use std::{ffi::OsString, os::unix::ffi::OsStrExt as _};
@@ -24,9 +26,10 @@ pub struct PlacementFlags {
     /// The size at which `--split auto` splits a shard [default: 512MiB]
     #[arg(long, value_name = "SIZE", value_parser = parse::size)]
     split_size: Option<u64>,
-    /// Keep keys in one shard if they are equal up to the first DELIMITER, such as / (`range`) [default: off]
-    #[arg(long, value_name = "DELIMITER|off", value_parser = OsStringValueParser::new().try_map(delimiter))]
-    keep_together: Option<OsString>,
+    /// Keep keys in one shard if they are equal up to the first DELIMITER, such as /. With `hash` they keep their
+    /// order, `{}` stands for Redis's hash tags, and only `keyspace convert` changes it [default: off]
+    #[arg(long, value_name = "DELIMITER|off", value_parser = OsStringValueParser::new().try_map(parse::delimiter))]
+    keep_together: Option<Bytes>,
     /// Keep the keys with this prefix in these zones, as in eu/=zone-a,zone-b (`range`); may be given more than once,
     /// and replaces all earlier regions. An empty prefix pins the whole keyspace [default: off]
     #[arg(long, value_name = "PREFIX=ZONES|off", value_parser = OsStringValueParser::new().try_map(region))]
@@ -53,10 +56,7 @@ impl PlacementFlags {
         options.split = self.split;
         options.split_bytes = self.split_size;
         options.leaders = self.leaders;
-        if let Some(delimiter) = &self.keep_together {
-            let delimiter: &[u8] = if delimiter == OFF { &[] } else { delimiter.as_bytes() };
-            options = options.keep_together(delimiter);
-        }
+        options.keep_together.clone_from(&self.keep_together);
         if let Some(zone) = &self.leader_zone {
             options = options.leader_zone(if zone == OFF { "" } else { zone.as_str() });
         }
@@ -97,10 +97,6 @@ fn leader_mode(text: &str) -> Result<LeaderMode, &'static str> {
     LeaderMode::parse(text).ok_or("use together, spread or auto")
 }
 
-fn delimiter(text: OsString) -> Result<OsString, &'static str> {
-    if text.is_empty() { Err("write the text that ends a key's first part, such as /, or off") } else { Ok(text) }
-}
-
 /// A prefix may contain `=`, so the last one ends it.
 fn region(text: OsString) -> Result<RegionFlag, &'static str> {
     const FORM: &str = "write a prefix, = and its zones with commas between them, such as eu/=zone-a,zone-b";
@@ -134,7 +130,9 @@ pub fn text(placement: &Placement) -> String {
     if placement.split == SplitMode::Auto {
         text += &format!(" at {}", parse::bytes(placement.split_bytes));
     }
-    if !placement.keep_together.is_empty() {
+    if placement.keep_together == HASH_TAG {
+        text += ", keeps hash tags together";
+    } else if !placement.keep_together.is_empty() {
         text += &format!(", keeps together up to {}", escaped(&placement.keep_together));
     }
     for region in &placement.regions {

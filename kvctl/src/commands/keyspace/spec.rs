@@ -9,7 +9,7 @@ use crate::args::{
     parse::{DefaultLevel, LOCAL_QUORUM, Replicas},
 };
 use kvorum_api::{MergeRule, Mode, capabilities::offer_of_level, placement::SHARDS_MAX, proto::KeyspaceSpec};
-use kvorum_client::ReadLevel;
+use kvorum_client::{ReadLevel, WriteAck};
 use std::{ffi::OsString, os::unix::ffi::OsStringExt};
 
 pub fn of_create(create: Create) -> Result<KeyspaceSpec, String> {
@@ -58,10 +58,14 @@ pub fn of_sharding(
 
 /// What is not given stays unset, and so as it is.
 pub fn of_convert(convert: &ConvertKeyspace) -> Result<KeyspaceSpec, String> {
-    let mut spec = KeyspaceSpec::default();
+    let mut spec = levels(convert.read_level, convert.write_ack)?;
     if convert.shard_by.is_some() || !convert.split_at.is_empty() {
-        spec = of_sharding(convert.shard_by.as_deref(), None, convert.split_at.clone())?;
+        let KeyspaceSpec { shard_by, shards, split_at, .. } =
+            of_sharding(convert.shard_by.as_deref(), None, convert.split_at.clone())?;
+        spec = KeyspaceSpec { shard_by, shards, split_at, ..spec };
     }
+    spec.keep_together.clone_from(&convert.keep_together);
+    spec.merge = convert.merge.clone().unwrap_or_default();
     spec.mode = convert.mode.clone().unwrap_or_default();
     spec.replicas = convert.replicas.as_ref().map_or(0, |replicas| replicas.total);
     Ok(spec)
@@ -86,8 +90,9 @@ pub fn of_alter(flags: KeyspaceFlags, replicas: Option<&Replicas>) -> Result<Key
     Ok(flags)
 }
 
-fn common(flags: KeyspaceFlags) -> Result<KeyspaceSpec, String> {
-    let (read_level, staleness_ms_max) = match flags.read_level {
+/// A spec with only the fields of `--read-level` and `--write-ack`.
+fn levels(read_level: Option<DefaultLevel>, write_ack: Option<WriteAck>) -> Result<KeyspaceSpec, String> {
+    let (read_level, staleness_ms_max) = match read_level {
         None => ("", 0),
         Some(DefaultLevel::LocalQuorum) => (LOCAL_QUORUM, 0),
         Some(DefaultLevel::Level(ReadLevel::Bounded(bound))) => {
@@ -98,19 +103,21 @@ fn common(flags: KeyspaceFlags) -> Result<KeyspaceSpec, String> {
         }
         Some(DefaultLevel::Level(level)) => (level.as_str(), 0),
     };
+    Ok(KeyspaceSpec {
+        read_level: read_level.to_owned(),
+        staleness_ms_max,
+        write_ack: write_ack.map(|ack| ack.to_string()).unwrap_or_default(),
+        ..KeyspaceSpec::default()
+    })
+}
+
+fn common(flags: KeyspaceFlags) -> Result<KeyspaceSpec, String> {
+    let levels = levels(flags.read_level, flags.write_ack)?;
     let changes = flags.changes.unwrap_or_default();
     if !["", "keys", "new", "new_and_old", "off"].contains(&changes.as_str()) {
         return Err(format!("--changes {changes:?} is invalid: use keys, new or new_and_old; in ap also off"));
     }
-    Ok(KeyspaceSpec {
-        read_level: read_level.to_owned(),
-        staleness_ms_max,
-        value_bytes_max: flags.value_bytes_max.unwrap_or(0),
-        changes,
-        leases: flags.leases,
-        write_ack: flags.write_ack.map(|ack| ack.to_string()).unwrap_or_default(),
-        ..KeyspaceSpec::default()
-    })
+    Ok(KeyspaceSpec { value_bytes_max: flags.value_bytes_max.unwrap_or(0), changes, leases: flags.leases, ..levels })
 }
 
 /// Rejects settings that the mode does not support.

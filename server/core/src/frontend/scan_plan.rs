@@ -30,7 +30,8 @@ impl ScanSpec {
     /// Validates a scan request.
     ///
     /// # Errors
-    /// A bound is too long, `end` is below `start`, or a hash-sharded keyspace has bounds without `full_scan`.
+    /// A bound is too long, `end` is below `start`, or a hash-sharded keyspace has bounds that are not within one
+    /// partition, without `full_scan`.
     pub fn from_request(request: &ScanRequest, keyspace: &KeyspaceRow) -> Result<Self, Refused> {
         let key_bytes_max = keyspace.limits.key_bytes_max;
         for (field, bound) in [("start", &request.range.start), ("end", &request.range.end), ("after", &request.after)]
@@ -50,24 +51,33 @@ impl ScanSpec {
         if !request.range.end.is_empty() && request.range.start > request.range.end {
             return malformed("end", "is below start: swap them, and set reverse for a descending scan");
         }
-        let start = request.range.start.clone();
-        let end = request.range.upper_bound();
+        let keys = PlacementRange { start: request.range.start.clone(), end: request.range.upper_bound() };
         let whole = ScanRange { reverse: request.reverse, keys_only: request.keys_only, ..ScanRange::default() };
-        let has_bounds = !start.is_empty() || end.is_some();
-        let mut spec = match keyspace.sharding {
-            Sharding::Range => ScanSpec { range: ScanRange { start, end, ..whole }, filter: None },
-            Sharding::Hash if has_bounds && !request.full_scan => {
-                return malformed(
-                    "full_scan",
-                    "is not set, and bounds on a keyspace sharded by hash touch every shard: leave start and end out, \
-                     or set full_scan",
-                );
+        let sharding = keyspace.sharding;
+        if let Some(PlacementRange { start, end }) = sharding.ordered_range(&keys) {
+            // `after` gets the hash of the range, so that it counts in key order even if it is in another partition.
+            let hash = start.slice(..sharding.prefix_bytes());
+            let mut spec = ScanSpec { range: ScanRange { start, end, ..whole }, filter: None };
+            if !request.after.is_empty() {
+                spec.resume_after([&hash[..], &request.after].concat().into());
             }
-            Sharding::Hash if !has_bounds => ScanSpec { range: whole, filter: None },
-            Sharding::Hash => ScanSpec { range: whole, filter: Some((start, end)) },
-        };
+            return Ok(spec);
+        }
+        let has_bounds = keys != PlacementRange::all();
+        if has_bounds && !request.full_scan {
+            let fix = match sharding.delimiter() {
+                Some(delimiter) => format!("stay within one partition of --keep-together {}", delimiter.escape_ascii()),
+                None => "leave start and end out".to_owned(),
+            };
+            let problem = format!(
+                "is not set, and bounds on a keyspace sharded by hash touch every shard: {fix}, or set full_scan"
+            );
+            return malformed("full_scan", &problem);
+        }
+        let filter = if has_bounds { Some((keys.start, keys.end)) } else { None };
+        let mut spec = ScanSpec { range: whole, filter };
         if !request.after.is_empty() {
-            spec.resume_after(keyspace.sharding.placement_key(&request.after));
+            spec.resume_after(sharding.placement_key(&request.after));
         }
         Ok(spec)
     }
@@ -299,6 +309,22 @@ mod tests {
         let matches = |key: &'static str| spec.matches(&Bytes::from_static(key.as_bytes()));
         assert!(matches("a") && matches("az") && !matches("b") && !matches("A"));
         assert_eq!(plan(&hashed(4), &spec, None).unwrap().len(), 4);
+    }
+
+    #[test]
+    fn bounds_within_a_partition_read_one_shard_without_a_filter() {
+        let keyspace = hashed(4);
+        let row = KeyspaceRow { sharding: Sharding::Hash.keeping_together(b"/"), ..keyspace.row.clone() };
+        for (after, start) in [("", &b"\x0d\xbdann/"[..]), ("a", b"\x0d\xbdann/"), ("ann/3", b"\x0d\xbdann/3\0")] {
+            let scan = ScanRequest { after: after.into(), ..request("ann/", "ann0") };
+            let spec = ScanSpec::from_request(&scan, &row).unwrap();
+            let parts = plan(&keyspace, &spec, None).unwrap();
+            assert!(spec.is_unfiltered() && parts.len() == 1);
+            assert_eq!(parts[0].range.start, start);
+            assert_eq!(parts[0].range.end.as_deref(), Some(&b"\x0d\xbdann0"[..]));
+        }
+        let refused = ScanSpec::from_request(&request("ann/", "bob/"), &row).unwrap_err();
+        assert!(refused.to_string().contains("within one partition"), "{refused}");
     }
 
     #[test]

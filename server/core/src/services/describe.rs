@@ -75,10 +75,8 @@ pub fn spec(keyspace: &Keyspace) -> proto::KeyspaceSpec {
         mode: mode.to_string(),
         shard_by: sharding.to_string(),
         shards: keyspace.shards().len() as u32,
-        split_at: match sharding {
-            kvorum_api::Sharding::Range => split_keys.collect(),
-            kvorum_api::Sharding::Hash => Vec::new(),
-        },
+        split_at: if sharding.is_hashed() { Vec::new() } else { split_keys.collect() },
+        keep_together: sharding.delimiter(),
         replicas: *replicas,
         read_level: level_name(&keyspace.row).to_owned(),
         staleness_ms_max: match read_level {

@@ -116,6 +116,7 @@ fn keyspace(table: &RoutingTable, keyspace: &Keyspace, authorizer: &Authorizer<'
         value_bytes_max: row.limits.value_bytes_max as u64,
         shards: routing::shards_under(table, keyspace, &authorizer.prefixes_in(&row.name)),
         shard_by: row.sharding.to_string(),
+        keep_together: row.sharding.delimiter().unwrap_or_default(),
         read_level: if row.options.zones.reads_locally {
             LOCAL_QUORUM_LEVEL.to_owned()
         } else {

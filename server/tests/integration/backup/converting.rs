@@ -29,7 +29,8 @@ async fn read_only_keyspace_is_restored_as_ap_and_back() {
     run(&cluster, &format!("backup create {place} -k carts")).await.ok();
 
     let ap = run(&cluster, &format!("backup restore {place} --as loose --mode ap --shard-by hash:3")).await.ok();
-    assert!(ap.err.contains("without its --split, --history, --keep-together"), "{ap:?}");
+    assert!(ap.err.contains("without its --split, --history"), "{ap:?}");
+    assert_eq!(client.admin().placement("loose").await.unwrap().keep_together, ":");
     assert_eq!(layout(&client, "loose").await, "ap hash:3");
     assert_eq!(rows(&client, "loose").await, rows(&client, "carts").await);
 

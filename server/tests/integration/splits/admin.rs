@@ -198,7 +198,7 @@ async fn bad_options_create_nothing(cluster: &Cluster) {
         ("--mode ap --leaders together", "no leaders"),
         ("--split manual --split-size 1GiB", "--split auto"),
         ("--split auto --split-size 1KiB", "64KiB"),
-        ("--shard-by hash:2 --keep-together /", "range"),
+        ("--keep-together {}", "--shard-by hash:N"),
         ("--keep-together / --split-at t1/5", "kept together"),
         ("--region eu/=a,b", "replicas"),
         ("--region eu/=nowhere", "nowhere"),

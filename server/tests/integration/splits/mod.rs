@@ -44,7 +44,7 @@ pub async fn shards_of(cluster: &Cluster, keyspace: &str) -> Vec<proto::ShardDes
 pub async fn split_at(cluster: &Cluster, keyspace: &str, key: impl AsRef<[u8]>) -> [u64; 2] {
     let admin = client_of(cluster).admin();
     let described = admin.keyspaces(&[keyspace]).await.unwrap().remove(0);
-    let sharding = Sharding::parse(&described.spec.unwrap().shard_by).unwrap();
+    let sharding = Sharding::of_spec(&described.spec.unwrap());
     let placement = sharding.placement_key(&key.as_ref().to_vec().into());
     let parent = described.shards.iter().rfind(|shard| shard.start <= placement).unwrap().id;
     // A shard splits only once it is ready, and has no other operator.

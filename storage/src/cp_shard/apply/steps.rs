@@ -24,7 +24,7 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::{
-    Expiry, PlacementRange, Sharding, Version,
+    Expiry, PlacementRange, Version,
     limits::{LARGE_TXN_STORED_BYTES_MAX, LEASES_MAX, TXN_BYTES_MAX, TXN_OPERATIONS_MAX, TXN_RANGE_ROWS_MAX},
 };
 use std::{collections::BTreeMap, sync::Arc};
@@ -363,22 +363,22 @@ impl<Source: RowSource> Evaluator<'_, Source> {
         let mut bytes = 0;
         self.visit(span, |row| {
             bytes += row.bytes();
-            rows.insert(span.sharding.key(&row.key), row);
+            rows.insert(row.key.slice_ref(span.bounded_part(&row.key)), row);
             if rows.len() > limit {
                 bytes -= rows.pop_last().map_or(0, |(_, row)| row.bytes());
             }
             // Hashed rows come in no useful order, so a later one may still be among the first.
-            bytes <= TXN_BYTES_MAX && (rows.len() < limit || span.sharding == Sharding::Hash)
+            bytes <= TXN_BYTES_MAX && (rows.len() < limit || span.is_hashed)
         })?;
         Ok(rows.into_values().collect())
     }
 
     /// Passes the live rows of a span to `visitor` until it returns false.
     fn visit(&mut self, span: &Span, mut visitor: impl FnMut(Row) -> bool) -> Result<(), Stop> {
-        let bounds = match (span.table, self.state.range(), span.sharding) {
+        let bounds = match (span.table, self.state.range(), span.is_hashed) {
             (Table::Leases, ..) => span.bounds.clone(),
-            (Table::Data, Some(own), Sharding::Range) => own.intersection(&span.bounds),
-            (Table::Data, Some(own), Sharding::Hash) => own.clone(),
+            (Table::Data, Some(own), false) => own.intersection(&span.bounds),
+            (Table::Data, Some(own), true) => own.clone(),
             (Table::Data, None, _) => return Ok(()),
         };
         let mut cursor = self.source.rows(self.spec, span.table, &bounds);

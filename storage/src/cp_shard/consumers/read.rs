@@ -14,7 +14,7 @@ use crate::{
     keys,
 };
 use bytes::Bytes;
-use kvorum_api::{Sharding, prefix_end};
+use kvorum_api::PlacementRange;
 
 /// A batch ends after passing over this many changes and rows that the consumer does not want.
 const SKIPPED_MAX: usize = 16_384;
@@ -111,9 +111,9 @@ impl<'a> BatchBuilder<'a> {
         let read = self.read;
         let Some(start) = &read.from.scan else { return Ok(()) };
         let mut range = ScanRange { start: start.clone(), ..ScanRange::default() };
-        if read.sharding == Sharding::Range {
-            range.start = range.start.max(read.prefix.clone());
-            range.end = prefix_end(&read.prefix).map(Bytes::from);
+        if let Some(placed) = read.sharding.ordered_range(&PlacementRange::of_prefix(&read.prefix)) {
+            range.start = range.start.max(placed.start);
+            range.end = placed.end;
         }
         let mut scan = Scan::over(view, self.shard.spec, state, &range);
         while let Some(row) = scan.next(usize::MAX, 1)?.pop() {

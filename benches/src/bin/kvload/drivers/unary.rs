@@ -120,7 +120,7 @@ async fn routing_table_from(target: &Target, reply: proto::HandshakeReply) -> Re
     }
     Ok(RoutingTable {
         keyspace: keyspace.to_owned(),
-        sharding: Sharding::parse(&found.shard_by).unwrap_or(Sharding::Range),
+        sharding: Sharding::of_handshake(found),
         shards,
         stamp: AtomicU64::new(reply.stamp),
     })

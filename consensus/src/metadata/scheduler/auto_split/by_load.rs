@@ -252,7 +252,7 @@ fn load_median(windows: &[&[WeightedKey]], keyspace: &KeyspaceRow) -> Option<Byt
     let mut points = BTreeSet::new();
     for WeightedKey { key, .. } in windows.iter().copied().flatten() {
         points.insert(match keyspace.sharding {
-            Sharding::Hash => key.slice(..HASH_BYTES.min(key.len())),
+            Sharding::Hash | Sharding::Partitioned(_) => key.slice(..HASH_BYTES.min(key.len())),
             Sharding::Range => keyspace.options.layout.boundary_at_or_before(key),
         });
     }
@@ -272,7 +272,7 @@ fn load_median(windows: &[&[WeightedKey]], keyspace: &KeyspaceRow) -> Option<Byt
         }
     }
     let point = best?;
-    if keyspace.sharding == Sharding::Hash {
+    if keyspace.sharding.is_hashed() {
         return Some(point);
     }
     // Users who may not read a key can see the bounds of shards, so a bound gets no more of it than it needs.

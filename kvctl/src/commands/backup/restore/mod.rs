@@ -249,6 +249,7 @@ impl<'a> Restore<'a> {
             let settings = left_out.join(", ");
             print_stderr(&format!("warning: in its new form, keyspace {name} is restored without its {settings}"));
         }
+        Box::pin(self.cluster.client.admin().require_features_of(Some(&spec))).await?;
         let options = Box::pin(placement::options(self.cluster, &backup, name, args, &mut spec)).await?;
         // An older backup gets the defaults that finalizing feature version 7 gives an older keyspace.
         if backup.has_default_replicas.is_none() && has_older_read_level(&spec) {

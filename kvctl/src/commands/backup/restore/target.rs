@@ -14,6 +14,7 @@ use crate::{
     output::escaped,
 };
 use kvorum_api::{
+    partition::HASH_TAG,
     placement::zone_counts,
     proto::{BackupSettings, KeyspaceSpec, Placement},
 };
@@ -77,6 +78,10 @@ impl Target {
         };
         // A backup reads the counts by name, so just after a conversion it may have noted those of the successor.
         target.backup.zone_replicas = backup.zone_replicas.clone().filter(|counts| fits_counts(&target.spec, counts));
+        if target.spec.shard_by == "hash" {
+            // The spec has the delimiter by which the rows were placed. The placement may be that of a successor.
+            target.placement.keep_together = None;
+        }
         match args.mode.as_deref().filter(|mode| *mode != target.spec.mode) {
             Some("ap") => target.change_to_ap(),
             Some(_) => target.change_to_cp()?,
@@ -87,6 +92,10 @@ impl Target {
             target.reshard(args)?;
         } else {
             placement::fit_split_keys(&mut target.spec);
+        }
+        if target.placement.keep_together.take_if(|delimiter| *delimiter == HASH_TAG).is_some() {
+            // Only hash sharding has hash tags.
+            target.left_out.push("--keep-together");
         }
         Ok(target)
     }
@@ -129,15 +138,26 @@ impl Target {
 
     /// Gives the spec the defaults of `mode`. `removed` says of each setting whether the keyspace had it.
     fn set_mode(&mut self, mode: &str, removed: &[(&'static str, bool)]) {
-        let KeyspaceSpec { shard_by, shards, split_at, replicas, value_bytes_max, changes, .. } = take(&mut self.spec);
+        let KeyspaceSpec { shard_by, shards, split_at, keep_together, replicas, value_bytes_max, changes, .. } =
+            take(&mut self.spec);
         let mode = mode.to_owned();
-        self.spec =
-            KeyspaceSpec { mode, shard_by, shards, split_at, replicas, value_bytes_max, changes, ..Default::default() };
+        self.spec = KeyspaceSpec {
+            mode,
+            shard_by,
+            shards,
+            split_at,
+            keep_together,
+            replicas,
+            value_bytes_max,
+            changes,
+            ..Default::default()
+        };
         self.left_out.extend(removed.iter().filter(|(_, had)| *had).map(|(setting, _)| *setting));
     }
 
     fn reshard(&mut self, args: &RestoreBackup) -> Result<(), Usage> {
         let layout = spec::of_sharding(args.shard_by.as_deref(), None, args.split_at.clone()).map_err(Usage)?;
+        let delimiter = self.spec.keep_together.take().or(self.placement.keep_together.take());
         if layout.shard_by == "hash" {
             if !self.placement.regions.is_empty() && !args.without_regions {
                 return Err(Usage(format!(
@@ -146,9 +166,9 @@ impl Target {
                     escaped(self.backup.name.as_bytes())
                 )));
             }
-            if self.placement.keep_together.take().is_some() {
-                self.left_out.push("--keep-together");
-            }
+            self.spec.keep_together = delimiter;
+        } else {
+            self.placement.keep_together = delimiter;
         }
         self.spec.shard_by = layout.shard_by;
         self.spec.shards = layout.shards;

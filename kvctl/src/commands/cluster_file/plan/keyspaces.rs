@@ -127,7 +127,8 @@ impl FileKeyspace<'_> {
             let difference = Difference { setting: name, from: after[name].clone(), to };
             let is_by_zone = name == "replicas"
                 && (current.options.zone_replicas.is_some() || wanted.options.zone_replicas.is_some());
-            if is_alterable(name) && !is_by_zone {
+            let is_partition_key = name == "keep-together" && current.spec.shard_by == "hash";
+            if is_alterable(name) && !is_by_zone && !is_partition_key {
                 after.insert(name, difference.to.clone());
                 changed.push(setting.clone());
                 differences.push(difference);

@@ -9,7 +9,8 @@ use crate::commands::{
 use kvorum_analytics::keyspace::parse_schema;
 use kvorum_api::{
     limits::{DELIMITER_BYTES_MAX, SCHEMA_BYTES_MAX, SPLIT_BYTES_MAX, VALUE_BYTES_CEILING},
-    placement::{SHARDS_MAX, kept_prefix, zone_counts},
+    partition::{HASH_TAG, kept_prefix},
+    placement::{SHARDS_MAX, zone_counts},
     prefix_end,
 };
 use serde_json::Value;
@@ -134,7 +135,7 @@ impl Keyspace<'_> {
             }
             "region" if self.after["replicas"].is_string() => "the replicas are counted by zone: leave it out",
             "region" if self.is_pinned_whole() => return self.region_problem(),
-            "keep-together" | "region" if !self.is("shard-by", &["range"]) => {
+            "region" if !self.is("shard-by", &["range"]) => {
                 "a hash scatters the keys of a prefix: write shard-by: range"
             }
             "keep-together" => return self.delimiter_problem(),
@@ -157,6 +158,12 @@ impl Keyspace<'_> {
         let delimiter = wanted.keep_together.as_ref().or(current.keep_together.as_ref())?;
         if delimiter.len() > DELIMITER_BYTES_MAX {
             return Some(format!("a delimiter has at most {DELIMITER_BYTES_MAX} bytes: write one such as /"));
+        }
+        if !self.is("shard-by", &["range"]) {
+            return None;
+        }
+        if *delimiter == HASH_TAG {
+            return Some("{} stands for hash tags, which need shard-by: hash:N".to_owned());
         }
         let mut boundaries: Vec<Vec<u8>> = self.current.spec.split_at.iter().map(|key| key.to_vec()).collect();
         if self.after["region"].as_array().is_some_and(|regions| !regions.is_empty()) {

@@ -109,6 +109,7 @@ fn splits_are_no_drift() {
     let mut hashes = grown("shard-by", &["hash:3"]);
     assert_eq!(plan(&hashes, "shard-by: 'hash:2'"), Ok(Vec::new()));
     assert!(plan(&hashes, "shard-by: 'hash:4'").is_err() && plan(&hashes, "shard-by: range").is_err());
+    assert!(plan(&hashes, "keep-together: /").unwrap_err()[0].contains("cannot become"));
     hashes.keyspaces.get_mut("orders").unwrap().has_grown = false;
     assert!(plan(&hashes, "shard-by: 'hash:2'").is_err());
     assert_eq!(plan(&hashes, "shard-by: 'hash:2', split: off"), Ok(Vec::new()), "it may have been restored");
@@ -125,7 +126,7 @@ fn placement_is_checked_before_any_change() {
     for (settings, reason) in [
         ("mode: ap, split: auto", "do not split"),
         ("split-size: 1MiB", "split: auto"),
-        ("shard-by: 'hash:2', keep-together: /", "shard-by: range"),
+        ("keep-together: '{}'", "shard-by: hash:N"),
         ("split-at: [a/5], keep-together: /", "kept together"),
         ("region: ['eu/de/=a,b'], keep-together: /", "kept together"),
         ("keep-together: a-delimiter-that-is-too-long", "at most 16 bytes"),

@@ -237,18 +237,22 @@ fn changes(source: &KeyspaceRow, shards_before: usize, target: &KeyspaceRow, sha
     };
     lines.extend(guarantees.iter().map(|line| (*line).to_owned()));
     if source.merge == MergeRule::Counter && target.mode == Mode::Cp {
-        lines.push("counters become integers".to_owned());
+        lines.push("counters become integers: to convert them back, pass --merge counter".to_owned());
+    }
+    if source.mode == Mode::Cp && target.merge == MergeRule::Counter {
+        lines.push("integers become counters: any other value, or a key that expires, cancels it".to_owned());
     }
     lines.push("watches and caches start again, and the next backup is a full one".to_owned());
     lines
 }
 
-fn settings(row: &KeyspaceRow, shards: usize) -> [(&'static str, String); 8] {
+fn settings(row: &KeyspaceRow, shards: usize) -> [(&'static str, String); 9] {
     let is_cp = row.mode == Mode::Cp;
     let zones = &row.options.zones;
     [
         ("mode", row.mode.to_string()),
         ("shards", format!("{shards} by {}", row.sharding)),
+        ("keep together", row.options.layout.delimiter_text()),
         ("replicas", if zones.replicas.is_empty() { row.replicas.to_string() } else { zones.replicas_text() }),
         ("read level", describe::level_name(row).to_owned()),
         ("write acknowledgement", if is_cp { "majority".to_owned() } else { row.write_ack.to_string() }),
@@ -268,12 +272,18 @@ fn refused_features(source: &KeyspaceRow, target: &KeyspaceRow) -> Vec<String> {
             features.push(row.feature.to_owned());
         }
     }
-    // In AP only counters have them.
+    // In AP only counters take increments, and they take no puts.
     if source.mode == Mode::Cp && target.mode == Mode::Ap {
-        features.push("increments".to_owned());
+        features.push(if target.merge == MergeRule::Counter { "puts" } else { "increments" }.to_owned());
     }
-    if source.sharding != target.sharding && target.sharding == Sharding::Hash {
-        features.push("scans of a prefix or range without full_scan".to_owned());
+    match target.sharding {
+        Sharding::Hash if source.sharding != target.sharding => {
+            features.push("scans of a prefix or range without full_scan".to_owned());
+        }
+        Sharding::Partitioned(_) if ![target.sharding, Sharding::Hash].contains(&source.sharding) => {
+            features.push("scans of a prefix or range over several partitions without full_scan".to_owned());
+        }
+        Sharding::Range | Sharding::Hash | Sharding::Partitioned(_) => {}
     }
     features
 }

@@ -4,7 +4,7 @@
 
 use crate::text::images_name;
 use kvorum_api::{AdminError, MergeRule, Mode, ReadLevel, Sharding, WriteAck, proto};
-use kvorum_consensus::metadata::{KeyspaceSpec, OptionsSpec};
+use kvorum_consensus::metadata::{KeyspaceSpec, LayoutSpec, OptionsSpec};
 use kvorum_storage::command::ChangeImages;
 use std::time::Duration;
 
@@ -41,8 +41,9 @@ pub fn parsed(spec: proto::KeyspaceSpec) -> Result<KeyspaceSpec, AdminError> {
         "local_quorum" => ("quorum", Some(true)),
         level => (level, None),
     };
+    let layout = LayoutSpec { keep_together: spec.keep_together.clone(), ..LayoutSpec::default() };
     Ok(KeyspaceSpec {
-        options: OptionsSpec { drop_changelog, reads_locally, ..OptionsSpec::default() },
+        options: OptionsSpec { drop_changelog, reads_locally, layout, ..OptionsSpec::default() },
         mode: parse_name("mode", &spec.mode, Mode::parse, "cp or ap")?,
         sharding: parse_name("shard_by", shard_by, Sharding::parse, "range or hash")?,
         shards: number(shards),

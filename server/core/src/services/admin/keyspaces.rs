@@ -107,7 +107,7 @@ async fn authorized_spec(
     request: &proto::ChangeKeyspaceRequest,
     placing_call: &'static str,
 ) -> Result<KeyspaceSpec, Error> {
-    if request.placement.is_some() {
+    if request.placement.is_some() || request.spec.as_ref().is_some_and(|spec| spec.keep_together.is_some()) {
         call.caller.include_call(placing_call);
     }
     for (name, _) in further_commands(request)? {
@@ -115,7 +115,8 @@ async fn authorized_spec(
     }
     call.authorize(request, &request.name).await?;
     let mut spec = parsed_for(call, &request.name, request.spec.clone(), request.options.clone())?;
-    spec.options.layout = splits::layout_spec(request.placement.clone().unwrap_or_default())?;
+    let placement = request.placement.clone().unwrap_or_default();
+    spec.options.layout = splits::layout_spec(placement, spec.options.layout.keep_together.take())?;
     if let Some(numbers) = &spec.options.redis_db {
         check_redis_numbers(call, &request.name, numbers)?;
     }

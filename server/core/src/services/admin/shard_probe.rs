@@ -4,7 +4,7 @@
 
 use super::AdminCall;
 use crate::{error::Error, frontend::router::RoutingTable};
-use kvorum_api::{ShardId, Sharding, proto};
+use kvorum_api::{ShardId, proto};
 use kvorum_consensus::Node;
 use kvorum_storage::{
     ColumnFamily, Engine, Entry, StorageError,
@@ -61,9 +61,7 @@ fn probe_all(
             reply.converting.push(row.name.clone());
             continue;
         }
-        if row.sharding == Sharding::Hash
-            || keyspace.shards().len() <= FEW_SHARDS + 2 * row.options.layout.regions.len()
-        {
+        if row.sharding.is_hashed() || keyspace.shards().len() <= FEW_SHARDS + 2 * row.options.layout.regions.len() {
             continue;
         }
         let local: Vec<_> = keyspace.shards().iter().filter(|route| route.is_local()).collect();

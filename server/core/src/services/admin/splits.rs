@@ -90,8 +90,13 @@ pub async fn unpin_leader(call: &AdminCall, request: proto::UnpinRequest) -> Res
 /// Parses placement options. Whether they suit the keyspace and the cluster is checked by the metadata service.
 ///
 /// # Errors
-/// An unknown split or leader mode, or regions that are both given and cleared.
-pub fn layout_spec(options: proto::Placement) -> Result<LayoutSpec, AdminError> {
+/// An unknown split or leader mode, regions that are both given and cleared, or another delimiter than `of_spec`, which
+/// is that of the request's spec.
+pub fn layout_spec(options: proto::Placement, of_spec: Option<Bytes>) -> Result<LayoutSpec, AdminError> {
+    if of_spec.is_some() && options.keep_together.is_some() && of_spec != options.keep_together {
+        let problem = "differs between the spec and the placement: keep one".to_owned();
+        return Err(AdminError::Invalid { field: "keep_together", problem });
+    }
     if options.clear_regions && !options.regions.is_empty() {
         let problem = "is given together with regions, which replace the others anyway: keep one".to_owned();
         return Err(AdminError::Invalid { field: "clear_regions", problem });
@@ -101,7 +106,7 @@ pub fn layout_spec(options: proto::Placement) -> Result<LayoutSpec, AdminError> 
     Ok(LayoutSpec {
         split: options.split.as_deref().map(split_mode).transpose()?,
         split_bytes: options.split_bytes,
-        keep_together: options.keep_together,
+        keep_together: options.keep_together.or(of_spec),
         regions: if has_regions { Some(regions.collect()) } else { None },
         leader_zone: options.leader_zone,
         leaders: options.leaders.as_deref().map(leader_mode).transpose()?,

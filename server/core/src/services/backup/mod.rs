@@ -243,7 +243,7 @@ pub async fn begin_placed_restore(
     // Numbers belong to a name, and this one is temporary.
     spec.options.redis_db = None;
     if let Some(placement) = placement {
-        spec.options.layout = splits::layout_spec(placement)?;
+        spec.options.layout = splits::layout_spec(placement, spec.options.layout.keep_together.take())?;
     }
     if table.keyspace(&name).is_ok_and(|left| left.row.options.is_restoring) {
         call.change(MetadataCommand::DropKeyspace { name: name.clone() }).await?;

@@ -236,7 +236,7 @@ fn settings(map: &ClusterMap, row: &KeyspaceRow) -> Vec<String> {
         format!("leases {}", state(row.has_leases)),
         format!("protection {}", state(options.drop.is_protected)),
         split,
-        format!("keep-together {}", or_off(layout.keep_together.escape_ascii().to_string())),
+        format!("keep-together {}", layout.delimiter_text()),
         format!(
             "{} with checksum {:08x}",
             text::plural(regions.len(), "region"),

@@ -72,18 +72,22 @@ pub(super) enum KeySelection {
 
 impl KeySelection {
     pub fn of(plan: &Plan, sharding: Sharding) -> KeySelection {
-        let Some(ranges) = plan.key_ranges() else { return KeySelection::All };
-        let placement = |range: KeyRange| PlacementRange { start: range.start.into(), end: range.end.map(Bytes::from) };
-        let ranges: Vec<PlacementRange> = ranges.into_iter().map(placement).collect();
+        let Some(ranges) = key_ranges(plan) else { return KeySelection::All };
         if ranges.iter().all(is_point) {
             let mut keys: Vec<Bytes> = ranges.iter().map(|range| sharding.placement_key(&range.start)).collect();
             keys.sort_unstable();
             return KeySelection::Points(keys);
         }
-        match sharding {
-            Sharding::Range => KeySelection::Ranges(ranges),
-            Sharding::Hash => KeySelection::All,
+        let mut placed = Vec::new();
+        for range in &ranges {
+            match sharding.ordered_range(range) {
+                Some(range) => placed.push(range),
+                None if is_point(range) => placed.push(point(&sharding.placement_key(&range.start))),
+                None => return KeySelection::All,
+            }
         }
+        placed.sort_unstable();
+        KeySelection::Ranges(placed)
     }
 
     /// Its parts within `range`, in the direction of that.
@@ -105,6 +109,23 @@ impl KeySelection {
         }
         spans
     }
+}
+
+/// The ranges of keys that the conditions on `_key` leave, ascending; `None` if they leave all.
+fn key_ranges(plan: &Plan) -> Option<Vec<PlacementRange>> {
+    let bounds = |range: KeyRange| PlacementRange { start: range.start.into(), end: range.end.map(Bytes::from) };
+    Some(plan.key_ranges()?.into_iter().map(bounds).collect())
+}
+
+/// Whether each shard yields the rows that the plan selects within `bounds` in key order. With hash sharding, the
+/// bounds or the conditions must lie within one partition.
+pub(super) fn is_in_key_order(plan: &Plan, bounds: &PlacementRange, sharding: Sharding) -> bool {
+    if sharding.ordered_range(bounds).is_some() {
+        return true;
+    }
+    let ranges = key_ranges(plan).unwrap_or_default();
+    let (Some(first), Some(last)) = (ranges.first(), ranges.last()) else { return false };
+    sharding.ordered_range(&PlacementRange { start: first.start.clone(), end: last.end.clone() }).is_some()
 }
 
 fn point(key: &Bytes) -> PlacementRange {
@@ -266,7 +287,7 @@ impl Paths<'_> {
         let mut terms: Vec<Bytes> = terms.iter().map(|term| Bytes::copy_from_slice(term)).collect();
         // A value of another type may equal a constant, or fail the query as it would without the index.
         terms.push(Bytes::from_static(OTHER_TERM));
-        let cursor = SpanCursor::new(vec![range.clone()], self.key_limit.cloned());
+        let cursor = SpanCursor::new(vec![range.clone()], self.key_limit.cloned(), self.shard.sharding);
         let unreadable = self.unreadable();
         let job = move || {
             let found = match snapshot {
@@ -320,24 +341,26 @@ impl Paths<'_> {
                 })?;
                 let receipt = receipt_at(receipt.clone(), snapshot.point.clone());
                 let unreadable = self.unreadable();
-                let pager = SpanCursor::new(spans, limit).into_pager(move |span, bytes_max, rows_max| {
-                    if let Some(span) = span {
-                        snapshot.seek(span);
-                    }
-                    snapshot.next(bytes_max, rows_max).map_err(unreadable)
-                });
+                let pager =
+                    SpanCursor::new(spans, limit, shard.sharding).into_pager(move |span, bytes_max, rows_max| {
+                        if let Some(span) = span {
+                            snapshot.seek(span);
+                        }
+                        snapshot.next(bytes_max, rows_max).map_err(unreadable)
+                    });
                 Ok(Source { rows: Rows::Pinned(pager), receipt, path })
             }
             Barrier::Snapshot(reader) => {
                 let receipt = reader.receipt().clone();
                 let reader = reader.clone();
                 let mut scan = None;
-                let pager = SpanCursor::new(spans, limit).into_pager(move |span, bytes_max, rows_max| {
-                    if let Some(span) = span {
-                        scan = Some(reader.scan(span));
-                    }
-                    scan.as_mut().map_or(Ok(Vec::new()), |scan| scan.next(bytes_max, rows_max))
-                });
+                let pager =
+                    SpanCursor::new(spans, limit, shard.sharding).into_pager(move |span, bytes_max, rows_max| {
+                        if let Some(span) = span {
+                            scan = Some(reader.scan(span));
+                        }
+                        scan.as_mut().map_or(Ok(Vec::new()), |scan| scan.next(bytes_max, rows_max))
+                    });
                 Ok(Source { rows: Rows::Pinned(pager), receipt, path })
             }
             Barrier::NeedsRepair => {

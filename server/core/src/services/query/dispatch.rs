@@ -2,7 +2,7 @@
 
 use super::{
     NO_AGGREGATES, Pool, Queries, QueryFailure,
-    access_path::{KeySelection, is_lookup},
+    access_path::{KeySelection, is_in_key_order, is_lookup},
     coordinator::{self, Shards},
     distribution::{Candidates, best_ranked},
     isolation::SnapshotSource,
@@ -31,7 +31,7 @@ use kvorum_analytics::{
     result::ResultSet,
 };
 use kvorum_api::{
-    Feature, Mode, NodeId, PlacementRange, ReadAt, ReadError, ReadLevel, Refused, Retry, ShardId, Sharding, SnapshotId,
+    Feature, Mode, NodeId, PlacementRange, ReadAt, ReadError, ReadLevel, Refused, Retry, ShardId, SnapshotId,
     proto::{self, QueryDistribution, shard_query_request},
 };
 use kvorum_client::Failure;
@@ -158,7 +158,9 @@ impl PreparedQuery {
             }
         };
         // A filtered scan has its own order and limit.
-        let may_stop_early = keyspace.sharding == Sharding::Range && !matches!(job, Job::Filter { .. });
+        let bounds = PlacementRange { start: scan.range.start.clone(), end: scan.range.upper_bound() };
+        let may_stop_early =
+            !matches!(job, Job::Filter { .. }) && is_in_key_order(&parsed.plan, &bounds, keyspace.sharding);
         // An index changes no answer, so each node uses those that it knows.
         let plan = parsed.plan.with_indexes(&parse::index_types(&keyspace.options.indexes));
         let plan = Arc::new(if may_stop_early { plan.with_ordered_keys() } else { plan });

@@ -25,7 +25,6 @@ use kvorum_analytics::{
 use kvorum_api::{
     Expiry, MergeRule, Mode, ReadError, ReadLevel, Receipt, Refused, ShardId, Sharding, SnapshotId,
     collection::{Descriptor, Kind},
-    placement::HASH_BYTES,
     proto,
 };
 use kvorum_consensus::{Replicator, RequestContext, replicator::CommitAge, snapshot::Snapshots};
@@ -550,10 +549,7 @@ pub fn entry_kind(entry: &proto::Entry) -> RowKind {
 
 /// As [`Sharding::key`], without touching a reference count for every row.
 pub(super) fn user_key(sharding: Sharding, placement: &[u8]) -> &[u8] {
-    match sharding {
-        Sharding::Range => placement,
-        Sharding::Hash => &placement[HASH_BYTES..],
-    }
+    &placement[sharding.prefix_bytes()..]
 }
 
 /// Checks that a keyspace has one value for each key.

@@ -4,12 +4,12 @@
 
 use super::{
     access_path::Pager,
-    shard::{LocalShard, PAGE_BYTES, PAGE_ROWS, is_lock_row, row_kind, shown_value},
+    shard::{LocalShard, PAGE_BYTES, PAGE_ROWS, is_lock_row, row_kind, shown_value, user_key},
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_analytics::{keyspace::KeyLimit, query::KeyRange};
-use kvorum_api::{ReadError, ReadLevel, Receipt};
+use kvorum_api::{ReadError, ReadLevel, Receipt, Sharding};
 use kvorum_consensus::replicator::Rows;
 use kvorum_storage::cp_shard::{Row, ScanRange};
 use std::collections::VecDeque;
@@ -23,13 +23,14 @@ pub(super) struct SpanCursor {
     spans: VecDeque<ScanRange>,
     /// Whether the next read continues the first span.
     is_started: bool,
-    /// Only with range sharding, where a placement key is the user's key.
+    /// Only if the spans are in key order: with range sharding, or within one partition.
     limit: Option<KeyLimit>,
+    sharding: Sharding,
 }
 
 impl SpanCursor {
-    pub fn new(spans: Vec<ScanRange>, limit: Option<KeyLimit>) -> Self {
-        SpanCursor { spans: spans.into(), is_started: false, limit }
+    pub fn new(spans: Vec<ScanRange>, limit: Option<KeyLimit>, sharding: Sharding) -> Self {
+        SpanCursor { spans: spans.into(), is_started: false, limit, sharding }
     }
 
     /// `read` starts the span that it is given, or else continues the last one.
@@ -62,29 +63,32 @@ impl SpanCursor {
             self.spans.pop_front();
         }
         let Some(limit) = &mut self.limit else { return };
+        let Some(hash) = rows.last().map(|row| row.key.slice(..self.sharding.prefix_bytes())) else { return };
         let mut excluded = None;
         rows.retain(|row| {
-            excluded = limit.excluded_range(&row.key);
+            let key = user_key(self.sharding, &row.key);
+            excluded = limit.excluded_range(key);
             if excluded.is_none() && !is_lock_row(&row.entry) {
-                limit.count(&row.key, &shown_value(&row.entry), row_kind(row.entry.collection.as_deref()));
+                limit.count(key, &shown_value(&row.entry), row_kind(row.entry.collection.as_deref()));
             }
             excluded.is_none()
         });
         // That of the last row.
         if let Some(excluded) = excluded {
-            self.skip(&excluded);
+            self.skip(&hash, &excluded);
         }
     }
 
-    /// Continues beyond a range that has the last row.
-    fn skip(&mut self, excluded: &KeyRange) {
+    /// Continues beyond a range that has the last row. `hash` is what the placement keys have in front of the keys.
+    fn skip(&mut self, hash: &[u8], excluded: &KeyRange) {
+        let placed = |key: &[u8]| Bytes::from([hash, key].concat());
         self.is_started = false;
         while let Some(mut span) = self.spans.pop_front() {
             if span.reverse {
-                span.end = span.end.into_iter().chain([Bytes::copy_from_slice(&excluded.start)]).min();
+                span.end = span.end.into_iter().chain([placed(&excluded.start)]).min();
             } else {
                 let Some(end) = &excluded.end else { continue };
-                span.start = span.start.max(Bytes::copy_from_slice(end));
+                span.start = span.start.max(placed(end));
             }
             if span.end.as_ref().is_none_or(|end| span.start < *end) {
                 self.spans.push_front(span);
@@ -112,7 +116,7 @@ impl RepairingScan {
         limit: Option<KeyLimit>,
     ) -> Result<Self, ReadError> {
         let scan = shard.replicator.scan(range.clone(), level, shard.context.clone()).await?;
-        let cursor = SpanCursor { is_started: true, ..SpanCursor::new(vec![range], limit) };
+        let cursor = SpanCursor { is_started: true, ..SpanCursor::new(vec![range], limit, shard.sharding) };
         let receipt = scan.receipt().clone();
         Ok(RepairingScan { shard: shard.clone(), level, cursor, scan, receipt })
     }
@@ -157,7 +161,7 @@ mod tests {
             ("ключ", "ORDER BY _key", 0),
             ("ключ", "WHERE _key <= 'ключ05000!' ORDER BY _key DESC", 5_000),
         ] {
-            let sql = format!("SELECT _key {clauses} LIMIT 10");
+            let sql = format!("SELECT _key {clauses} LIMIT 1000");
             let statement = Statement::parse(&sql, &[], &Bindings::default()).unwrap();
             let limit = Plan::new(statement, &[], None).unwrap().with_ordered_keys().key_limit().cloned().unwrap();
             let keys: Vec<Bytes> = (0..20_000).map(|number| format!("{prefix}{number:05}").into()).collect();
@@ -165,20 +169,21 @@ mod tests {
             let whole = ScanRange { reverse: limit.is_descending(), ..ScanRange::default() };
             let mut rest: Vec<Bytes> = Vec::new();
             let mut rows_read = 0;
-            let mut pager = SpanCursor::new(vec![whole], Some(limit)).into_pager(move |span, _, rows_max| {
-                if let Some(span) = span {
-                    rest.clone_from(&keys);
-                    rest.retain(|key| span.start <= *key && span.end.as_ref().is_none_or(|end| key < end));
-                    if span.reverse {
-                        rest.reverse();
+            let mut pager =
+                SpanCursor::new(vec![whole], Some(limit), Sharding::Range).into_pager(move |span, _, rows_max| {
+                    if let Some(span) = span {
+                        rest.clone_from(&keys);
+                        rest.retain(|key| span.start <= *key && span.end.as_ref().is_none_or(|end| key < end));
+                        if span.reverse {
+                            rest.reverse();
+                        }
                     }
-                }
-                let count = rows_max.min(rest.len());
-                rows_read += count;
-                assert!(rows_read <= 1_200, "{sql}");
-                let entry = Entry::plain(Version::default(), Some(Bytes::new()), None);
-                Ok(rest.drain(..count).map(|key| Row { key, entry: entry.clone() }).collect())
-            });
+                    let count = rows_max.min(rest.len());
+                    rows_read += count;
+                    assert!(rows_read <= 1_200, "{sql}");
+                    let entry = Entry::plain(Version::default(), Some(Bytes::new()), None);
+                    Ok(rest.drain(..count).map(|key| Row { key, entry: entry.clone() }).collect())
+                });
             let page = pager().unwrap();
             assert_eq!((page.len(), &page[0].key), (1_000, &first_key));
             assert!(pager().unwrap().is_empty());

@@ -12,7 +12,7 @@ use crate::{
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use kvorum_api::{
-    Mode, ReadLevel, Sharding,
+    Mode, PlacementRange, ReadLevel, Sharding,
     consumer::{ConsumerId, Event},
     frame::{Condition, Operation},
 };
@@ -133,7 +133,7 @@ impl DeadLetters {
         let _permit = timeout_at(until, COUNTS.acquire()).await.ok()?;
         let mut request = self.scan_request(limits.timeout);
         request.limit = limits.keys_max as u64;
-        if self.sharding == Sharding::Hash {
+        if self.sharding.ordered_range(&PlacementRange::of_prefix(self.keys.prefix.as_bytes())).is_none() {
             // The limit would not count the keys that a filter drops.
             request.range = KeyRange::default();
         }
