@@ -105,6 +105,7 @@ pub const CAPABILITIES: &[Capability] = {
         Capability::of("merge rule set", Refused, Yes),
         Capability::of("time to live", Yes, Yes),
         Capability::of("touch and a default time to live", Yes, Yes),
+        Capability::of("updates in place", Yes, Refused),
         Capability::of("scan", Yes, Yes),
         Capability::of("change streams", Yes, Yes),
         Capability::of("consumers and sinks", Yes, Refused),

@@ -44,6 +44,7 @@ pub mod text;
 pub mod token;
 #[doc(hidden)]
 pub mod units;
+mod update;
 pub mod version;
 pub mod version_vector;
 mod watch;

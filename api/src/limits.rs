@@ -47,6 +47,18 @@ pub const LARGE_TXN_STORED_BYTES_MAX: usize = 128 << 20;
 /// Scans and range checks in one transaction.
 pub const TXN_RANGES_MAX: usize = 1_000;
 
+/// Updates in one transaction.
+pub const TXN_UPDATES_MAX: usize = 100;
+
+/// Bytes of the text of an update, and of a value that it changes. A node parses both without a pause.
+pub const UPDATE_BYTES_MAX: usize = 1 << 20;
+
+/// Paths in one update.
+pub const UPDATE_PATHS_MAX: usize = 100;
+
+/// Levels of a path in an update.
+pub const UPDATE_PATH_LEVELS_MAX: usize = 16;
+
 /// Bytes of keys and values that one transaction sends, and that it reads.
 pub const TXN_BYTES_MAX: usize = 16 << 20;
 

@@ -92,6 +92,10 @@ async fn run(mut cli: Cli, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         Command::Put(put) => commands::kv::put(&globals, &output, put).await,
         Command::Del(delete) => commands::kv::delete(&globals, &output, delete).await,
         Command::Cas(cas) => commands::kv::compare_and_set(&globals, &output, cas).await,
+        Command::Incr(increment) if increment.is_update() => {
+            commands::update::increment(&globals, &output, increment).await
+        }
+        Command::Update(update) => commands::update::run(&globals, &output, update).await,
         Command::Incr(increment) => commands::kv::increment(&globals, &output, increment).await,
         Command::Touch(touch) => commands::kv::touch(&globals, &output, touch).await,
         Command::Set(set) => commands::crdt::run(&globals, &output, set).await,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 import logging
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
@@ -91,6 +92,10 @@ class Selection(TypedDict, total=False):
 def _check_names(given: Mapping[str, object], known: Iterable[str]) -> None:
     if unknown := given.keys() - set(known):
         raise TypeError(f"unexpected keyword argument {min(unknown)!r}")
+
+
+def _json(changes: Mapping[str, Any]) -> str:
+    return json.dumps(dict(changes), ensure_ascii=False, allow_nan=False, separators=(",", ":"))
 
 
 def _test(condition: Condition) -> tuple[str, Data] | None:
@@ -388,9 +393,33 @@ class Keyspace(Resource[_native.Keyspace]):
         """Removes a key, which need not exist, and returns the version of the delete."""
         return self._native.delete(key, _test(condition), request_id)
 
-    def _increment(self, key: Data, by: int = 1, *, request_id: str | None = None) -> Op[int]:
-        """Adds to a decimal number or an AP counter, and returns the sum. An absent key counts from 0."""
-        return self._native.increment(key, by, request_id)
+    def _increment(
+        self,
+        key: Data,
+        by: int = 1,
+        *,
+        min: int | None = None,
+        max: int | None = None,
+        ttl: Seconds | None = None,
+        request_id: str | None = None,
+    ) -> Op[int]:
+        """Adds to a decimal number or an AP counter, and returns the sum. An absent key counts from 0.
+
+        In a CP keyspace, a sum below `min` or above `max` raises `ConditionFailed`, and `ttl` applies to a new key.
+        """
+        if min is None and max is None and ttl is None:
+            return self._native.increment(key, by, request_id)
+        return self._native.increment_within(key, by, (min, max), ttl, request_id)
+
+    def _update(
+        self, key: Data, changes: Mapping[str, Any], *, ttl: Seconds | None = None, request_id: str | None = None
+    ) -> Op[Entry | None]:
+        """Changes fields of a JSON value in a CP keyspace, and returns the new entry. `ttl` applies to a new key.
+
+        `changes` is such as `{"if": {"stock": {">=": 1}}, "add": {"stock": -1}}`. A false condition raises
+        `ConditionFailed`.
+        """
+        return self._native.update(key, _json(changes), ttl, request_id)
 
     def _touch(self, key: Data, ttl: Seconds | None, *, request_id: str | None = None) -> Op[bool]:
         """Gives a key a new time to live, or with `None` removes its expiry. Returns whether the key exists."""
@@ -720,6 +749,13 @@ class Transaction(Resource[_native.Transaction]):
     def touch(self, keyspace: str | Keyspace, key: Data, ttl: Seconds | None) -> Self:
         """Adds a change of a key's time to live. If the key is absent, the commit raises `ConditionFailed`."""
         self._native.touch(keyspace, key, ttl)
+        return self
+
+    def update(
+        self, keyspace: str | Keyspace, key: Data, changes: Mapping[str, Any], *, ttl: Seconds | None = None
+    ) -> Self:
+        """Adds changes to the fields of a JSON value, as `Keyspace.update`; its result has the new entry."""
+        self._native.update(keyspace, key, _json(changes), ttl)
         return self
 
     def holding(self, lock: Lock) -> Self:

@@ -191,6 +191,7 @@ class Keyspace(_calls.Keyspace):
     put_many = awaitable(_calls.Keyspace._put_many)
     delete = awaitable(_calls.Keyspace._delete)
     increment = awaitable(_calls.Keyspace._increment)
+    update = awaitable(_calls.Keyspace._update)
     touch = awaitable(_calls.Keyspace._touch)
     add = awaitable(_calls.Keyspace._add)
     remove = awaitable(_calls.Keyspace._remove)

@@ -199,6 +199,7 @@ class Keyspace(_calls.Keyspace):
     put_many = blocking(_calls.Keyspace._put_many)
     delete = blocking(_calls.Keyspace._delete)
     increment = blocking(_calls.Keyspace._increment)
+    update = blocking(_calls.Keyspace._update)
     touch = blocking(_calls.Keyspace._touch)
     add = blocking(_calls.Keyspace._add)
     remove = blocking(_calls.Keyspace._remove)

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use kvorum_api::{Actor, NodeId, ReadLevel, Stamp, StartCount, Version, units};
-use kvorum_client::{ClientError, Condition, Cp, Delete, Entry, Keyspace, Put, RequestId};
+use kvorum_client::{ClientError, Condition, Cp, Delete, Entry, Keyspace, Put, RequestId, txn::Update};
 use pyo3::{
     IntoPyObjectExt as _,
     call::PyCallArgs,
@@ -129,6 +129,10 @@ pub fn condition((name, Data(operand)): Test) -> PyResult<Condition> {
 
 pub fn ttl(Seconds(ttl): Seconds) -> PyResult<Duration> {
     if ttl.is_zero() { Err(invalid("ttl is 0: leave it out for a key that does not expire")) } else { Ok(ttl) }
+}
+
+pub fn update(update: Update, lifetime: Option<Seconds>) -> PyResult<Update> {
+    Ok(lifetime.map(ttl).transpose()?.into_iter().fold(update, Update::ttl))
 }
 
 pub fn put(key: Data, value: Data, lifetime: Option<Seconds>, test: Option<Test>) -> PyResult<Put> {

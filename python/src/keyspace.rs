@@ -16,6 +16,7 @@ use kvorum_client::{
     Ap, ClientError, Cp, Effect, Entry, KeyspaceId, Put, ReadAt, ReadScope, Scan, Session, Touch, Write, WriteAck,
     Written,
     query::{Aggregated, FilteredStream, Parameter, Value},
+    txn::{Transaction, Update},
 };
 use pyo3::prelude::*;
 use std::time::Duration;
@@ -87,6 +88,16 @@ fn touch_in<M>(handle: &kvorum_client::Keyspace<M>, key: Data, ttl: Option<Durat
     match ttl {
         Some(ttl) => handle.touch(key.0, ttl),
         None => handle.persist(key.0),
+    }
+}
+
+impl Keyspace {
+    fn updating(&self, update: Update, ttl: Option<Seconds>, id: Option<&str>) -> PyResult<Transaction> {
+        if self.ack.is_some() {
+            return Err(invalid("updates, and bounds or a ttl on an increment, are for cp keyspaces, and ack for ap"));
+        }
+        let transaction = self.handle()?.update(convert::update(update, ttl)?);
+        Ok(convert::request_id(id)?.into_iter().fold(transaction, Transaction::request_id))
     }
 }
 
@@ -191,6 +202,26 @@ impl Keyspace {
             (None, None) => handle.increment(key.0, by).into_future(),
         };
         Ok(Op::new(async move { Ok(increment.await?.number) }))
+    }
+
+    fn increment_within(
+        &self,
+        key: Data,
+        by: i64,
+        bounds: (Option<i64>, Option<i64>),
+        ttl: Option<Seconds>,
+        id: Option<&str>,
+    ) -> PyResult<Op> {
+        let transaction = self.updating(Update::increment(key.0, by, bounds.0, bounds.1), ttl, id)?;
+        Ok(Op::new(async move { Ok(transaction.await?.results.remove(0).number) }))
+    }
+
+    fn update(&self, key: Data, changes: &str, ttl: Option<Seconds>, id: Option<&str>) -> PyResult<Op> {
+        let transaction = self.updating(Update::new(key.0, changes), ttl, id)?;
+        Ok(Op::new(async move {
+            let result = transaction.await?.results.remove(0);
+            Ok(result.entry.map(|entry| convert::txn_entry(entry, result.value_forgotten)))
+        }))
     }
 
     fn touch(&self, key: Data, ttl: Option<Seconds>, id: Option<&str>) -> PyResult<Op> {

@@ -14,7 +14,7 @@ use crate::{
 use futures::stream;
 use kvorum_client::{
     Client, Cp, Touch,
-    txn::{self, Committed, KeyRange, KeyspaceRef, TransactOptions, Txn, TxnError},
+    txn::{self, Committed, KeyRange, KeyspaceRef, TransactOptions, Txn, TxnError, Update},
 };
 use parking_lot::Mutex;
 use pyo3::{exceptions::PyRuntimeError, prelude::*, types::PyString};
@@ -120,6 +120,11 @@ impl Transaction {
             None => Touch::persist(key.0),
         };
         self.add(|it| it.operation(keyspace.0, touch))
+    }
+
+    fn update(&self, keyspace: Target, key: Data, changes: &str, ttl: Option<Seconds>) -> PyResult<()> {
+        let update = convert::update(Update::new(key.0, changes), ttl)?;
+        self.add(|it| it.update(keyspace.0, update))
     }
 
     fn holding(&self, lock: &Lock) -> PyResult<()> {

@@ -48,6 +48,22 @@ def test_touch_changes_only_the_expiry(client: Client, mode: Any) -> None:
     client.drop_keyspace(f"touched-{mode}")
 
 
+def test_fields_are_updated_in_place(client: Client, store: Keyspace) -> None:
+    sale = {"if": {"stock": {">=": 1}}, "add": {"stock": -1}, "set": {"buyer": "Zoë"}}
+    store.put("updated", '{"stock": 2}')
+    entry = store.update("updated", sale)
+    assert entry is not None and entry.value == '{"stock":1,"buyer":"Zoë"}'.encode()
+    committed = client.transaction().update(store, "updated", sale).put(store, "updated/order", "1").commit()
+    assert committed.results[0].entry == store.entry("updated")
+    with pytest.raises(kvorum.ConditionFailed):
+        store.update("updated", sale)
+    assert store.increment("updated/seats", 2, max=3, ttl=60) == 2
+    with pytest.raises(kvorum.ConditionFailed):
+        store.increment("updated/seats", 2, max=3)
+    entry = store.entry("updated/seats")
+    assert entry is not None and entry.value == b"2" and entry.expires is not None
+
+
 def test_failed_conditions_are_not_applied(store: Keyspace) -> None:
     version = store.put("if", "a", if_absent=True)
     conditions: list[dict[str, Any]] = [{"if_absent": True}, {"if_value": ""}, {"if_version": "1-1-1"}]

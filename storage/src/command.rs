@@ -84,6 +84,8 @@ pub enum Operation {
         key: Bytes,
         /// As a put's.
         ttl_ms: Option<u64>,
+        /// An entry with another version counts as absent.
+        if_version: Option<Version>,
     },
 }
 

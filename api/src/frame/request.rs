@@ -31,6 +31,7 @@ use bytes::Bytes;
 
 const RETURNS_PREVIOUS: u8 = 1;
 const HAS_TTL: u8 = 2;
+const HAS_VERSION: u8 = 4;
 
 const HAS_ID: u8 = 1;
 const HAS_ACK: u8 = 2;
@@ -178,6 +179,8 @@ pub enum Operation {
         key: Bytes,
         /// As a put's.
         ttl_ms: Option<u64>,
+        /// An entry with another version counts as absent.
+        if_version: Option<Version>,
     },
 }
 
@@ -351,7 +354,9 @@ impl Operation {
             }
             Operation::Delete { key, condition, .. } => condition.size() + size(key.len()),
             Operation::Increment { key, .. } => 8 + size(key.len()),
-            Operation::Touch { key, ttl_ms } => size(key.len()) + ttl_ms.map_or(0, |_| 8),
+            Operation::Touch { key, ttl_ms, if_version } => {
+                size(key.len()) + ttl_ms.map_or(0, |_| 8) + if_version.map_or(0, |_| Version::BYTES)
+            }
             Operation::Add { key, element } | Operation::Remove { key, element } => {
                 size(key.len()) + size(element.len())
             }
@@ -382,11 +387,14 @@ impl Operation {
                 writer.bytes(key);
                 writer.bytes(element);
             }
-            Operation::Touch { key, ttl_ms } => {
-                writer.u8(flags([false, ttl_ms.is_some()]));
+            Operation::Touch { key, ttl_ms, if_version } => {
+                writer.u8(flags([false, ttl_ms.is_some(), if_version.is_some()]));
                 writer.bytes(key);
                 if let Some(ttl_ms) = ttl_ms {
                     writer.u64(*ttl_ms);
+                }
+                if let Some(version) = if_version {
+                    writer.version(*version);
                 }
             }
         }
@@ -397,7 +405,7 @@ impl Operation {
             1 => reader.flags(RETURNS_PREVIOUS | HAS_TTL)?,
             2 | 3 => reader.flags(RETURNS_PREVIOUS)?,
             4 | 5 => reader.flags(0)?,
-            6 => reader.flags(HAS_TTL)?,
+            6 => reader.flags(HAS_TTL | HAS_VERSION)?,
             other => return decode_error(format!("unknown kind of operation {other}")),
         };
         let return_previous = flags & RETURNS_PREVIOUS != 0;
@@ -408,7 +416,8 @@ impl Operation {
         if kind == 6 {
             let key = reader.bytes()?;
             let ttl_ms = if flags & HAS_TTL != 0 { Some(reader.u64()?) } else { None };
-            return Ok(Operation::Touch { key, ttl_ms });
+            let if_version = if flags & HAS_VERSION != 0 { Some(reader.version()?) } else { None };
+            return Ok(Operation::Touch { key, ttl_ms, if_version });
         }
         if kind > 3 {
             let key = reader.bytes()?;

@@ -52,7 +52,7 @@ pub struct Increment(pub(crate) proto::Increment);
 #[derive(Clone, Debug)]
 pub struct Touch(pub(crate) proto::Touch);
 
-fn ttl_ms(ttl: Duration) -> u64 {
+pub(crate) fn ttl_ms(ttl: Duration) -> u64 {
     u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1)
 }
 
@@ -143,12 +143,12 @@ impl Increment {
 impl Touch {
     /// Gives `key` this time to live, from now. The minimum is 1 ms.
     pub fn new(key: impl IntoBytes, ttl: Duration) -> Self {
-        Touch(proto::Touch { key: key.into_bytes(), ttl_ms: Some(ttl_ms(ttl)) })
+        Touch(proto::Touch { key: key.into_bytes(), ttl_ms: Some(ttl_ms(ttl)), if_version: None })
     }
 
     /// Removes the expiry of `key`, or gives it the keyspace's default time to live.
     pub fn persist(key: impl IntoBytes) -> Self {
-        Touch(proto::Touch { key: key.into_bytes(), ttl_ms: None })
+        Touch(proto::Touch { key: key.into_bytes(), ..proto::Touch::default() })
     }
 }
 

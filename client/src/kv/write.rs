@@ -281,6 +281,17 @@ pub(crate) fn with_timeout<T>(message: T, budget: Duration) -> Request<T> {
 }
 
 impl Body {
+    /// In an AP keyspace a touch begins with a read, which needs the session.
+    pub(crate) fn has_touch(&self) -> bool {
+        match self {
+            Body::Touch(_) => true,
+            Body::Batch(operations) => {
+                operations.iter().any(|it| matches!(it.kind, Some(proto::operation::Kind::Touch(_))))
+            }
+            Body::Put(_) | Body::Delete(_) | Body::Increment(_) => false,
+        }
+    }
+
     /// The routing key: for a batch, the first key.
     pub(crate) fn key(&self) -> Bytes {
         self.keys().next().cloned().unwrap_or_default()

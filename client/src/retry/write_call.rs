@@ -243,6 +243,10 @@ impl Call for WriteCall {
             (Some(session), Some(route)) if session.keyspace().is_some_and(|seen| seen != route.keyspace) => {
                 session.token_for(None)
             }
+            (Some(session), route) if self.body.has_touch() => session.token_for(route.as_ref()),
+            (None, Some(route)) if self.body.has_touch() => {
+                self.context.implicit_session.implicit_token_for(Some(route))
+            }
             (session, route) => {
                 session.as_ref().unwrap_or(&self.context.implicit_session).token_for_write(route.as_ref())
             }

@@ -2,9 +2,9 @@
 //!
 //! Response frames carry no keys: a previous entry takes its key from the request's operation.
 
-use crate::kv::reply::{Entry, OperationResult, OperationStatus};
+use crate::kv::reply::{Entry, OperationResult, OperationStatus, version_from};
 use bytes::Bytes;
-use kvorum_api::{Actor, NodeId, Stamp, StartCount, Version, frame, proto};
+use kvorum_api::{frame, proto};
 use proto::{condition::Kind as ConditionKind, operation::Kind};
 
 /// Returns `None` for an operation without a kind.
@@ -46,7 +46,8 @@ pub(crate) fn increment(increment: &proto::Increment) -> frame::Operation {
 }
 
 pub(crate) fn touch(touch: &proto::Touch) -> frame::Operation {
-    frame::Operation::Touch { key: touch.key.clone(), ttl_ms: touch.ttl_ms }
+    let if_version = touch.if_version.map(|version| version_from(Some(version)));
+    frame::Operation::Touch { key: touch.key.clone(), ttl_ms: touch.ttl_ms, if_version }
 }
 
 fn condition(condition: Option<&proto::Condition>) -> frame::Condition {
@@ -56,10 +57,7 @@ fn condition(condition: Option<&proto::Condition>) -> frame::Condition {
         Some(ConditionKind::Present(_)) => frame::Condition::Present,
         Some(ConditionKind::Value(value)) => frame::Condition::Value(value.clone()),
         Some(ConditionKind::Context(context)) => frame::Condition::Seen(context.clone()),
-        Some(ConditionKind::Version(version)) => frame::Condition::Version(Version {
-            stamp: Stamp(version.stamp),
-            actor: Actor { node: NodeId(version.node), start: StartCount(version.start) },
-        }),
+        Some(ConditionKind::Version(version)) => frame::Condition::Version(version_from(Some(*version))),
     }
 }
 

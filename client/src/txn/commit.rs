@@ -257,7 +257,11 @@ impl Call for CommitCall {
             Ok((reply, scope)) if !reply.committed && reply.failure.is_some() => Ok(Ok((reply, scope))),
             Ok(_) => Err(unexpected_response(node)),
             // The shard stores this outcome under the request id, so no earlier copy has committed, or ever will.
-            Err(failure) if failure.is(LEASE_NOT_FOUND) && failure.effect == Effect::None => Ok(Err(failure)),
+            Err(failure)
+                if (failure.is(LEASE_NOT_FOUND) || failure.is("WRONG_TYPE")) && failure.effect == Effect::None =>
+            {
+                Ok(Err(failure))
+            }
             // The earlier copy may have committed and released the reservation. Without one, the answer is definite.
             Err(failure) if failure.is(TXN_CONFLICT) && was_sent && self.policy == RetryPolicy::WithSameId => {
                 self.progress.lock().reservation = None;

@@ -3,6 +3,7 @@
 //! | call | for |
 //! |---|---|
 //! | [`Client::transaction`] | a list of operations and conditions that is known in advance |
+//! | [`Keyspace::update`](crate::Keyspace::update) | changes to the fields of a JSON value, and bounded increments |
 //! | [`Client::transact`] | writes that depend on what was read |
 //! | [`Keyspace::grant_lease`](crate::Keyspace::grant_lease) | keys that live only as long as their owner |
 //! | [`Keyspace::lock`](crate::Keyspace::lock), [`elect`](crate::Keyspace::elect) | one holder at a time |
@@ -41,6 +42,7 @@ mod lock_calls;
 mod one_shot;
 mod reply;
 pub(crate) mod rpc;
+mod update;
 
 pub(crate) use commit::ClientIdPool;
 pub use commit::UnknownCommit;
@@ -52,6 +54,7 @@ pub use lease::{Lease, LeaseId, LeaseKeeper, ParseLeaseIdError};
 pub use lock::{Leader, LeaderWatch, Lock, LockRequest};
 pub use one_shot::Transaction;
 pub use reply::{Committed, TxnResult};
+pub use update::Update;
 
 use crate::{Client, ClientError, Failure, kv::write::with_timeout, retry::RetryPolicy};
 use kvorum_api::proto;

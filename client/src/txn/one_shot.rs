@@ -173,12 +173,16 @@ impl Transaction {
     }
 
     pub(super) fn is_read_only(&self) -> bool {
-        !self.kinds().any(|kind| matches!(kind, Kind::Put(_) | Kind::Delete(_) | Kind::Increment(_) | Kind::Touch(_)))
+        self.kinds().all(|kind| matches!(kind, Kind::Get(_) | Kind::Check(_) | Kind::Scan(_) | Kind::RangeCheck(_)))
     }
 
     /// Bytes of keys and values.
     fn bytes(&self) -> usize {
-        let value = |kind: &Kind| if let Kind::Put(put) = kind { put.value.len() } else { 0 };
+        let value = |kind: &Kind| match kind {
+            Kind::Put(put) => put.value.len(),
+            Kind::Update(update) => update.changes.len(),
+            _ => 0,
+        };
         self.kinds().map(|kind| key_of(kind).map_or(0, |key| key.len()) + value(kind)).sum()
     }
 
@@ -259,6 +263,7 @@ fn key_of(kind: &Kind) -> Option<&bytes::Bytes> {
         | Kind::Delete(proto::Delete { key, .. })
         | Kind::Increment(proto::Increment { key, .. })
         | Kind::Touch(proto::Touch { key, .. })
+        | Kind::Update(proto::TxnUpdate { key, .. })
         | Kind::Get(proto::TxnGet { key })
         | Kind::Check(proto::TxnCheck { key, .. }) => Some(key),
         Kind::Scan(_) | Kind::RangeCheck(_) => None,

@@ -29,12 +29,12 @@ pub struct Committed {
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct TxnResult {
-    /// Gets: the entry. Writes: the previous entry, on request.
+    /// Gets and updates: the entry. Other writes: the previous entry, on request.
     pub entry: Option<Entry>,
     /// `entry` has only its version: the request was a duplicate and the value was too large to keep, or the value is
     /// a summary that the client did not [ask for](crate::Client::with_collections).
     pub value_forgotten: bool,
-    /// Increments: the new value.
+    /// Increments, and updates that leave a 64-bit integer: the new value.
     pub number: Option<i64>,
     /// Scans: the entries, in key order.
     pub entries: Vec<Entry>,

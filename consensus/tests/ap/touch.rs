@@ -24,7 +24,8 @@ async fn start() -> ApCluster {
 
 /// Returns whether the key was found.
 async fn touch(cluster: &ApCluster, id: u64, key: &str, ttl_ms: u64, ack: WriteAck) -> Result<bool, WriteError> {
-    let operation = Operation::Touch { key: Bytes::copy_from_slice(key.as_bytes()), ttl_ms: Some(ttl_ms) };
+    let operation =
+        Operation::Touch { key: Bytes::copy_from_slice(key.as_bytes()), ttl_ms: Some(ttl_ms), if_version: None };
     let command = WriteCommand { request: None, principal: None, operations: vec![operation] };
     let written = cluster.write(id, command, ack).await?;
     Ok(matches!(written.outcome, Outcome::Written { applied: true, .. }))
@@ -172,4 +173,26 @@ async fn touches_under_faults_and_gc_converge_and_are_not_lost() {
         }
     }
     assert!(prolonged >= 5, "only {prolonged} touches were checked");
+}
+
+#[tokio::test(start_paused = true)]
+async fn touch_of_a_version_that_was_replaced_leaves_the_new_value_alone() {
+    let cluster = start().await;
+    let if_version = cluster.put(1, "k", "old", WriteAck::Quorum).await.unwrap().receipt.version;
+    cluster.put(2, "k", "new", WriteAck::Quorum).await.unwrap();
+    let operations = vec![Operation::Touch { key: "k".into(), ttl_ms: Some(1_000), if_version }];
+    cluster.write(3, WriteCommand { request: None, principal: None, operations }, WriteAck::Quorum).await.unwrap();
+    sleep(Duration::from_secs(2)).await;
+    assert_eq!(cluster.get(1, "k", ReadLevel::Quorum).await.unwrap().as_deref(), Some("new"));
+}
+
+/// Together the values are larger than one record may be.
+#[tokio::test(start_paused = true)]
+async fn touches_of_a_large_value_are_spread_over_rounds() {
+    let cluster = start().await;
+    cluster.put(1, "k", &"v".repeat(1 << 20), WriteAck::All).await.unwrap();
+    let touches = (0..24).map(|_| touch(&cluster, 1, "k", HOUR_MS, WriteAck::Quorum));
+    for touched in futures::future::join_all(touches).await {
+        assert!(!matches!(&touched, Err(error) if error.to_string().contains("record_bytes_max")), "{touched:?}");
+    }
 }

@@ -79,8 +79,8 @@ impl<'a> Update<'a> {
         overlaps && self.operation.precedes(read)
     }
 
-    /// Whether this update must win over `earlier`, or for a touch over its expiry. Quorums order their updates, and clocks order the others. A put at
-    /// `one` promises nothing: a lone replica takes it without knowing the time.
+    /// Whether this update must win over `earlier`, or for a touch over its expiry. Quorums order their updates,
+    /// and clocks order the others. A put at `one` promises nothing: a lone replica takes it without knowing the time.
     fn supersedes(&self, earlier: &Update<'_>) -> bool {
         let Some(completed_ns) = earlier.operation.completed_ns() else { return false };
         if self.replicas == Replicas::One && self.value.is_some() {

@@ -1,5 +1,5 @@
-//! The expiry workload of runs with a wrong clock: writes with and without a time to live, touches, deletes and reads, in
-//! both modes. The `expiry` checker judges its history by simulated true time.
+//! The expiry workload of runs with a wrong clock: writes with and without a time to live, touches, deletes and reads,
+//! in both modes. The `expiry` checker judges its history by simulated true time.
 //!
 //! **Invariant.** A request is sent once, so each value is written at most once.
 
@@ -208,7 +208,7 @@ impl Request {
                 (Operation::Put { key, value: value.into(), ttl_ms, condition, return_previous: false }, ack)
             }
             Request::Delete { ack } => (Operation::Delete { key, condition, return_previous: false }, ack),
-            Request::Touch { ttl_ms, ack } => (Operation::Touch { key, ttl_ms }, ack),
+            Request::Touch { ttl_ms, ack } => (Operation::Touch { key, ttl_ms, if_version: None }, ack),
         };
         let command = WriteCommand { request: None, principal: None, operations: vec![operation] };
         match replicator.write(command, RequestContext { ack, ..context }).await {

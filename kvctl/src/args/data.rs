@@ -149,12 +149,39 @@ pub struct Increment {
     /// How much to add; may be negative
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     pub by: i64,
+    /// Exit with 4, and add nothing, if the sum would be lower (cp)
+    #[arg(long, value_name = "N", allow_negative_numbers = true, conflicts_with_all = ["prev", "ack"])]
+    pub min: Option<i64>,
+    /// Exit with 4, and add nothing, if the sum would be higher (cp)
+    #[arg(long, value_name = "N", allow_negative_numbers = true, conflicts_with_all = ["prev", "ack"])]
+    pub max: Option<i64>,
+    /// The time to live if this creates the key (cp): 500ms, 30s, 5m, 12h, 7d
+    #[arg(long, value_name = "TIME", value_parser = parse::duration, conflicts_with_all = ["prev", "ack"])]
+    pub ttl: Option<Duration>,
     /// Also print the previous value
     #[arg(long)]
     pub prev: bool,
     /// Replicas that must acknowledge the write (ap): one, local_quorum, quorum, all [default: the keyspace's]
     #[arg(long, value_name = "ACK", value_parser = parse::ack)]
     pub ack: Option<WriteAck>,
+}
+
+impl Increment {
+    /// Whether it is sent as an update in place.
+    pub fn is_update(&self) -> bool {
+        self.min.is_some() || self.max.is_some() || self.ttl.is_some()
+    }
+}
+
+#[derive(Debug, Args)]
+pub struct Update {
+    pub key: OsString,
+    /// A JSON object with some of if, set, remove and add; `@FILE` reads a file, and `-` stdin. For example:
+    /// {"if": {"stock": {">=": 1}}, "add": {"stock": -1}, "set": {"last.buyer": "ann"}}
+    pub changes: OsString,
+    /// The time to live if this creates the key: 500ms, 30s, 5m, 12h, 7d
+    #[arg(long, value_name = "TIME", value_parser = parse::duration)]
+    pub ttl: Option<Duration>,
 }
 
 #[derive(Debug, Args)]

@@ -4,7 +4,7 @@ use clap::Command;
 
 const GROUPS: &[(&str, &[&str])] = &[
     ("Getting started", &["shell", "status", "context"]),
-    ("Keys and values", &["get", "put", "del", "scan", "cas", "incr", "set"]),
+    ("Keys and values", &["get", "put", "del", "scan", "cas", "incr", "update", "touch", "set"]),
     ("Transactions and locks", &["batch", "txn", "lease", "lock", "elect"]),
     ("Changes and history", &["watch", "consumer", "history", "snapshot"]),
     ("SQL and analytics", &["query", "aggregate", "correlate", "index"]),

@@ -39,7 +39,9 @@ use clap::{
 pub use cluster::{Cluster, ClusterEvents, ClusterStatus, RollingRestart, UpdatePods, Upgrade};
 pub use cluster_file::{Apply, ClusterFileCommand, Diff, PlanFlags};
 pub use consumer::{Consumer, CreateConsumer, RunConsumer, consumer_name};
-pub use data::{Batch, CompareAndSet, Delete, Element, Get, GetCommand, If, Increment, Put, Scan, SetCommand, Touch};
+pub use data::{
+    Batch, CompareAndSet, Delete, Element, Get, GetCommand, If, Increment, Put, Scan, SetCommand, Touch, Update,
+};
 pub use files::{Export, Import};
 use kvorum_analytics::query::{Statement, Table};
 use kvorum_client::{ReadLevel, RequestId, Security};
@@ -177,6 +179,8 @@ pub enum Command {
     Cas(CompareAndSet),
     /// Add to a number; an absent key counts from 0
     Incr(Increment),
+    /// Change fields of a JSON value, if conditions on its fields hold (cp)
+    Update(Update),
     /// Change when a key expires, and keep its value
     Touch(Touch),
     /// Add, remove and list set elements (ap keyspaces with merge rule set)
@@ -321,7 +325,8 @@ fn unused(command: &Command) -> &'static [&'static str] {
         // A scan has its own stream, whatever the transport.
         Command::Scan(_) => &["request_id", "transport"],
         Command::Del(delete) if delete.key.is_none() => &["level", "request_id"],
-        Command::Put(Put { lease: Some(_), .. }) => &["level", "transport"],
+        Command::Put(Put { lease: Some(_), .. }) | Command::Update(_) => &["level", "transport"],
+        Command::Incr(increment) if increment.is_update() => &["level", "transport"],
         Command::Put(_)
         | Command::Del(_)
         | Command::Cas(_)

@@ -52,7 +52,7 @@ fn write_of(line: Line) -> Result<Operation, Usage> {
     match line {
         Line { action: Action::Write(operation), keyspace: None, .. } => Ok(operation),
         Line { number, .. } => {
-            Err(Usage(format!("line {number}: a batch has no get, check or keyspace: use `kvctl txn`")))
+            Err(Usage(format!("line {number}: a batch has no update, get, check or keyspace: use `kvctl txn`")))
         }
     }
 }

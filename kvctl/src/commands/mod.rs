@@ -36,4 +36,5 @@ pub(crate) mod snapshot;
 mod split;
 pub(crate) mod top;
 pub(crate) mod txn;
+pub(crate) mod update;
 pub mod watch;

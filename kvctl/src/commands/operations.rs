@@ -6,6 +6,7 @@
 //!   {"op":"del", "key":"b", "if_version":"116139213283328000-1-1"}
 //!   {"op":"incr", "key":"n", "by":-5}
 //!   {"op":"touch", "key":"session", "ttl":"1h"}
+//!   {"op":"update", "key":"kettle", "update":{"add":{"stock":-1}}}
 //!   {"op":"get", "keyspace":"stock", "key":"kettle"}
 //!   {"op":"check", "key":"c", "if_present":true}
 //! ```
@@ -19,8 +20,12 @@ use anyhow::Context as _;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use kvorum_analytics::reader::decode_text;
-use kvorum_client::{Condition, Delete, Increment, Operation, Put, Refused, Touch};
-use serde::{Deserialize, Deserializer, de::Error as _};
+use kvorum_client::{Condition, Delete, Increment, Operation, Put, Refused, Touch, txn::Update};
+use serde::{
+    Deserialize, Deserializer,
+    de::{Error as _, IgnoredAny},
+};
+use serde_json::value::RawValue;
 use std::{
     fs::File,
     io::{self, Read as _},
@@ -43,6 +48,7 @@ pub struct Line {
 #[derive(Clone, Debug)]
 pub enum Action {
     Write(Operation),
+    Update(Update),
     Get,
     Check(Condition),
 }
@@ -102,6 +108,13 @@ enum Fields {
         #[serde(default)]
         persist: bool,
     },
+    Update {
+        keyspace: Option<String>,
+        key: Text,
+        #[serde(rename = "update")]
+        _update: IgnoredAny,
+        ttl: Option<String>,
+    },
     Get {
         keyspace: Option<String>,
         key: Text,
@@ -118,6 +131,13 @@ enum Fields {
         #[serde(default, deserialize_with = "operand")]
         if_value: Option<Text>,
     },
+}
+
+/// The changes of an update as they were written. A tagged enum would round their numbers.
+#[derive(Deserialize)]
+struct Changes<'a> {
+    #[serde(borrow)]
+    update: &'a RawValue,
 }
 
 fn one() -> i64 {
@@ -259,6 +279,14 @@ fn parse(text: &str) -> Result<Line, String> {
                 _ => return Err("a touch needs one of ttl, persist".to_owned()),
             };
             line(keyspace, key, Action::Write(touch.into()))
+        }
+        Fields::Update { keyspace, key, ttl, .. } => {
+            let key = key.bytes()?;
+            let mut update = Update::new(&key, serde_json::from_str::<Changes<'_>>(text).map_err(json_problem)?.update);
+            if let Some(ttl) = ttl {
+                update = update.ttl(parse::duration(&ttl).map_err(|error| error.to_string())?);
+            }
+            line(keyspace, key, Action::Update(update))
         }
         Fields::Get { keyspace, key } => line(keyspace, key.bytes()?, Action::Get),
         Fields::Check { keyspace, key, if_absent, if_present, if_version, if_value } => {

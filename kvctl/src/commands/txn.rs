@@ -1,4 +1,4 @@
-//! `kvctl txn`: a transaction read from JSON Lines, the list of pending transactions, and `put --lease`.
+//! `kvctl txn`: a transaction read from JSON Lines, the list of pending transactions, and commands that send one.
 
 use super::{
     kv::{print_current, raw_value},
@@ -26,8 +26,8 @@ use std::{path::PathBuf, process::ExitCode};
 
 #[derive(Debug, Args)]
 pub struct Txn {
-    /// JSON Lines as for `batch`, with "keyspace" and the ops get and check; `-` reads stdin. The word `list` shows
-    /// the transactions that hold locks now
+    /// JSON Lines as for `batch`, with "keyspace" and the ops update, get and check; `-` reads stdin. The word `list`
+    /// shows the transactions that hold locks now
     #[arg(value_name = "FILE|list")]
     file: PathBuf,
     #[command(flatten)]
@@ -49,7 +49,7 @@ pub async fn run(globals: &Globals, output: &Output, txn: Txn, is_keyspace_given
         let name = &globals.keyspace;
         return Err(Usage(format!("--session follows {name}, which no line uses: name its keyspace with -k")).into());
     }
-    let write = lines.iter().find(|line| matches!(line.action, Action::Write(_)));
+    let write = lines.iter().find(|line| matches!(line.action, Action::Write(_) | Action::Update(_)));
     if let Some(line) = write.filter(|_| txn.moment.at().is_some()) {
         let problem = "a transaction with --at or --snapshot can only get and check";
         return Err(Usage(format!("line {} writes, and {problem}", line.number)).into());
@@ -66,6 +66,7 @@ pub async fn run(globals: &Globals, output: &Output, txn: Txn, is_keyspace_given
         let keyspace = if name == globals.keyspace { KeyspaceRef::from(&*access) } else { name.into() };
         transaction = match line.action.clone() {
             Action::Write(operation) => transaction.operation(keyspace, operation),
+            Action::Update(update) => transaction.update(keyspace, update),
             Action::Get => transaction.get(keyspace, &line.key),
             Action::Check(condition) => transaction.check(keyspace, &line.key, condition),
         };
@@ -123,16 +124,7 @@ pub async fn put(
 ) -> anyhow::Result<ExitCode> {
     let committed = match send(globals, access, transaction).await? {
         Ok(committed) => committed,
-        Err(failed) => {
-            if output.format != OutputFormat::Json {
-                print_stderr(&format!("error: {}", failed.problem()));
-            }
-            let mut document = json!({ "status": status_word(failed.status) });
-            if let Some(entry) = &failed.current {
-                document["previous"] = entry_json(entry);
-            }
-            return print_failure(output, &failed, document);
-        }
+        Err(failed) => return print_single_failure(output, &failed),
     };
     let result = &committed.results[0];
     print_receipt(output, &committed);
@@ -150,6 +142,39 @@ pub async fn put(
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Sends an update, and prints the new value.
+pub async fn update(
+    globals: &Globals,
+    output: &Output,
+    access: &KeyspaceAccess,
+    transaction: Transaction,
+) -> anyhow::Result<ExitCode> {
+    let committed = match send(globals, access, transaction).await? {
+        Ok(committed) => committed,
+        Err(failed) => return print_single_failure(output, &failed),
+    };
+    let result = &committed.results[0];
+    print_receipt(output, &committed);
+    match (output.format, &result.entry) {
+        (OutputFormat::Json, _) => output.json(&committed_json(&committed, update_json(result)))?,
+        (_, Some(entry)) if result.value_forgotten => print_stderr(&value_text(entry, true)),
+        (_, Some(entry)) => print_current(output, entry)?,
+        (_, None) => print_stderr("the key is absent"),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn print_single_failure(output: &Output, failed: &NotCommitted) -> anyhow::Result<ExitCode> {
+    if output.format != OutputFormat::Json {
+        print_stderr(&format!("error: {}", failed.problem()));
+    }
+    let mut document = json!({ "status": status_word(failed.status) });
+    if let Some(entry) = &failed.current {
+        document["previous"] = entry_json(entry);
+    }
+    print_failure(output, failed, document)
 }
 
 async fn send(
@@ -237,6 +262,7 @@ fn result_text(line: &Line, result: &TxnResult) -> String {
     match line.action {
         Action::Get => value.map_or_else(|| "absent".to_owned(), |value| format!("found\t{value}")),
         Action::Check(_) => "passed".to_owned(),
+        Action::Update(_) => value.map_or_else(|| "applied".to_owned(), |value| format!("applied\t{value}")),
         Action::Write(_) => {
             let number = result.number.map(|number| format!("\t{number}")).unwrap_or_default();
             format!("applied{number}{}", value.map(|value| format!("\tprevious: {value}")).unwrap_or_default())
@@ -264,9 +290,15 @@ fn write_json(result: &TxnResult) -> Value {
     document
 }
 
+fn update_json(result: &TxnResult) -> Value {
+    let entry = result.entry.as_ref().map(|entry| kept_json(entry, result.value_forgotten));
+    json!({ "status": "applied", "entry": entry, "number": result.number })
+}
+
 fn result_json(line: &Line, result: &TxnResult) -> Value {
     match (&line.action, &result.entry) {
         (Action::Write(_), _) => write_json(result),
+        (Action::Update(_), _) => update_json(result),
         (Action::Check(_), _) => json!({ "status": "passed" }),
         (Action::Get, None) => json!({ "status": "absent", "key": bytes_json(&line.key) }),
         (Action::Get, Some(entry)) => {

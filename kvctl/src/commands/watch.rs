@@ -287,6 +287,9 @@ fn change_json(change: &Change, with_cursor: bool) -> Value {
         "expires_ms": entry.and_then(|entry| entry.expires_ms),
         "initial": change.is_initial,
     });
+    if let Some(touch) = change.touch {
+        document["touch"] = touch.to_string().into();
+    }
     if let Some(entry) = entry {
         collection::add_value(&mut document, ["collection", "value"], entry);
     }

@@ -534,7 +534,7 @@ impl Store {
     ) -> Result<WriteResult> {
         match self.outcome_of(reply?)? {
             Outcome::Committed(mut results) => Ok(results.pop().unwrap_or_default()),
-            // Only a touch fails so. Its key has gone since the command read it, as if the touch had come first.
+            // Only a touch fails so. Its key was written since the command read it, as if the touch had come first.
             _ => Ok(WriteResult::default()),
         }
     }

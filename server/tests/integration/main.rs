@@ -91,5 +91,6 @@ mod transaction_watch;
 mod txn_cli;
 mod txn_large;
 mod txn_library;
+mod updates;
 mod watch;
 mod write_order;

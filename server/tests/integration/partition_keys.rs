@@ -49,11 +49,16 @@ async fn scanned(scan: Scan) -> (Vec<String>, usize) {
 /// Uses a new client, which has no routes from before a conversion or a split.
 async fn check_partitions(fixture: &Fixture, name: &str) {
     let events = connect(&fixture.cluster).keyspace(name);
+    let id = kvorum_client::KeyspaceId(fixture.client.admin().keyspaces(&[name]).await.unwrap()[0].id);
     for user in 0..USERS {
         let scan = || events.scan().prefix(format!("{{u{user}}}/"));
         assert_eq!(scanned(scan()).await, (keys(user, 0..EVENTS), 1), "{name}");
         assert_eq!(scanned(scan().reverse().limit(3)).await, (keys(user, [49, 48, 47]), 1), "{name}");
-        assert_eq!(scanned(scan().reverse().after(key(user, 2))).await, (keys(user, [1, 0]), 1), "{name}");
+        assert_eq!(
+            scanned(scan().reverse().after(key(user, 2)).after_keyspace(id)).await,
+            (keys(user, [1, 0]), 1),
+            "{name}"
+        );
         assert!(events.get(key(user, 7)).await.unwrap().entry.is_some(), "{name}");
     }
     let range = events.scan().start(key(3, 10)).end(key(3, 13));

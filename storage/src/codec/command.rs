@@ -7,7 +7,7 @@
 //!   request?   0                    1 │ client │ sequence │ first sent │ lowest unanswered
 //!   operation  1 put │ flags │ ttl_ms? │ condition │ key │ value
 //!              2 delete │ flags │ condition │ key            3 increment │ flags │ key │ delta
-//!              4 touch │ flags │ ttl_ms? │ key
+//!              4 touch │ flags │ ttl_ms? │ version? │ key
 //!   condition  0 always   1 absent   2 present   3 version │ 24 bytes   4 value │ bytes   5 seen │ vector
 //! ```
 
@@ -45,6 +45,7 @@ const TOUCH: u8 = 4;
 
 const RETURN_PREVIOUS: u8 = 1;
 const HAS_TTL: u8 = 2;
+const HAS_VERSION: u8 = 4;
 
 #[must_use]
 pub fn encode_proposal(proposal: &Proposal) -> Bytes {
@@ -107,7 +108,9 @@ fn operation_bytes(operation: &Operation) -> usize {
         }
         Operation::Delete { key, condition, .. } => 2 + condition_bytes(condition) + 4 + key.len(),
         Operation::Increment { key, .. } => 2 + 4 + key.len() + 8,
-        Operation::Touch { key, ttl_ms } => 2 + 8 * usize::from(ttl_ms.is_some()) + 4 + key.len(),
+        Operation::Touch { key, ttl_ms, if_version } => {
+            2 + 8 * usize::from(ttl_ms.is_some()) + 24 * usize::from(if_version.is_some()) + 4 + key.len()
+        }
     }
 }
 
@@ -234,11 +237,14 @@ pub(super) fn put_operation(writer: &mut Writer, operation: &Operation) {
             writer.bytes(key);
             writer.i64(*delta);
         }
-        Operation::Touch { key, ttl_ms } => {
+        Operation::Touch { key, ttl_ms, if_version } => {
             writer.u8(TOUCH);
-            writer.u8(flag(HAS_TTL, ttl_ms.is_some()));
+            writer.u8(flag(HAS_TTL, ttl_ms.is_some()) | flag(HAS_VERSION, if_version.is_some()));
             if let Some(ttl_ms) = ttl_ms {
                 writer.u64(*ttl_ms);
+            }
+            if let Some(version) = if_version {
+                writer.version(*version);
             }
             writer.bytes(key);
         }
@@ -265,8 +271,10 @@ pub(super) fn operation(reader: &mut Reader) -> Result<Operation, StorageError> 
             Operation::Increment { key: reader.bytes()?, delta: reader.i64()?, return_previous: flags != 0 }
         }
         TOUCH => {
-            let ttl_ms = if reader.flags(HAS_TTL)? != 0 { Some(reader.u64()?) } else { None };
-            Operation::Touch { key: reader.bytes()?, ttl_ms }
+            let flags = reader.flags(HAS_TTL | HAS_VERSION)?;
+            let ttl_ms = if flags & HAS_TTL != 0 { Some(reader.u64()?) } else { None };
+            let if_version = if flags & HAS_VERSION != 0 { Some(reader.version()?) } else { None };
+            Operation::Touch { key: reader.bytes()?, ttl_ms, if_version }
         }
         other => return Err(reader.format_error(format!("operation {other}"))),
     })
@@ -344,14 +352,17 @@ mod tests {
     fn touch_golden_bytes() {
         for (ttl_ms, fixture) in [(None, &[4, 0][..]), (Some(9), &[4, 2, 0, 0, 0, 0, 0, 0, 0, 9])] {
             let mut writer = Writer::with_capacity(0);
-            put_operation(&mut writer, &Operation::Touch { key: "k".into(), ttl_ms });
+            put_operation(&mut writer, &Operation::Touch { key: "k".into(), ttl_ms, if_version: None });
             assert_eq!(writer.finish(), [fixture, &[0, 0, 0, 1, b'k']].concat());
         }
     }
 
     fn any_operation() -> impl Strategy<Value = Operation> {
         prop_oneof![
-            (small_bytes(), any::<Option<u64>>()).prop_map(|(key, ttl_ms)| Operation::Touch { key, ttl_ms }),
+            (small_bytes(), any::<Option<u64>>(), any_condition()).prop_map(|(key, ttl_ms, condition)| {
+                let if_version = if let Condition::Version(version) = condition { Some(version) } else { None };
+                Operation::Touch { key, ttl_ms, if_version }
+            }),
             (small_bytes(), small_bytes(), any::<Option<u64>>(), any_condition(), any::<bool>()).prop_map(
                 |(key, value, ttl_ms, condition, return_previous)| Operation::Put {
                     key,

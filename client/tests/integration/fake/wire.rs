@@ -151,7 +151,7 @@ fn operation_of(operation: frame::Operation) -> proto::Operation {
         frame::Operation::Increment { key, delta, return_previous } => {
             Kind::Increment(proto::Increment { key, delta, return_previous })
         }
-        frame::Operation::Touch { key, ttl_ms } => Kind::Touch(proto::Touch { key, ttl_ms }),
+        frame::Operation::Touch { key, ttl_ms, .. } => Kind::Touch(proto::Touch { key, ttl_ms, if_version: None }),
         frame::Operation::Add { key, element } => Kind::Add(proto::Add { key, element }),
         frame::Operation::Remove { key, element } => Kind::Remove(proto::Remove { key, element }),
     };

@@ -349,7 +349,8 @@ mod tests {
             indexes in proptest::collection::vec(0usize..9, 0..4),
         ) {
             let header = ReplyHeader { epoch: last, is_joint: is_same };
-            let digest = known_digest.map(|stamp| EntryDigest { version: a_version(stamp), context_hash: mark, touch: None });
+            let digest_at = |stamp| EntryDigest { version: a_version(stamp), context_hash: mark, touch: None };
+            let digest = known_digest.map(digest_at);
             let request = ReadRequest { epoch: last, known_digest: digest, key };
             prop_assert_eq!(ReadRequest::decode(request.encode()), Ok(request));
             let expires_ms = None;

@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc};
 
 /// Record size above which a write to a further key is refused as overloaded.
-const RECORD_BYTES_MAX: usize = 16 << 20;
+pub(super) const RECORD_BYTES_MAX: usize = 16 << 20;
 
 /// Entries of the rounds in flight: logged, but possibly not yet applied.
 #[derive(Default)]

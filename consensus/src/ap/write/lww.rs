@@ -4,6 +4,7 @@
 
 use super::{
     coordinator::{append_error, check_key, next_dot},
+    crdt::RECORD_BYTES_MAX,
     disk_space,
     queue::{ObservedEntries, QueuedWrite},
     waiter::{PlannedWrite, Waiter},
@@ -40,6 +41,8 @@ struct LwwPlanner<'a> {
     /// The version and the dot of the next write.
     version: Version,
     dot: Dot,
+    /// The bytes of the values that touches have put in the record.
+    touched_bytes: usize,
     record: ApRecord,
 }
 
@@ -103,7 +106,7 @@ impl<'a> LwwPlanner<'a> {
         let dot = next_dot(core);
         let version = Version { stamp: core.next_stamp(), actor: dot.actor };
         let record = ApRecord { first: Some(dot), ..ApRecord::default() };
-        LwwPlanner { core, own_rows, time_doubt, later_wall_ms, ttl_start_ms, version, dot, record }
+        LwwPlanner { core, own_rows, time_doubt, later_wall_ms, ttl_start_ms, version, dot, touched_bytes: 0, record }
     }
 
     fn add(&mut self, mut command: WriteCommand, inputs: &RequestInputs<'_>) -> Result<PlannedWrite, WriteError> {
@@ -114,6 +117,13 @@ impl<'a> LwwPlanner<'a> {
         }
         let principal = command.principal.take();
         let ApWrite { key, entry } = self.write_of(command, inputs)?;
+        if entry.touch.is_some() {
+            // One request can name many large values in few bytes.
+            if self.touched_bytes > RECORD_BYTES_MAX {
+                return Err(Refused::Overloaded { limit: "record_bytes_max", max: RECORD_BYTES_MAX as u64 }.into());
+            }
+            self.touched_bytes += entry.value_bytes();
+        }
         let planned = PlannedWrite { version: entry.version, dot: self.dot, number: None };
         let position = self.record.writes.len() as u32;
         self.record.writes.push(ApWrite { key, entry: Entry { number: self.dot.number, ..entry } });
@@ -149,7 +159,7 @@ impl<'a> LwwPlanner<'a> {
             Operation::Delete { key, condition: Condition::Always, return_previous: false } => {
                 (key, Entry::plain(self.version, None, None))
             }
-            Operation::Touch { key, ttl_ms } => {
+            Operation::Touch { key, ttl_ms, .. } => {
                 let entry = self.entry_to_touch(&key, inputs.observed)?;
                 (key, entry.touched(self.version, expiry(ttl_ms)))
             }

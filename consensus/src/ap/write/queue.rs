@@ -98,7 +98,8 @@ impl WriteQueue {
     /// # Errors
     /// The queue is full or closed.
     pub(crate) fn push(&self, request: WriteRequest, deadline: Instant) -> Result<QueueHandle, Refused> {
-        let weight = request.commands.iter().flat_map(|command| &command.operations).map(weight_of).sum();
+        let operations = request.commands.iter().flat_map(|command| &command.operations);
+        let weight = operations.map(|operation| weight_of(operation, &request.observed)).sum();
         let (responder, response_rx) = oneshot::channel();
         let mut waiting = self.waiting.lock();
         if waiting.is_closed {
@@ -221,10 +222,11 @@ impl WriteQueue {
     }
 }
 
-fn weight_of(operation: &Operation) -> usize {
+fn weight_of(operation: &Operation, observed: &ObservedEntries) -> usize {
     let value = match operation {
         Operation::Put { value, .. } => value.len(),
-        Operation::Delete { .. } | Operation::Increment { .. } | Operation::Touch { .. } => 0,
+        Operation::Touch { key, .. } => observed.get(key).map_or(0, Entry::value_bytes),
+        Operation::Delete { .. } | Operation::Increment { .. } => 0,
     };
     WRITE_OVERHEAD_BYTES + operation.key().len() + value
 }

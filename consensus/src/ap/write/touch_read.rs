@@ -18,7 +18,7 @@ use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, stream};
 use kvorum_api::{Effect, ReadError, ReadLevel, Receipt, ShardId, WriteAck, WriteError};
 use kvorum_storage::{
-    Operation, OperationResult, Outcome, WriteCommand,
+    Entry, Operation, OperationResult, Outcome, WriteCommand,
     command::{OperationStatus, Previous},
     planted,
 };
@@ -30,6 +30,11 @@ const CONCURRENT_READS_MAX: usize = 64;
 /// The key of a command that is a touch.
 pub(crate) fn touched_key(command: &WriteCommand) -> Option<&Bytes> {
     if let [Operation::Touch { key, .. }] = &command.operations[..] { Some(key) } else { None }
+}
+
+/// A touch that names another version writes nothing. A newer entry stays as it is, as if the touch had come first.
+fn applies_to(command: &WriteCommand, entry: &Entry) -> bool {
+    !matches!(command.operations[..], [Operation::Touch { if_version: Some(version), .. }] if version != entry.version)
 }
 
 /// Coordinates the writes of a request that has touches.
@@ -51,11 +56,11 @@ pub(crate) async fn read_and_write(
     for command in commands {
         let result = match touched_key(&command).and_then(|key| found.get_key_value(key)) {
             None => None,
-            Some((key, Ok(ReadResult { entry: Some(entry), .. }))) => {
+            Some((key, Ok(ReadResult { entry: Some(entry), .. }))) if applies_to(&command, entry) => {
                 observed.insert(key.clone(), entry.clone());
                 None
             }
-            Some((_, Ok(ReadResult { entry: None, receipt }))) => Some(Ok(not_found(receipt, context.ack))),
+            Some((_, Ok(ReadResult { receipt, .. }))) => Some(Ok(not_found(receipt, context.ack))),
             Some((_, Err(error))) => Some(Err(write_error(error.clone(), core.shard_id()))),
         };
         if result.is_none() {

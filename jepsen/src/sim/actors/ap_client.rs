@@ -104,7 +104,7 @@ impl ApClient {
             if let Some(Target { boot, replicator, placement, context, .. }) =
                 self.client.pick_target(&key, false).await
             {
-                let operations = vec![Operation::Touch { key: placement, ttl_ms: None }];
+                let operations = vec![Operation::Touch { key: placement, ttl_ms: None, if_version: None }];
                 let command = WriteCommand { request: None, principal: None, operations };
                 let is_answered = tokio::select! {
                     biased;

@@ -8,14 +8,14 @@ use kvorum_server_core::{
     observability::metrics::Op,
     services::{
         snapshot::read_at,
-        txn::{Step, TxnOperation, TxnRequest, lock},
+        txn::{TxnOperation, TxnRequest, lock},
     },
 };
 
 pub async fn transact(call: &Call, request: proto::TransactRequest) -> Result<proto::TransactReply, Error> {
     let txn = call.txn()?;
     let (request, at) = call.parsed(Op::Txn, transaction(request))?;
-    let has_writes = request.operations.iter().any(|it| matches!(it.step, Step::Write { .. }));
+    let has_writes = request.operations.iter().any(|it| it.step.written_key().is_some());
     let mut reply = match at {
         None => txn.transact(request).await?,
         Some(at) => {

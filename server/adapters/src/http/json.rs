@@ -6,8 +6,11 @@ use bytes::Bytes;
 use hyper::StatusCode;
 use kvorum_api::{Version, collection::Descriptor, proto, units};
 use kvorum_server_core::frontend::{AcceptedSummaries, convert::from_proto};
-use serde_json::{Map, Value, json};
-use std::{collections::BTreeSet, fmt::Write as _};
+use serde_json::{Map, Value, json, value::RawValue};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write as _,
+};
 
 /// Members and elements of one document. Each takes far more memory as a tree than as text.
 const VALUES_MAX: usize = 32_768;
@@ -34,6 +37,13 @@ pub fn parse_part(text: &[u8]) -> Result<Value, Problem> {
         return Err(Problem::malformed("body", "has an object with two members of one name: keep one"));
     }
     Ok(document)
+}
+
+/// The text of a member that [`parse_part`] has found in an object.
+pub fn member_text<'a>(object: &'a [u8], name: &str) -> Result<&'a str, Problem> {
+    let members: BTreeMap<String, &RawValue> =
+        serde_json::from_slice(without_byte_order_mark(object)).map_err(|error| Problem::malformed("body", error))?;
+    Ok(members[name].get())
 }
 
 /// Refuses a text with more than `values_max` values without parsing it, and returns the number of its members.

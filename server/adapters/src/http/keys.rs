@@ -32,7 +32,7 @@ use kvorum_server_core::{
     },
 };
 use prost::Message as _;
-use serde_json::json;
+use serde_json::{Value, json};
 
 const CONTEXT: HeaderName = HeaderName::from_static("kvorum-context");
 const COLLECTION: HeaderName = HeaderName::from_static("kvorum-collection");
@@ -121,39 +121,57 @@ pub async fn get(request: &Request<'_>) -> Result<Response, Problem> {
     })
 }
 
-/// A change of a set, or of the key's expiry.
-fn patch(request: &Request<'_>, key: Bytes) -> Result<Operation, Problem> {
+/// A change of fields, of a set, or of the key's expiry.
+fn patch(request: &Request<'_>, key: Bytes) -> Result<Step, Problem> {
     let mut body = json::parse(&request.body)?;
+    let is_update = body.take("update", Ok)?.is_some();
     let add = body.take("add", json::bytes)?;
     let remove = body.take("remove", json::bytes)?;
     let ttl_ms = body.take("ttl", json::duration_ms)?;
     let persists = body.flag("persist")?;
     body.finish()?;
-    match (add, remove, ttl_ms, persists) {
-        (Some(element), None, None, false) => Ok(Operation::Add { key, element }),
-        (None, Some(element), None, false) => Ok(Operation::Remove { key, element }),
-        (None, None, Some(_), false) | (None, None, None, true) => Ok(Operation::Touch { key, ttl_ms }),
-        _ => Err(Problem::malformed("body", "write one member: add or remove with the element, ttl, or persist")),
-    }
+    let operation = match (is_update, add, remove, ttl_ms, persists) {
+        (true, None, None, None, false) => {
+            let changes = json::member_text(&request.body, "update")?.to_owned();
+            return Ok(Step::Update(Box::new(proto::TxnUpdate { key, changes, ttl_ms: None })));
+        }
+        (false, Some(element), None, None, false) => Operation::Add { key, element },
+        (false, None, Some(element), None, false) => Operation::Remove { key, element },
+        (false, None, None, Some(_), false) | (false, None, None, None, true) => {
+            Operation::Touch { key, ttl_ms, if_version: None }
+        }
+        _ => {
+            return Err(Problem::malformed("body", "write one member: update, ttl, persist, or a set's add or remove"));
+        }
+    };
+    Ok(Step::Write { operation, lease: None })
 }
 
-fn operation(request: &Request<'_>, condition: Condition) -> Result<Operation, Problem> {
+fn step(request: &Request<'_>, condition: Condition) -> Result<Step, Problem> {
     let key = key(request)?;
     let return_previous = false;
-    match request.route.handler {
+    let operation = match request.route.handler {
         Handler::Put => {
             let ttl_ms = request.parse("ttl", json::parse_duration_ms)?;
-            Ok(Operation::Put { key, value: request.body.clone(), ttl_ms, condition, return_previous })
+            Operation::Put { key, value: request.body.clone(), ttl_ms, condition, return_previous }
         }
         Handler::Increment => {
             let read = |text: &str| text.parse().map_err(|_| "write a signed 64-bit integer".to_owned());
             let missing = || Problem::malformed("increment", "is missing: add ?increment=1, or store a value with PUT");
             let delta = request.parse("increment", read)?.ok_or_else(missing)?;
-            Ok(Operation::Increment { key, delta, return_previous })
+            let min = request.parse("min", read)?;
+            let max = request.parse("max", read)?;
+            if min.is_some() || max.is_some() {
+                let ttl_ms = request.parse("ttl", json::parse_duration_ms)?;
+                let update = proto::TxnUpdate { ttl_ms, ..proto::TxnUpdate::increment(key, delta, min, max) };
+                return Ok(Step::Update(Box::new(update)));
+            }
+            Operation::Increment { key, delta, return_previous }
         }
-        Handler::Patch => patch(request, key),
-        _ => Ok(Operation::Delete { key, condition, return_previous }),
-    }
+        Handler::Patch => return patch(request, key),
+        _ => Operation::Delete { key, condition, return_previous },
+    };
+    Ok(Step::Write { operation, lease: request.parse("lease", leases::parse_id)? })
 }
 
 /// What a shard made of a write.
@@ -162,6 +180,8 @@ struct Outcome {
     /// The version that was written, or else the current one.
     version: Option<proto::Version>,
     number: Option<i64>,
+    /// The entry after an update, or `null` if the key stays absent.
+    updated: Option<Value>,
     is_repeated: bool,
     rule: MergeRule,
     headers: HeaderMap,
@@ -172,7 +192,7 @@ pub async fn write(request: &Request<'_>) -> Result<Response, Problem> {
     let mut next = 0;
     // A shard checks one version. If that fails, it names the current one, which the list may have too.
     let outcome = loop {
-        let outcome = apply(request, operation(request, conditions.swap_remove(next))?).await?;
+        let outcome = apply(request, step(request, conditions.swap_remove(next))?).await?;
         let current = outcome.version.map(|version| Condition::Version(from_proto::version(&version)));
         match conditions.iter().position(|condition| Some(condition) == current.as_ref()) {
             Some(index) if outcome.status == Status::ConditionFailed => next = index,
@@ -187,7 +207,7 @@ pub async fn write(request: &Request<'_>) -> Result<Response, Problem> {
     if !is_applied || request.route.handler != Handler::Delete {
         headers.extend(entity_tag(outcome.version, outcome.rule));
     }
-    if !is_applied && request.route.handler == Handler::Patch {
+    if !is_applied && request.route.handler == Handler::Patch && outcome.updated.is_none() {
         return Err(
             Problem::new(StatusCode::NOT_FOUND, "KEY_NOT_FOUND", "the key does not exist").with_headers(headers)
         );
@@ -195,16 +215,17 @@ pub async fn write(request: &Request<'_>) -> Result<Response, Problem> {
     if !is_applied {
         return Err(Problem::not_applied(outcome.status, StatusCode::PRECONDITION_FAILED).with_headers(headers));
     }
-    Ok(match request.route.handler {
-        Handler::Increment => body::json_response(&json!({ "number": outcome.number }), headers),
+    Ok(match (request.route.handler, outcome.updated) {
+        (Handler::Increment, _) => body::json_response(&json!({ "number": outcome.number }), headers),
+        (_, Some(entry)) => body::json_response(&json!({ "entry": entry }), headers),
         _ => body::empty_response(StatusCode::NO_CONTENT, headers),
     })
 }
 
-async fn apply(request: &Request<'_>, operation: Operation) -> Result<Outcome, Problem> {
-    if let Some(lease) = request.parse("lease", leases::parse_id)? {
-        return apply_in_transaction(request, Step::Write { operation, lease: Some(lease) }, &TimesToLive::new()).await;
-    }
+async fn apply(request: &Request<'_>, step: Step) -> Result<Outcome, Problem> {
+    let Step::Write { operation, lease: None } = step else {
+        return apply_in_transaction(request, step, &TimesToLive::new()).await;
+    };
     if request.route.handler == Handler::Increment
         && let Some(ttl_ms) = request.parse("ttl", json::parse_duration_ms)?
     {
@@ -223,21 +244,26 @@ async fn apply(request: &Request<'_>, operation: Operation) -> Result<Outcome, P
         status: result.status(),
         version: if reply.applied { result.version.or(receipt.version) } else { current },
         number: result.number,
+        updated: None,
         is_repeated: reply.repeated_request,
         rule: merge_rule(request, &receipt)?,
         headers: receipt::headers(request, &receipt),
     })
 }
 
-/// Only a transaction can attach a key to a lease, or give an increment a time to live.
+/// Only a transaction can attach a key to a lease, update it in place, or give an increment a time to live.
 async fn apply_in_transaction(request: &Request<'_>, step: Step, ttls: &TimesToLive) -> Result<Outcome, Problem> {
     if request.ack()?.is_some() {
         return Err(Problem::malformed(
             "ack",
-            "is for ap keyspaces, which take no lease and no ttl on an increment: leave it out",
+            "is for ap keyspaces, which take no lease, no update, and no ttl or bound on an increment: leave it out",
         ));
     }
+    let is_update = matches!(step, Step::Update(_));
+    let summaries = request.summaries()?;
     let reply = txn::run(request, vec![TxnOperation { keyspace: request.keyspace()?, step }], ttls).await?;
+    let entry =
+        |result: &proto::TxnResult| Some(txn::entry_json(result.entry.as_ref()?, result.value_forgotten, summaries));
     for token in reply.session_tokens.values() {
         request.observe(token);
     }
@@ -245,6 +271,7 @@ async fn apply_in_transaction(request: &Request<'_>, step: Step, ttls: &TimesToL
         status: Status::Applied,
         version: reply.version,
         number: reply.results.first().and_then(|result| result.number),
+        updated: is_update.then(|| reply.results.first().and_then(entry).into()),
         is_repeated: reply.repeated_request,
         rule: MergeRule::Lww,
         headers: HeaderMap::new(),

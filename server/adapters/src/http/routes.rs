@@ -176,9 +176,9 @@ const HEAD: Route = Route::new("HEAD", KEY, "Kv/Get", Handler::Get)
     .takes(Input::None, READ);
 const INCREMENT: Route = Route::new("POST", KEY, "Kv/Increment", Handler::Increment)
     .about("Add to a number", &[(200, "Number")])
-    .takes(Input::None, "increment ttl ack zone timeout Idempotency-Key Kvorum-Session");
+    .takes(Input::None, "increment min max ttl ack zone timeout Idempotency-Key Kvorum-Session");
 const PATCH: Route = Route::new("PATCH", KEY, "Kv/Batch", Handler::Patch)
-    .about("Change the expiry of a key, or add or remove an element of a set", WRITTEN)
+    .about("Change fields of a JSON value, the expiry of a key, or a set", &[(200, "Updated"), (204, "Written")])
     .takes(Input::Json("KeyChange", LARGE_JSON_BYTES_MAX), "ack zone timeout Idempotency-Key Kvorum-Session");
 
 /// The most frequent come first.

@@ -24,13 +24,13 @@ use kvorum_server_core::{
 };
 use serde::Deserialize;
 use serde_json::{Map, Value, json, value::RawValue};
-use std::{borrow::Cow, collections::BTreeMap};
+use std::borrow::Cow;
 
 /// Longer than any keyspace name. Each operation gets a copy of the default.
 const NAME_BYTES_MAX: usize = 255;
 
 /// The members of an operation that may be any JSON.
-const VALUE_MEMBERS: [&str; 2] = ["value", "if_value"];
+const VALUE_MEMBERS: [&str; 3] = ["value", "if_value", "update"];
 
 /// The members of an operation that are conditions.
 pub const CONDITION_MEMBERS: [&str; 4] = ["if_absent", "if_present", "if_version", "if_value"];
@@ -64,9 +64,7 @@ fn parse_operation(index: usize, text: &RawValue) -> Result<Object, Problem> {
     let mut line = json::parse_part(text.get().as_bytes())?;
     for name in VALUE_MEMBERS {
         if json::is_document(&line[name]) {
-            let members: BTreeMap<String, &RawValue> =
-                serde_json::from_str(text.get()).map_err(|error| Problem::malformed("body", error))?;
-            line[name] = members[name].get().into();
+            line[name] = json::member_text(text.get().as_bytes(), name)?.into();
         }
     }
     Object::new(format!("operations[{index}]"), line)
@@ -140,7 +138,12 @@ fn step(op: &str, line: &mut Object) -> Result<Step, Problem> {
             if line.flag("persist")? == ttl_ms.is_some() {
                 return Err(line.malformed("op", "needs one of ttl, persist"));
             }
-            Ok(Step::Write { operation: Operation::Touch { key, ttl_ms }, lease: None })
+            Ok(Step::Write { operation: Operation::Touch { key, ttl_ms, if_version: None }, lease: None })
+        }
+        "update" => {
+            let key = line.require("key", json::bytes)?;
+            let changes = line.require("update", json::string)?;
+            Ok(Step::Update(Box::new(proto::TxnUpdate { key, changes, ttl_ms: line.take("ttl", json::duration_ms)? })))
         }
         "get" => Ok(Step::Get(line.require("key", json::bytes)?)),
         "check" => {
@@ -162,7 +165,7 @@ fn step(op: &str, line: &mut Object) -> Result<Step, Problem> {
             let fingerprint = line.require("fingerprint", |value| token::decode(&json::string(value)?))?;
             Ok(Step::CheckRange { range: range(line)?, fingerprint })
         }
-        _ => Err(line.malformed("op", "use put, del, incr, touch, get, check, scan or check_range")),
+        _ => Err(line.malformed("op", "use put, del, incr, touch, update, get, check, scan or check_range")),
     }
 }
 
@@ -215,7 +218,7 @@ pub async fn transact(request: &Request<'_>) -> Result<Response, Problem> {
         }
     };
     // A transaction that writes has committed, so its results leave the summary out instead.
-    if !operations.iter().any(|it| matches!(it.step, Step::Write { .. })) {
+    if !operations.iter().any(|it| it.step.written_key().is_some()) {
         summaries.check_entries(reply.results.iter().flat_map(|result| result.entry.iter().chain(&result.entries)))?;
     }
     let scope = reply.scope.take();
@@ -255,7 +258,7 @@ async fn yield_now_and_then(index: usize) {
     }
 }
 
-fn entry_json(entry: &proto::Entry, is_forgotten: bool, summaries: AcceptedSummaries) -> Value {
+pub fn entry_json(entry: &proto::Entry, is_forgotten: bool, summaries: AcceptedSummaries) -> Value {
     let mut document = json::of_entry(entry, !is_forgotten, summaries);
     if is_forgotten {
         document["value_forgotten"] = true.into();
@@ -267,6 +270,7 @@ fn result_json(operation: &TxnOperation, result: proto::TxnResult, summaries: Ac
     let entry = result.entry.as_ref().map(|entry| entry_json(entry, result.value_forgotten, summaries));
     let (status, mut document) = match (&operation.step, entry) {
         (Step::Get(_), Some(entry)) => ("found", entry),
+        (Step::Update(_), Some(entry)) => ("applied", entry),
         (Step::Get(key), None) => ("absent", json!({ "key": json::of_bytes(key) })),
         (Step::Check { .. } | Step::CheckRange { .. }, _) => ("passed", json!({})),
         (Step::Scan { .. }, _) => {

@@ -316,6 +316,9 @@ fn change_json(change: &Change, summaries: AcceptedSummaries) -> Value {
         "expires_ms": change.entry.entry().and_then(|entry| entry.expires_ms),
         "initial": change.is_initial,
     });
+    if let Some(touch) = change.touch {
+        document["touch"] = touch.to_string().into();
+    }
     for (name, text) in [("principal", &change.principal), ("transaction", &change.transaction)] {
         if !text.is_empty() {
             document[name] = text.as_str().into();

@@ -168,7 +168,9 @@ impl Forwarder {
         deadline: Deadline,
     ) -> Result<Outcome, Error> {
         let (client, _permit) = self.admit(resolved, write.op, write.bytes)?;
-        let (header, _span) = header(resolved, None);
+        // A touch begins with a read.
+        let touch = write.operations.iter().find(|operation| matches!(operation, Operation::Touch { .. }));
+        let (header, _span) = header(resolved, touch.map(|touch| resolved.keyspace.shard_of_key(touch.key())));
         let is_local_quorum = zone::is_local_write(resolved, write.ack);
         let header = Header { principal: write.author, is_local_quorum, ..header };
         let id = write.id.map(to_proto::request_id);
@@ -267,7 +269,7 @@ impl Forwarder {
 }
 
 /// The header and the span of the second hop. `read_from` is the shard whose part of the session token a read needs; a
-/// write has none.
+/// plain write has none.
 fn header(resolved: &ResolvedRequest, read_from: Option<ShardId>) -> (Header, Span) {
     let mut trace = Bytes::from(resolved.trace.clone());
     let span = Span::enter("forward", Kind::Client, &mut trace);

@@ -249,6 +249,10 @@ impl Session {
                 request.header.stamp = self.stamp;
                 request.header.session = self.header(keyspace).session.and_then(|it| it.for_write()).map(Arc::new);
             }
+            // A touch begins with a read.
+            if matches!(operation, Operation::Touch { .. }) {
+                request.header.session = self.header(keyspace).session;
+            }
             writes.push(self.frontend.write(caller, request));
         }
         let replies = futures::future::join_all(writes).await;

@@ -78,6 +78,7 @@ pub fn expire(view: &mut View<'_>, args: &[Bytes], form: TimeForm) -> Result {
     if if_later && if_earlier {
         return Err(Error::fixed("GT and LT options at the same time are not compatible"));
     }
+    view.has_conditions |= flags.contains(&true);
     let expiry = parse(form, integer(&args[2])?, view.now_ms).ok_or_else(|| invalid_time(&keyword(&args[0])))?;
     let Some(head) = view.head(&args[1]) else { return Ok(false.into()) };
     let new = view.unix_ms(expiry);

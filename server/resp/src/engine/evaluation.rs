@@ -204,11 +204,12 @@ impl Evaluation {
     }
 
     /// The writes to an AP keyspace, which checks no read. A new expiry is a touch, because writing the value again
-    /// could undo another client's write.
-    pub fn blind_writes(&self) -> Vec<Operation> {
-        let operation = |((_, key), write): (&Key, &Option<Item>)| match write {
+    /// could undo another client's write. It applies only to the version that was read.
+    pub fn blind_writes(&self, stored: &Entries) -> Vec<Operation> {
+        let operation = |(stored_key @ (_, key), write): (&Key, &Option<Item>)| match write {
             Some(Item { is_touch: true, expiry, .. }) => {
-                Operation::Touch { key: key.clone(), ttl_ms: expiry.map(Expiry::ttl_ms) }
+                let if_version = version_of(stored, stored_key);
+                Operation::Touch { key: key.clone(), ttl_ms: expiry.map(Expiry::ttl_ms), if_version }
             }
             _ => view::operation(key.clone(), write.as_ref(), Condition::None),
         };

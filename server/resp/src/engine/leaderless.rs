@@ -68,7 +68,7 @@ pub async fn run(transaction: &mut Transaction<'_>, keyspace: &Keyspace) -> Resu
         stored.extend(fetch_apart(transaction.store, transaction.commands, missing, level).await?);
     };
     pubsub::authorize(transaction.store, &mut evaluation.publications)?;
-    all_or_error(&transaction.store.write_each(keyspace, &evaluation.blind_writes()).await)?;
+    all_or_error(&transaction.store.write_each(keyspace, &evaluation.blind_writes(&stored)).await)?;
     Ok(Execution { evaluation, notes: Vec::new(), written: Written::default() })
 }
 
@@ -82,7 +82,9 @@ fn check_isolation(transaction: &Transaction<'_>, evaluation: &Evaluation, keysp
             ("MULTI of several keys".to_owned(), "others may see a part of it")
         }
         _ if !evaluation.has_conditions => return Ok(()),
-        [Command { spec, .. }] if matches!(spec.name, "set" | "msetex") => {
+        [Command { spec, .. }]
+            if matches!(spec.name, "set" | "msetex") || matches!(spec.shortcut, Shortcut::Expire) =>
+        {
             (format!("{} with a condition", spec.shown_name()), "two clients may both succeed")
         }
         [Command { spec, .. }] => (spec.shown_name(), "two clients may both succeed"),

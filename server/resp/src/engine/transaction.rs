@@ -355,7 +355,7 @@ impl Transaction<'_> {
 
     async fn fetch_snapshot(&mut self, keys: BTreeSet<Key>, reservation: &mut Option<Bytes>) -> Result<Entries> {
         let entries = fetch_together(self.store, self.commands, keys, reservation.as_ref()).await;
-        optimistic::release(&self.call(), reservation).await;
+        optimistic::release(&self.call(), reservation);
         entries
     }
 

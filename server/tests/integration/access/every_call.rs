@@ -215,6 +215,11 @@ fn protect(name: String) -> proto::ChangeKeyspaceRequest {
     proto::ChangeKeyspaceRequest { name, protect: Some(true), ..Default::default() }
 }
 
+fn touch(key: Bytes) -> proto::TouchRequest {
+    let touch = Some(proto::Touch { key, ttl_ms: Some(3_600_000), if_version: None });
+    proto::TouchRequest { header: header_of(SHOP), request_id: None, touch }
+}
+
 /// A request that reads or changes `KEY`, its keyspace or the cluster. A new method gets the empty message.
 fn request(method: &str) -> Vec<u8> {
     let header = header_of(SHOP);
@@ -239,10 +244,7 @@ fn request(method: &str) -> Vec<u8> {
             let increment = Some(proto::Increment { key, delta: 1, return_previous: true });
             proto::IncrementRequest { header, request_id: None, increment }.encode_to_vec()
         }
-        "Kv/Touch" => {
-            let touch = Some(proto::Touch { key, ttl_ms: Some(3_600_000) });
-            proto::TouchRequest { header, request_id: None, touch }.encode_to_vec()
-        }
+        "Kv/Touch" => touch(key).encode_to_vec(),
         "Kv/Batch" => {
             let allowed = proto::operation::Kind::Put(proto::Put { key: "app0/x".into(), ..Default::default() });
             let operations = [allowed, proto::operation::Kind::Delete(delete)];

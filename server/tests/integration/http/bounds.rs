@@ -37,6 +37,26 @@ async fn bound_is_set_described_and_removed() {
 }
 
 #[tokio::test]
+async fn fields_are_updated_and_an_increment_keeps_its_bounds() {
+    let cluster = Cluster::start(1).await;
+    let curl = Curl::of(&cluster.nodes[0]);
+    let key = format!("{KEYS}/kettle");
+    let sale = r#"{"if": {"stock": {">=": 1}}, "add": {"stock": -1}, "set": {"price": 1.10}}"#;
+    let patch = format!(r#"{{"update": {sale}}}"#);
+    curl.put(&key, r#"{"stock":2}"#).is(204);
+    assert_eq!(curl.json("PATCH", &key, &patch).json()["entry"]["value"], r#"{"stock":1,"price":1.10}"#);
+    let transaction = format!(r#"{{"operations": [{{"op": "update", "key": "kettle", "update": {sale}}}]}}"#);
+    let results = curl.json("POST", "/v1/transactions", &transaction).json();
+    assert_eq!(results["results"][0]["value"], r#"{"stock":0,"price":1.10}"#);
+    curl.json("PATCH", &key, &patch).fails(412, "CONDITION_FAILED");
+    curl.json("PATCH", &key, json!({ "update": { "add": { "$": 1 } } })).fails(409, "WRONG_TYPE");
+    curl.json("PATCH", &key, json!({ "update": { "inc": { "stock": 1 } } })).is(400);
+    let increment = format!("{KEYS}/seats?increment=2&max=3");
+    assert_eq!(curl.json("POST", &increment, "").json()["number"], 2);
+    curl.json("POST", &increment, "").fails(412, "CONDITION_FAILED");
+}
+
+#[tokio::test]
 async fn expiry_is_changed_without_the_value() {
     let cluster = Cluster::start(1).await;
     let curl = Curl::of(&cluster.nodes[0]);

@@ -32,8 +32,8 @@ async fn expiry_changes_alike_in_both_modes() {
     for (db, name) in [(1, "sharded"), (2, "ap")] {
         let mut redis = Redis::connect(&cluster.nodes[0], db);
         let mut other = Redis::connect(&cluster.nodes[1], db);
-        let commands = ["SET k v", "EXPIRE k 3600", "EXPIRE k 7200 NX", "EXPIRE absent 10", "PERSIST absent"];
-        assert_eq!(redis.pipeline(&commands), ["+OK", ":1", ":0", ":0", ":0"]);
+        let commands = ["SET k v", "EXPIRE k 3600", "EXPIRE absent 10", "PERSIST absent"];
+        assert_eq!(redis.pipeline(&commands), ["+OK", ":1", ":0", ":0"]);
         assert_eq!(hours(&mut other, "k"), Some(1));
         assert_eq!(other.pipeline(&["GETEX k EX 7200", "SET k w KEEPTTL"]), ["$1 v", "+OK"]);
         assert_eq!((hours(&mut redis, "k"), redis.call("GET k")), (Some(2), "$1 w".to_owned()));
@@ -57,7 +57,7 @@ async fn expiry_changes_alike_in_both_modes() {
         assert_eq!(hours(&mut redis, "k"), None);
         run(&cluster, &format!("-k {name} touch k --ttl 5h")).await.ok();
         assert_eq!(hours(&mut redis, "k"), Some(5));
-        run(&cluster, &format!("-k {name} touch absent --ttl 5h")).await.code_is(3);
+        assert_eq!(run(&cluster, &format!("-k {name} touch absent --ttl 5h")).await.code, 3);
         assert_eq!(redis.pipeline(&["EXPIRE k -1", "GET k"]), [":1", "$-1"]);
     }
     run(&cluster, "touch k").await.refused(&["--ttl"]);
@@ -78,7 +78,7 @@ async fn expiry_changes_alike_in_both_modes() {
 async fn default_ttl_and_conditions_outlast_conversions_and_restores() {
     let cluster = start(1).await;
     let mut redis = Redis::connect(&cluster.nodes[0], 2);
-    for command in ["SET k v NX", "GETDEL k", "SET k v GET"] {
+    for command in ["SET k v NX", "GETDEL k", "SET k v GET", "EXPIRE k 10 GT"] {
         let reply = redis.call(command);
         assert!(reply.starts_with("-ERR") && reply.contains("alter ap --conditions relaxed"), "{reply}");
     }
@@ -89,6 +89,7 @@ async fn default_ttl_and_conditions_outlast_conversions_and_restores() {
         let commands = ["SET k 1 NX", "SET k 2 NX", "GETDEL k", "SET k 3 EX 18000", "PERSIST k", "SET plain 4"];
         assert_eq!(redis.pipeline(&commands), ["+OK", "$-1", "$1 1", "+OK", ":1", "+OK"]);
         assert_eq!([hours(&mut redis, "k"), hours(&mut redis, "plain")], [Some(2); 2]);
+        redis.expect("EXPIRE k 10 NX", ":0");
         assert_eq!(redis.exec(&["DEL k", "EXPIRE plain 25200"]), "*2 :1 :1");
         run(&cluster, &format!("keyspace convert ap --mode {mode} --yes")).await.ok();
         assert_eq!(hours(&mut redis, "plain"), Some(7));

@@ -194,7 +194,8 @@ pub(super) fn evaluate_operation(
             let value = Bytes::from(number.to_string());
             Ok(RowAction::Put { value, expires_ms, number: Some(number), is_protected: rules.is_lock(found) })
         }
-        Operation::Touch { ttl_ms, .. } => {
+        Operation::Touch { ttl_ms, if_version, .. } => {
+            let found = found.filter(|entry| if_version.is_none_or(|version| version == entry.version));
             let entry = found.ok_or(OperationStatus::ConditionFailed)?;
             let expires_ms = match ttl_ms {
                 Some(ttl_ms) => Some(Expiry::from_ttl_ms(*ttl_ms).unix_ms(time_ms)),

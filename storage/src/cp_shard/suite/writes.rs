@@ -162,14 +162,16 @@ fn an_increment_keeps_the_expiry(fixture: &mut dyn Fixture) {
 
 fn a_touch_changes_only_the_expiry(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
-    let touch = |ttl_ms| vec![Operation::Touch { key: bytes("k"), ttl_ms }];
-    replica.write_ok(vec![put_ttl("k", "v", 500)]);
+    let touch = |ttl_ms| vec![Operation::Touch { key: bytes("k"), ttl_ms, if_version: None }];
+    let first = replica.write_ok(vec![put_ttl("k", "v", 500)])[0].version;
     for ttl_ms in [Some(9_000), None, Some(700)] {
         replica.time_ms += 400;
         let version = replica.write_ok(touch(ttl_ms))[0].version.unwrap();
         let expected = Entry::plain(version, Some(bytes("v")), ttl_ms.map(|ttl_ms| replica.time_ms + ttl_ms));
         assert_eq!(replica.shard.get(b"k").unwrap().entry, Some(expected));
     }
+    let outdated = vec![Operation::Touch { key: bytes("k"), ttl_ms: None, if_version: first }];
+    assert!(matches!(replica.write(outdated), Outcome::Written { applied: false, .. }));
     replica.time_ms += 700;
     assert!(matches!(replica.write(touch(None)), Outcome::Written { applied: false, .. }), "it has expired");
     assert_eq!(replica.value("k"), None);

@@ -121,7 +121,11 @@ pub fn operation(operation: proto::Operation) -> Result<Operation, Refused> {
             delta: increment.delta,
             return_previous: increment.return_previous,
         }),
-        Some(operation::Kind::Touch(touch)) => Ok(Operation::Touch { key: touch.key, ttl_ms: touch.ttl_ms }),
+        Some(operation::Kind::Touch(touch)) => Ok(Operation::Touch {
+            key: touch.key,
+            ttl_ms: touch.ttl_ms,
+            if_version: touch.if_version.as_ref().map(version),
+        }),
         Some(operation::Kind::Add(add)) => Ok(Operation::Add { key: add.key, element: add.element }),
         Some(operation::Kind::Remove(remove)) => Ok(Operation::Remove { key: remove.key, element: remove.element }),
     }

@@ -123,7 +123,9 @@ pub fn operation(operation: Operation) -> proto::Operation {
         Operation::Increment { key, delta, return_previous } => {
             Kind::Increment(proto::Increment { key, delta, return_previous })
         }
-        Operation::Touch { key, ttl_ms } => Kind::Touch(proto::Touch { key, ttl_ms }),
+        Operation::Touch { key, ttl_ms, if_version } => {
+            Kind::Touch(proto::Touch { key, ttl_ms, if_version: if_version.map(version) })
+        }
         Operation::Add { key, element } => Kind::Add(proto::Add { key, element }),
         Operation::Remove { key, element } => Kind::Remove(proto::Remove { key, element }),
     };

@@ -120,8 +120,8 @@ fn placed(operation: frame::Operation, keyspace: &KeyspaceRow, sharding: Shardin
         frame::Operation::Increment { delta, return_previous, .. } => {
             Operation::Increment { key, delta, return_previous }
         }
-        frame::Operation::Touch { ttl_ms: ttl, .. } => {
-            Operation::Touch { key, ttl_ms: ttl_ms(ttl)?.or(ap_default_ttl_ms(keyspace)) }
+        frame::Operation::Touch { ttl_ms: ttl, if_version, .. } => {
+            Operation::Touch { key, ttl_ms: ttl_ms(ttl)?.or(ap_default_ttl_ms(keyspace)), if_version }
         }
         frame::Operation::Add { .. } | frame::Operation::Remove { .. } => {
             return crdt::operation(operation, key, keyspace.id, MergeRule::Lww);

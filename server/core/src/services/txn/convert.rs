@@ -34,6 +34,7 @@ impl TryFrom<proto::TxnOperation> for TxnOperation {
             Some(Kind::Delete(delete)) => write(operation::Kind::Delete(delete))?,
             Some(Kind::Increment(increment)) => write(operation::Kind::Increment(increment))?,
             Some(Kind::Touch(touch)) => write(operation::Kind::Touch(touch))?,
+            Some(Kind::Update(update)) => Step::Update(Box::new(update)),
             Some(Kind::Get(get)) => Step::Get(get.key),
             Some(Kind::Check(proto::TxnCheck { condition: None, .. })) => {
                 return Err(malformed("condition", "is missing from a check: use absent, present, version or value"));
@@ -46,7 +47,8 @@ impl TryFrom<proto::TxnOperation> for TxnOperation {
                 Step::CheckRange { range: key_range(check.range), fingerprint: check.fingerprint }
             }
             None => {
-                let problem = "has an operation without a kind: use put, delete, increment, touch, get, check, scan or range_check";
+                let problem = "has an operation without a kind: use put, delete, increment, touch, update, get, check, \
+                    scan or range_check";
                 return Err(malformed("operations", problem));
             }
         };
@@ -87,6 +89,7 @@ fn operation_to_proto(TxnOperation { keyspace, step }: TxnOperation) -> proto::T
             // Sets exist only in AP keyspaces, which have no transactions.
             Some(operation::Kind::Add(_) | operation::Kind::Remove(_)) | None => None,
         },
+        Step::Update(update) => Some(Kind::Update(*update)),
         // Only the Redis protocol has them.
         Step::Watch(_) | Step::BreakWatches(_) | Step::CheckWatch { .. } => None,
         // No request has one.

@@ -9,6 +9,7 @@ pub mod lock;
 pub mod optimistic;
 mod read_memory;
 mod request;
+mod update;
 
 pub use collection::CollectionWrite;
 pub use convert::encode;
@@ -86,6 +87,15 @@ impl<'a> TxnCall<'a> {
 
     /// Runs a transaction. A failed condition is part of the reply, not an error.
     pub async fn transact(&self, request: TxnRequest) -> Result<proto::TransactReply, Error> {
+        if request.operations.iter().any(|operation| matches!(operation.step, Step::Update(_))) {
+            let updating: BoxFuture<'_, _> = Box::pin(update::transact(self, request));
+            return updating.await;
+        }
+        self.commit(request).await
+    }
+
+    /// Runs a transaction that has no update.
+    async fn commit(&self, request: TxnRequest) -> Result<proto::TransactReply, Error> {
         let work = async {
             let operations = &request.operations;
             request::check_size(operations)?;

@@ -3,6 +3,7 @@
 
 use super::{TxnCall, TxnOperation};
 use bytes::Bytes;
+use kvorum_consensus::txn::Reservation;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -50,7 +51,7 @@ pub async fn run<T: Optimistic>(transaction: &mut T, timeout: Duration) -> Optio
     let mut conflicts: u32 = 0;
     loop {
         let attempt = transaction.attempt(&mut reservation).await;
-        release(&transaction.call(), &mut reservation).await;
+        release(&transaction.call(), &mut reservation);
         let keys = match attempt {
             Attempt::Done(output) => return Some(output),
             Attempt::Conflict(keys) => keys,
@@ -73,9 +74,10 @@ pub async fn run<T: Optimistic>(transaction: &mut T, timeout: Duration) -> Optio
     }
 }
 
-/// If this fails, the reservation expires.
-pub async fn release(call: &TxnCall<'_>, reservation: &mut Option<Bytes>) {
-    if let Some(token) = reservation.take() {
-        drop(call.release(token).await);
+/// Releases a reservation that this node has made. It does not pass the gate, because a caller that is refused there
+/// would keep other writers waiting until the reservation expires.
+pub fn release(call: &TxnCall<'_>, reservation: &mut Option<Bytes>) {
+    if let Some(Ok(reservation)) = reservation.take().map(Reservation::decode) {
+        call.frontend.node.transactions().release(reservation);
     }
 }

@@ -17,6 +17,7 @@ use kvorum_api::{
         KEY_BYTES_MAX, LARGE_TXN_OPERATIONS_MAX, TXN_BYTES_MAX, TXN_OPERATIONS_MAX, TXN_RANGES_MAX,
         large_txn_overhead_bytes,
     },
+    proto,
 };
 use kvorum_consensus::{
     metadata::KeyspaceRow,
@@ -56,6 +57,8 @@ pub enum Step {
         operation: Operation,
         lease: Option<u64>,
     },
+    /// It becomes other steps before its transaction runs.
+    Update(Box<proto::TxnUpdate>),
     Get(Bytes),
     /// As [`Action::Head`].
     Head(Bytes),
@@ -93,10 +96,21 @@ impl Step {
         }
     }
 
+    /// The key that a client's write or update changes.
+    #[must_use]
+    pub fn written_key(&self) -> Option<&Bytes> {
+        match self {
+            Step::Write { operation, .. } => Some(operation.key()),
+            Step::Update(update) => Some(&update.key),
+            _ => None,
+        }
+    }
+
     /// What counts against `txn_bytes_max`.
     fn data_bytes(&self) -> usize {
         match self {
             Step::Write { operation, .. } => operation_bytes(operation),
+            Step::Update(update) => update.key.len() + update.changes.len(),
             Step::PutCollection(write) => write.bytes(),
             Step::Note(note) => note.key.len() + note.body.len(),
             Step::Check { key, condition: Condition::Value(value) } => key.len() + value.len(),
@@ -140,6 +154,11 @@ impl TxnOperation {
                 second = Some(Intent::Grant(self.need_to_read()));
                 Intent::Data(Need { action: Permission::Write, ..self.need_to_read() })
             }
+            // The put that it becomes is charged to the quota.
+            Step::Update(_) => {
+                second = Some(Intent::Grant(self.need_to_read()));
+                Intent::Grant(Need { action: Permission::Write, ..self.need_to_read() })
+            }
             Step::PutCollection(write) => Intent::Write { keyspace, operations: slice::from_ref(&write.operation) },
             Step::Note(_) => Intent::WriteSome(keyspace),
             _ => Intent::Data(self.need_to_read()),
@@ -151,6 +170,7 @@ impl TxnOperation {
         match &self.step {
             Step::Write { operation, .. } => Need::read(&self.keyspace, operation.key()),
             Step::PutCollection(write) => Need::read(&self.keyspace, write.operation.key()),
+            Step::Update(update) => Need::read(&self.keyspace, &update.key),
             Step::Note(note) => Need::read(&self.keyspace, &note.key),
             Step::Get(key)
             | Step::Head(key)
@@ -181,7 +201,13 @@ pub fn cost_bytes(operations: &[TxnOperation]) -> usize {
     operations.iter().map(TxnOperation::bytes).sum::<usize>() + overhead
 }
 
-fn over_limit(field: &'static str, actual: usize, limit: &'static str, max: usize, fix: &'static str) -> Refused {
+pub(super) fn over_limit(
+    field: &'static str,
+    actual: usize,
+    limit: &'static str,
+    max: usize,
+    fix: &'static str,
+) -> Refused {
     Refused::OverLimit { field, actual: actual as u64, limit, max: max as u64, fix }
 }
 
@@ -247,6 +273,7 @@ pub(super) fn action(step: Step, keyspace: &KeyspaceRow, bytes: &mut usize) -> R
     *bytes += step.data_bytes();
     let action = match step {
         Step::Write { operation, lease } => Action::Write(validate::unplaced(operation, keyspace)?, lease.map(LeaseId)),
+        Step::Update(_) => return Err(malformed("update", "cannot be reserved: name its key")),
         Step::PutCollection(write) => write.validate(keyspace)?,
         Step::Get(wanted) => Action::Get(key(wanted)?),
         Step::Head(wanted) => Action::Head(key(wanted)?),

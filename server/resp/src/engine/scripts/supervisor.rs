@@ -128,7 +128,7 @@ pub async fn read_and_evaluate(
             };
             if !is_valid {
                 is_valid = reads.confirm(transaction.store, reservation.as_ref()).await?;
-                optimistic::release(&transaction.call(), reservation).await;
+                optimistic::release(&transaction.call(), reservation);
             }
             if is_valid {
                 transaction.store.server.scripts.replication.publish(&changes).await;
