@@ -28,6 +28,7 @@ fn hours(redis: &mut Redis, key: &str) -> Option<i64> {
 #[tokio::test]
 async fn expiry_changes_alike_in_both_modes() {
     let cluster = start(3).await;
+    run(&cluster, "keyspace alter ap --changes").await.ok();
     let client = connect(&cluster);
     for (db, name) in [(1, "sharded"), (2, "ap")] {
         let mut redis = Redis::connect(&cluster.nodes[0], db);
