@@ -5,9 +5,6 @@ use crate::{
     text,
 };
 
-/// Why a keyspace with another merge rule than `lww` has no default time to live.
-pub const TTL_NEEDS_LWW: &str = "only a keyspace of mode cp, or one that merges by lww, has keys that expire";
-
 /// Why a keyspace of mode AP has no bound.
 pub const NEEDS_CP: &str = "only a keyspace of mode cp can have it, because its replicas must agree on every write";
 

@@ -51,6 +51,7 @@ features! {
     ClientLists = 7, "lists of the clients that a converted keyspace's old shards know";
     ContinuousBackups = 7, "keyspaces that remember that their backup is continuous";
     CounterConversions = 7, "the conversion of integers into counters";
+    CrdtExpiry = 7, "the expiry of counters, sets and siblings";
     DefaultReplicas = 7, "replica counts that rise with the cluster";
     DepartedReplicas = 7, "replaced AP replicas that hand over their writes";
     EncryptedFiles = 7, "the encryption of whole files";
@@ -67,6 +68,7 @@ features! {
     SchemaWithoutMirror = 7, "a schema of a keyspace that is not columnar";
     SinkTables = 7, "runs that name their PostgreSQL table";
     Touches = 7, "touches, which change only the expiry of a key";
+    TypedKeys = 7, "--merge typed";
 }
 
 impl Feature {

@@ -210,8 +210,8 @@ pub const OPTIONS: &[KeyspaceOption] = &[
         value_name: "KIND",
         default: "exact",
         modes: Modes::All,
-        help: "Redis's SET NX and MULTI of several keys while the keyspace is ap: exact refuses them, and relaxed runs \
-               them without isolation, so that two clients can both succeed [default: exact]",
+        help: "Redis's SET NX, scripts and MULTI of several keys while the keyspace is ap: exact refuses them, and \
+               relaxed runs them without isolation, so that two clients can both succeed [default: exact]",
         configuration: None,
     },
 ];

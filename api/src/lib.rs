@@ -16,6 +16,8 @@ pub mod capabilities;
 pub mod collection;
 mod conditions;
 pub mod consumer;
+#[doc(hidden)]
+pub mod decimal;
 pub mod error;
 mod eviction;
 mod expiry;

@@ -1,6 +1,6 @@
 //! Conflict resolution rules for concurrent writes to one key.
 //!
-//! **Invariant.** A keyspace's rule never changes, so entries of different rules never meet under one key.
+//! **Invariant.** A shard's rule never changes, so entries of different rules never meet under one key.
 
 use std::fmt;
 
@@ -16,11 +16,14 @@ pub enum MergeRule {
     Counter,
     /// An observed-remove set: an element stays until a remove that has seen its addition.
     Set,
+    /// Each key is a Redis string, counter, hash, set or sorted set, whose fields and members merge one by one.
+    Typed,
 }
 
 impl MergeRule {
     /// Every rule.
-    pub const ALL: [MergeRule; 4] = [MergeRule::Lww, MergeRule::Siblings, MergeRule::Counter, MergeRule::Set];
+    pub const ALL: [MergeRule; 5] =
+        [MergeRule::Lww, MergeRule::Siblings, MergeRule::Counter, MergeRule::Set, MergeRule::Typed];
 
     /// The word used on the wire, in configuration and on the command line.
     #[must_use]
@@ -30,6 +33,7 @@ impl MergeRule {
             MergeRule::Siblings => "siblings",
             MergeRule::Counter => "counter",
             MergeRule::Set => "set",
+            MergeRule::Typed => "typed",
         }
     }
 

@@ -84,6 +84,8 @@ pub use client::Client;
 pub use error::{ClientError, NotApplied};
 pub use failure::{Failure, FailureKind};
 pub use kv::crdt::{Counters, Element, Sets, Siblings};
+#[doc(hidden)]
+pub use kv::delete_range::{DELETE_PAGE_KEYS, check_deleted_range};
 pub use kv::get::Get;
 pub use kv::into_bytes::IntoBytes;
 pub use kv::keyspace::{Ap, Cp, Keyspace};

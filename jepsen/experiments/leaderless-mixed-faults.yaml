@@ -10,6 +10,7 @@ workloads:
   - {workload: ap-shared-register, clients: 4, rate: 40}
   - {workload: ap-set, clients: 3, rate: 30}
   - {workload: ap-counter, clients: 3, rate: 40}
+  - {workload: redis-ap-typed, clients: 3, rate: 30}
   - {workload: ap-sessions, clients: 3, rate: 40}
 faults:
   - {fault: power-loss, target: one, every: 8s, hold: 500ms..2s}

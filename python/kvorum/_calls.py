@@ -186,7 +186,7 @@ class Client(Resource[_native.Client]):
         replicas: int | Mapping[str, int] | None = None,
         read_level: str | None = None,
         write_ack: Ack | None = None,
-        merge: Literal["lww", "siblings", "counter", "set"] | None = None,
+        merge: Literal["lww", "typed", "siblings", "counter", "set"] | None = None,
         write_order: Literal["quorum", "clock"] | None = None,
         changes: Literal["keys", "new", "new_and_old"] | None = None,
         columnar: bool = False,
@@ -392,6 +392,10 @@ class Keyspace(Resource[_native.Keyspace]):
     def _delete(self, key: Data, *, request_id: str | None = None, **condition: Unpack[Condition]) -> Op[str | None]:
         """Removes a key, which need not exist, and returns the version of the delete."""
         return self._native.delete(key, _test(condition), request_id)
+
+    def _delete_range(self, prefix: Data | None = None, *, start: Data | None = None, end: Data | None = None) -> Op[int]:
+        """Removes the keys with a prefix, or from `start` up to `end`, not atomically. Returns their number."""
+        return self._native.delete_range(_range(prefix, start, end))
 
     def _increment(
         self,

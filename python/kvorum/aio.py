@@ -190,6 +190,7 @@ class Keyspace(_calls.Keyspace):
     put = awaitable(_calls.Keyspace._put)
     put_many = awaitable(_calls.Keyspace._put_many)
     delete = awaitable(_calls.Keyspace._delete)
+    delete_range = awaitable(_calls.Keyspace._delete_range)
     increment = awaitable(_calls.Keyspace._increment)
     update = awaitable(_calls.Keyspace._update)
     touch = awaitable(_calls.Keyspace._touch)

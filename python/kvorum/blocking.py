@@ -198,6 +198,7 @@ class Keyspace(_calls.Keyspace):
     put = blocking(_calls.Keyspace._put)
     put_many = blocking(_calls.Keyspace._put_many)
     delete = blocking(_calls.Keyspace._delete)
+    delete_range = blocking(_calls.Keyspace._delete_range)
     increment = blocking(_calls.Keyspace._increment)
     update = blocking(_calls.Keyspace._update)
     touch = blocking(_calls.Keyspace._touch)

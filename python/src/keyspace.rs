@@ -193,6 +193,16 @@ impl Keyspace {
         Ok(version(delete))
     }
 
+    fn delete_range(&self, bounds: (Option<Data>, Data, Data)) -> PyResult<Op> {
+        let handle = self.handle()?.clone();
+        let ack = self.ack;
+        let (start, end) = match bounds {
+            (Some(prefix), ..) => (prefix.0.clone(), kvorum_api::prefix_end(&prefix.0).unwrap_or_default().into()),
+            (None, start, end) => (start.0, end.0),
+        };
+        Ok(Op::new(async move { Ok(handle.delete_range_with(start, end, ack).await?) }))
+    }
+
     fn increment(&self, key: Data, by: i64, id: Option<&str>) -> PyResult<Op> {
         let handle = self.handle()?;
         let id = convert::request_id(id)?;

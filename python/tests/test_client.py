@@ -151,6 +151,11 @@ def test_many_keys_and_scans(client: Client, store: Keyspace) -> None:
     assert [entry[:2] for entry in last] == [(b"many/0699", b""), (b"many/0698", b"")]
     assert [entry.key for entry in store.scan("many/", after="many/0698")] == [b"many/0699"]
     assert [entry.value for entry in store.scan("many/", where="n = 7", select=["n"])] == [b'{"n":7}']
+    assert store.delete_range(start="many/0100", end="many/0200") == 100
+    assert store.delete_range("many/") == 600
+    assert list(store.scan("many/")) == []
+    with pytest.raises(kvorum.InvalidRequest, match="drop the keyspace"):
+        store.delete_range("")
     with pytest.raises(kvorum.InvalidRequest):
         list(client.keyspace("nowhere").scan())
     with pytest.raises(kvorum.Incomplete) as incomplete:

@@ -87,6 +87,14 @@ pub enum Operation {
         /// An entry with another version counts as absent.
         if_version: Option<Version>,
     },
+    /// Changes a key of an AP shard that merges by `typed`. No CP shard logs one.
+    Edit {
+        key: Bytes,
+        /// An encoded [`kvorum_api::frame::edit::Edit`].
+        changes: Bytes,
+        /// As a put's.
+        ttl_ms: Option<u64>,
+    },
 }
 
 /// An atomic client write.
@@ -317,7 +325,8 @@ impl Operation {
             Operation::Put { key, .. }
             | Operation::Delete { key, .. }
             | Operation::Increment { key, .. }
-            | Operation::Touch { key, .. } => key,
+            | Operation::Touch { key, .. }
+            | Operation::Edit { key, .. } => key,
         }
     }
 
@@ -326,7 +335,8 @@ impl Operation {
             Operation::Put { key, .. }
             | Operation::Delete { key, .. }
             | Operation::Increment { key, .. }
-            | Operation::Touch { key, .. } => key,
+            | Operation::Touch { key, .. }
+            | Operation::Edit { key, .. } => key,
         }
     }
 }

@@ -15,7 +15,7 @@
 use crate::{
     bounds::IMPLIED_TTL_MS,
     codec::{Reader, Writer, field::Field, flag},
-    crdt::CrdtState,
+    crdt::{self, CrdtState, Outline},
     error::StorageError,
     planted,
 };
@@ -45,7 +45,8 @@ pub struct Entry {
     pub version: Version,
     /// The value, or `None` for a tombstone (AP only).
     pub value: Option<Bytes>,
-    /// The entry expires when the shard's logged time reaches this, in Unix milliseconds.
+    /// The entry expires when the shard's logged time reaches this, in Unix milliseconds. A CRDT's follows from its
+    /// state.
     pub expires_ms: Option<u64>,
     /// AP: the coordinator's write counter in this shard; with the actor of [`Entry::last_write`] it forms the entry's
     /// [`Dot`]. CP: the lease that the key is attached to, or 0.
@@ -113,7 +114,7 @@ impl Entry {
     /// An entry that holds a CRDT state.
     #[must_use]
     pub fn from_crdt(rule: MergeRule, version: Version, number: u64, state: &CrdtState) -> Self {
-        Entry { number, rule, ..Entry::plain(version, Some(state.encode()), None) }
+        Entry { number, rule, ..Entry::plain(version, Some(state.encode(rule)), state.expires_ms()) }
     }
 
     /// Resolves a conflict: under LWW the higher version wins, and among equals the later touch. CRDT states are
@@ -127,21 +128,23 @@ impl Entry {
         let crdt = if self.rule == MergeRule::Lww { None } else { self.merge_crdt(&other) };
         let newer = if (other.version, &other.touch) > (self.version, &self.touch) { other } else { self };
         match crdt {
-            Some(crdt) => Entry { value: Some(crdt), ..newer },
+            Some((value, expires_ms)) => Entry { value: Some(value), expires_ms, ..newer },
             None => newer,
         }
     }
 
-    /// The encoded merge of two CRDT states. A state from before a collection adds nothing to one from after it.
-    fn merge_crdt(&self, other: &Entry) -> Option<Bytes> {
+    /// The encoded merge of two CRDT states, and its expiry. A state from before a collection adds nothing to one from
+    /// after it.
+    fn merge_crdt(&self, other: &Entry) -> Option<(Bytes, Option<u64>)> {
         let (ours, theirs) = self.crdt().zip(other.crdt())?;
         if ours.succeeds(other.version) {
-            return self.value.clone();
+            return Some((self.value.clone()?, self.expires_ms));
         }
         if theirs.succeeds(self.version) {
-            return other.value.clone();
+            return Some((other.value.clone()?, other.expires_ms));
         }
-        Some(ours.merge(theirs).encode())
+        let merged = ours.merge(theirs);
+        Some((merged.encode(self.rule), merged.expires_ms()))
     }
 
     /// The decoded CRDT state; `None` under LWW.
@@ -151,14 +154,23 @@ impl Entry {
             return None;
         }
         let stored = self.value.clone().unwrap_or_default();
-        Some(CrdtState::decode(stored).expect("CRDT state is validated when the entry is decoded"))
+        Some(CrdtState::decode(self.rule, stored).expect("CRDT state is validated when the entry is decoded"))
+    }
+
+    /// `None` under LWW.
+    pub(crate) fn outline(&self) -> Option<Outline> {
+        if self.rule == MergeRule::Lww {
+            return None;
+        }
+        let stored = self.value.clone().unwrap_or_default();
+        Some(Outline::of(self.rule, stored).expect("CRDT state is validated when the entry is decoded"))
     }
 
     #[must_use]
     pub fn digest(&self) -> EntryDigest {
         let context_hash = match (self.rule, &self.value) {
             (MergeRule::Lww, _) | (_, None) => 0,
-            (_, Some(stored)) => CrdtState::context_hash(stored),
+            (_, Some(stored)) => crdt::context_hash(stored),
         };
         EntryDigest { version: self.version, context_hash, touch: self.touch.as_deref().copied() }
     }
@@ -166,7 +178,7 @@ impl Entry {
     /// Whether this is a tombstone or a CRDT with no visible value.
     #[must_use]
     pub fn is_deleted(&self) -> bool {
-        self.value.is_none() || self.crdt().is_some_and(|state| state.is_deleted(self.rule))
+        self.value.is_none() || self.outline().is_some_and(|outline| !outline.has_values)
     }
 
     /// The dot of the write that produced this entry (AP only).
@@ -311,7 +323,7 @@ impl Entry {
         let touch = if traits & HAS_TOUCH != 0 { Some(Arc::new(reader.version()?)) } else { None };
         let value = if flags & HAS_VALUE != 0 { Some(reader.rest()) } else { None };
         if rule != MergeRule::Lww {
-            CrdtState::decode(value.clone().unwrap_or_default())?;
+            Outline::of(rule, value.clone().unwrap_or_default())?;
         }
         reader.end()?;
         let is_protected = traits & IS_PROTECTED != 0;
@@ -326,6 +338,7 @@ fn rule_number(rule: MergeRule) -> u8 {
         MergeRule::Siblings => 1,
         MergeRule::Counter => 2,
         MergeRule::Set => 3,
+        MergeRule::Typed => 4,
     }
 }
 
@@ -336,7 +349,10 @@ fn rule_of(number: u8) -> Option<MergeRule> {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::{crdt::CrdtOp, mutate::raw_and_mutated};
+    use crate::{
+        crdt::{CrdtOp, CrdtWrite},
+        mutate::raw_and_mutated,
+    };
     use kvorum_api::{Actor, NodeId, Stamp, StartCount};
     use proptest::prelude::*;
 
@@ -362,7 +378,8 @@ pub(crate) mod tests {
             for (node, number, element, adds) in writes {
                 let dot = Dot { actor: Actor { node: NodeId(node), start: StartCount(1) }, number };
                 let element = Bytes::from(vec![element]);
-                state.change(dot, if adds { CrdtOp::Add(element) } else { CrdtOp::Remove(element) }).unwrap();
+                let operation = if adds { CrdtOp::Add(element) } else { CrdtOp::Remove(element) };
+                state.change(CrdtWrite::timeless(MergeRule::Set, dot), operation).unwrap();
             }
             state
         })
@@ -478,7 +495,7 @@ pub(crate) mod tests {
     fn sample_set() -> CrdtState {
         let mut state = CrdtState::default();
         let dot = Dot { actor: Actor { node: NodeId(2), start: StartCount(3) }, number: 5 };
-        state.change(dot, CrdtOp::Add("milk".into())).unwrap();
+        state.change(CrdtWrite::timeless(MergeRule::Set, dot), CrdtOp::Add("milk".into())).unwrap();
         state
     }
 

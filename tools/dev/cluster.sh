@@ -234,7 +234,7 @@ load_sample_ap() {
   local admin=(bin/kvctl --endpoints "$(endpoints)")
   "${admin[@]}" keyspace alter "$KEYSPACE" --columnar >/dev/null
   "${admin[@]}" keyspace describe "$KEYSPACE_AP" >/dev/null 2>&1 ||
-    "${admin[@]}" keyspace create "$KEYSPACE_AP" --mode ap --shard-by hash:4 --changes new >/dev/null
+    "${admin[@]}" keyspace create "$KEYSPACE_AP" --mode ap --merge typed --shard-by hash:4 --changes new >/dev/null
   import_sample "$KEYSPACE_AP" ap-sample-is-loaded
 }
 

@@ -18,6 +18,8 @@
 //! malformed frame ends the stream.
 
 mod answer;
+#[doc(hidden)]
+pub mod edit;
 mod read;
 mod reply;
 mod request;

@@ -3,14 +3,15 @@
 //! ```text
 //!   call       kind (1) │ id (8) │ deadline ms (4) │ epoch (8) │ …
 //!   get        1 … level (1 or 5) │ key
-//!   put        2 … request │ operation         delete 3, increment 4, add 6, remove 7, touch 8 likewise
+//!   put        2 … request │ operation         delete 3, increment 4, add 6, remove 7, touch 8, edit 9
 //!   batch      5 … request │ count (4) │ kind (1) operation …
 //!   request    flags (1) │ sequence (8), first sent (8)? │ acknowledgement (1)?
 //!   operation  put        flags (1) │ condition │ key │ value │ ttl ms (8)?
 //!              delete     flags (1) │ condition │ key
 //!              increment  flags (1) │ delta (8) │ key
 //!              add        0 (1) │ key │ element              remove likewise
-//!              touch      flags (1) │ key │ ttl ms (8)?
+//!              touch      flags (1) │ key │ ttl ms (8)? │ version (24)?
+//!              edit       flags (1) │ key │ changes │ ttl ms (8)?
 //!   condition  0 none │ 1 absent │ 2 version (24) │ 3 value │ 4 present │ 5 context
 //! ```
 //!
@@ -182,6 +183,15 @@ pub enum Operation {
         /// An entry with another version counts as absent.
         if_version: Option<Version>,
     },
+    /// Changes a key of a keyspace that merges by `typed`.
+    Edit {
+        /// The key.
+        key: Bytes,
+        /// An encoded [`Edit`](super::edit::Edit).
+        changes: Bytes,
+        /// As a put's.
+        ttl_ms: Option<u64>,
+    },
 }
 
 impl Request {
@@ -312,7 +322,7 @@ impl Call {
                 let (request, ack) = read_parts(reader)?;
                 (ack, Body::Batch { request, operations: read_batch(reader, operations_left)? })
             }
-            6..=8 => {
+            6..=9 => {
                 let (request, ack) = read_parts(reader)?;
                 (ack, Body::Single { request, operation: Operation::read(kind - 2, reader)? })
             }
@@ -332,7 +342,8 @@ impl Operation {
             | Operation::Increment { key, .. }
             | Operation::Add { key, .. }
             | Operation::Remove { key, .. }
-            | Operation::Touch { key, .. } => key,
+            | Operation::Touch { key, .. }
+            | Operation::Edit { key, .. } => key,
         }
     }
 
@@ -344,6 +355,7 @@ impl Operation {
             Operation::Add { .. } => 4,
             Operation::Remove { .. } => 5,
             Operation::Touch { .. } => 6,
+            Operation::Edit { .. } => 7,
         }
     }
 
@@ -357,6 +369,7 @@ impl Operation {
             Operation::Touch { key, ttl_ms, if_version } => {
                 size(key.len()) + ttl_ms.map_or(0, |_| 8) + if_version.map_or(0, |_| Version::BYTES)
             }
+            Operation::Edit { key, changes, ttl_ms } => size(key.len()) + size(changes.len()) + ttl_ms.map_or(0, |_| 8),
             Operation::Add { key, element } | Operation::Remove { key, element } => {
                 size(key.len()) + size(element.len())
             }
@@ -397,6 +410,14 @@ impl Operation {
                     writer.version(*version);
                 }
             }
+            Operation::Edit { key, changes, ttl_ms } => {
+                writer.u8(flags([false, ttl_ms.is_some()]));
+                writer.bytes(key);
+                writer.bytes(changes);
+                if let Some(ttl_ms) = ttl_ms {
+                    writer.u64(*ttl_ms);
+                }
+            }
         }
     }
 
@@ -406,6 +427,7 @@ impl Operation {
             2 | 3 => reader.flags(RETURNS_PREVIOUS)?,
             4 | 5 => reader.flags(0)?,
             6 => reader.flags(HAS_TTL | HAS_VERSION)?,
+            7 => reader.flags(HAS_TTL)?,
             other => return decode_error(format!("unknown kind of operation {other}")),
         };
         let return_previous = flags & RETURNS_PREVIOUS != 0;
@@ -418,6 +440,12 @@ impl Operation {
             let ttl_ms = if flags & HAS_TTL != 0 { Some(reader.u64()?) } else { None };
             let if_version = if flags & HAS_VERSION != 0 { Some(reader.version()?) } else { None };
             return Ok(Operation::Touch { key, ttl_ms, if_version });
+        }
+        if kind == 7 {
+            let key = reader.bytes()?;
+            let changes = reader.bytes()?;
+            let ttl_ms = if flags & HAS_TTL != 0 { Some(reader.u64()?) } else { None };
+            return Ok(Operation::Edit { key, changes, ttl_ms });
         }
         if kind > 3 {
             let key = reader.bytes()?;

@@ -72,6 +72,11 @@ fn operation() -> impl Strategy<Value = Operation> {
         (bytes(9), bytes(9)).prop_map(|(key, element)| Operation::Remove { key, element }),
         (bytes(9), any::<Option<u64>>(), proptest::option::of(version()))
             .prop_map(|(key, ttl_ms, if_version)| Operation::Touch { key, ttl_ms, if_version }),
+        (bytes(9), bytes(9), any::<Option<u64>>()).prop_map(|(key, changes, ttl_ms)| Operation::Edit {
+            key,
+            changes,
+            ttl_ms
+        }),
     ]
 }
 

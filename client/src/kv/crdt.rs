@@ -13,10 +13,10 @@ use super::{
     get::Get,
     into_bytes::IntoBytes,
     keyspace::{Ap, Cp, Keyspace},
-    operation::{Delete, Increment, Put},
+    operation::{Delete, Increment, Put, Touch},
     write::Write,
 };
-use kvorum_api::proto;
+use kvorum_api::{Expiry, frame::edit::Edit, proto};
 
 /// Handle to a keyspace with merge rule `counter`.
 #[derive(Clone, Debug)]
@@ -101,6 +101,23 @@ impl Counters {
     /// Resets a counter: cancels the increments that the coordinating replica has seen. Others still count.
     pub fn reset(&self, key: impl IntoBytes) -> Write<Delete, Ap> {
         self.0.delete(key)
+    }
+}
+
+impl Keyspace<Ap> {
+    /// For `kvctl` only: changes a key of a keyspace that merges by `typed`.
+    #[doc(hidden)]
+    pub fn edit(&self, key: impl IntoBytes, edit: &Edit, expires_ms: Option<u64>) -> Write<Element, Ap> {
+        let ttl_ms = expires_ms.map(|unix_ms| Expiry::At(unix_ms).ttl_ms());
+        let edit = proto::Edit { key: key.into_bytes(), changes: edit.encode(), ttl_ms };
+        self.write(Element(proto::Operation { kind: Some(proto::operation::Kind::Edit(edit)) }))
+    }
+
+    /// For `kvctl` only: makes a key expire at this Unix time.
+    #[doc(hidden)]
+    pub fn expire_at_ms(&self, key: impl IntoBytes, unix_ms: u64) -> Write<Touch, Ap> {
+        let ttl_ms = Some(Expiry::At(unix_ms).ttl_ms());
+        self.write(Touch(proto::Touch { key: key.into_bytes(), ttl_ms, if_version: None }))
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod bulk;
 pub(crate) mod crdt;
+pub(crate) mod delete_range;
 pub(crate) mod get;
 pub(crate) mod into_bytes;
 pub(crate) mod keyspace;

@@ -337,6 +337,7 @@ fn operation_key(operation: &proto::Operation) -> &Bytes {
         Some(Kind::Delete(delete)) => &delete.key,
         Some(Kind::Increment(increment)) => &increment.key,
         Some(Kind::Touch(touch)) => &touch.key,
+        Some(Kind::Edit(edit)) => &edit.key,
         Some(Kind::Add(add)) => &add.key,
         Some(Kind::Remove(remove)) => &remove.key,
         None => &NONE,
@@ -379,6 +380,7 @@ fn check_batch(operations: &[proto::Operation]) -> Result<(), Refused> {
             Some(Kind::Delete(delete)) => check_key(&delete.key)?,
             Some(Kind::Increment(increment)) => check_key(&increment.key)?,
             Some(Kind::Touch(touch)) => check_key(&touch.key)?,
+            Some(Kind::Edit(edit)) => check_key(&edit.key)?,
             Some(Kind::Add(proto::Add { key, element }) | Kind::Remove(proto::Remove { key, element })) => {
                 check_key(key)?;
                 check_value(element)?;

@@ -14,6 +14,9 @@ pub(crate) fn operation(operation: &proto::Operation) -> Option<frame::Operation
         Kind::Delete(delete) => self::delete(delete),
         Kind::Increment(increment) => self::increment(increment),
         Kind::Touch(touch) => self::touch(touch),
+        Kind::Edit(edit) => {
+            frame::Operation::Edit { key: edit.key.clone(), changes: edit.changes.clone(), ttl_ms: edit.ttl_ms }
+        }
         Kind::Add(add) => frame::Operation::Add { key: add.key.clone(), element: add.element.clone() },
         Kind::Remove(remove) => frame::Operation::Remove { key: remove.key.clone(), element: remove.element.clone() },
     })

@@ -1,7 +1,7 @@
 //! A keyspace's bound, eviction policy and default time to live.
 
 use super::{ClusterMap, ClusterVersion, KeyspaceRow, plan::keyspace_spec::invalid};
-use kvorum_api::{AdminError, EvictionPolicy, Feature, MergeRule, Mode, bound};
+use kvorum_api::{AdminError, EvictionPolicy, Feature, Mode, bound};
 use kvorum_storage::{
     bounds::{BoundSettings, EvictionRule},
     record,
@@ -51,15 +51,12 @@ impl BoundOptions {
 /// Checks that a keyspace can have these options.
 ///
 /// # Errors
-/// The mode or the merge rule does not allow one, or a value is out of range.
+/// The mode does not allow one, or a value is out of range.
 pub fn check_bound(map: &ClusterMap, row: &KeyspaceRow, options: BoundOptions) -> Result<(), AdminError> {
     if row.mode == Mode::Ap && options.bytes_max > 0 {
         return Err(invalid("max_bytes", bound::NEEDS_CP));
     }
     if row.mode == Mode::Ap && options.default_ttl_ms > 0 {
-        if row.merge != MergeRule::Lww {
-            return Err(invalid("default_ttl", bound::TTL_NEEDS_LWW));
-        }
         Feature::ApDefaultTtl.require(map.feature_version.0).map_err(|refusal| refusal.invalid("default_ttl"))?;
     }
     if let Some(problem) = bound::size_problem(options.bytes_max, map.shard_count(row.id)) {

@@ -153,7 +153,7 @@ tagged!(Sharding as Meta { 1 => Range {}, 2 => Hash {}, 3 => Partitioned { 0: de
 tagged!(WriteAck as Meta { 1 => One {}, 2 => Quorum {}, 3 => All {}, 4 => LocalQuorum {} });
 tagged!(SplitMode as Meta { 0 => Off {}, 1 => Manual {}, 2 => Auto {} });
 tagged!(LeaderMode as Meta { 0 => Spread {}, 1 => Together {}, 2 => Auto {} });
-tagged!(MergeRule as Meta { 0 => Lww {}, 1 => Siblings {}, 2 => Counter {}, 3 => Set {} });
+tagged!(MergeRule as Meta { 0 => Lww {}, 1 => Siblings {}, 2 => Counter {}, 3 => Set {}, 4 => Typed {} });
 tagged!(ChangeImages as Meta { 1 => Keys {}, 2 => New {}, 3 => NewAndOld {} });
 tagged!(NodeState { 1 => Active {}, 2 => Draining {}, 3 => Forgetting {} });
 tagged!(ShardStage { 1 => Creating {}, 2 => Ready {}, 3 => Pending {}, 4 => Starting {}, 5 => Retired {} });

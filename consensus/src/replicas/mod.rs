@@ -371,8 +371,11 @@ fn ap_config_of(map: &ClusterMap, keyspace: &KeyspaceRow, row: &ShardRow) -> ApC
     } else {
         None
     };
+    // A restored value keeps the expiry that it had.
+    let is_restoring = keyspace.options.is_restoring && keyspace.options.convert.converts.is_none();
     ApConfig {
         rule: keyspace.merge,
+        default_ttl_ms: if is_restoring { 0 } else { keyspace.options.bound.default_ttl_ms },
         write_order: keyspace.options.write_order,
         value_bytes_max: keyspace.limits.value_bytes_max,
         interval,

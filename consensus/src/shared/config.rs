@@ -36,6 +36,8 @@ pub struct ApConfig {
     pub write_order: WriteOrder,
     /// Size up to which a write may grow a CRDT value.
     pub value_bytes_max: usize,
+    /// The time to live of a CRDT value that is written without one; 0 is none.
+    pub default_ttl_ms: u64,
     /// How long an acknowledged write may be in memory only; zero means fsync before acknowledging.
     pub interval: Duration,
     /// The zone of each replica.

@@ -192,7 +192,7 @@ fn applied(operation: &Operation, step: Option<StepResult>, commit: Option<Versi
     let found = step.map_or(Previous::NotRequested, |step| with_version(step.found, commit));
     let found_nothing = match operation {
         Operation::Delete { condition, .. } => *condition == Condition::Absent || found == Previous::Absent,
-        Operation::Put { .. } | Operation::Increment { .. } | Operation::Touch { .. } => false,
+        Operation::Put { .. } | Operation::Increment { .. } | Operation::Touch { .. } | Operation::Edit { .. } => false,
     };
     let is_unrequested = matches!(operation, Operation::Delete { return_previous: false, .. });
     OperationResult {

@@ -764,7 +764,7 @@ fn may_fail_before(part: &Part, failure: &Failure) -> bool {
         Step::Write(_, Operation::Put { condition, .. } | Operation::Delete { condition, .. }) => {
             *condition != Condition::Always
         }
-        Step::Write(_, Operation::Increment { .. } | Operation::Touch { .. }) => true,
+        Step::Write(_, Operation::Increment { .. } | Operation::Touch { .. } | Operation::Edit { .. }) => true,
         Step::Check(..) | Step::Touch(_) | Step::CheckSpan(..) | Step::Note(_) => true,
         Step::PutCollection(put) => put.condition != Condition::Always,
         Step::SpliceCollection(_) => true,

@@ -8,7 +8,7 @@ use kvorum_consensus::{ap::LoadError, net::peers::MessageKind};
 use kvorum_storage::{
     Entry,
     backup::{CopiedRow, CopyBatch},
-    crdt::{CrdtOp, CrdtState},
+    crdt::{CrdtOp, CrdtState, CrdtWrite},
     fence::{Fence, FenceLevel},
 };
 use std::time::Duration;
@@ -24,11 +24,11 @@ fn source_entry(rule: MergeRule, numbers: &[i64]) -> Option<Entry> {
         let text = Bytes::from(number.to_string());
         let change = match rule {
             MergeRule::Lww => return Entry::plain(version, Some(text), Some(BEGIN_MS + 3_600_000)),
-            MergeRule::Counter => CrdtOp::Increment(*number),
+            MergeRule::Counter | MergeRule::Typed => CrdtOp::Increment(*number),
             MergeRule::Set | MergeRule::Siblings => CrdtOp::Add(text),
         };
         let mut state = CrdtState::default();
-        state.change(Dot { actor, number: 1_000 }, change).expect("one number fits");
+        state.change(CrdtWrite::timeless(rule, Dot { actor, number: 1_000 }), change).expect("one number fits");
         Entry::from_crdt(rule, version, 1_000, &state)
     });
     entries.reduce(Entry::merge)

@@ -14,6 +14,7 @@ mod randomized;
 mod repair;
 mod tombstone_gc;
 mod touch;
+mod typed;
 mod watch;
 mod write_order;
 mod writes;

@@ -13,6 +13,7 @@ use kvorum_api::{
 };
 use kvorum_consensus::{
     Node, RequestContext,
+    copy::conversion::Capacity,
     metadata::{ConvertCommand, KeyspaceRow, KeyspaceSpec, MetadataCommand, Predecessor},
     net::peers::MessageKind,
     txn::{Action, CollectionPut, Lease, Request},
@@ -156,7 +157,10 @@ impl Fixture {
     }
 
     async fn refusal(&self, to: Mode) -> Option<String> {
-        let checked = current_node(&self.cluster).conversions().check(self.row().id, to, TIMEOUT).await;
+        let checked = current_node(&self.cluster)
+            .conversions()
+            .check(self.row().id, if to == Mode::Cp { Capacity::Everything } else { Capacity::Strings }, TIMEOUT)
+            .await;
         checked.err().map(|error| error.to_string())
     }
 

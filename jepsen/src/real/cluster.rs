@@ -19,7 +19,7 @@ use super::{
     shim::Preload,
     webhook::Webhook,
 };
-use crate::workload::{Adapters, BOUNDED_CACHE, REDIS_SESSIONS};
+use crate::workload::{Adapters, BOUNDED_CACHE, REDIS_SESSIONS, TYPED};
 use anyhow::{Context, Result, bail};
 use kvorum_client::admin::{LeaderMode, PlacementOptions, SplitMode};
 use kvorum_launcher::config::{SMALL_CONFIG, member_section};
@@ -483,7 +483,7 @@ fn configurations(nodes: &[Node], key: &Path, features: &Features, leaders: &str
 fn adapters_config(node: &Node) -> String {
     let http = node.addresses.listen_http;
     let redis = node.addresses.listen_redis;
-    let databases = format!("databases = {:?}", [SPREAD, BOUNDED_CACHE, REDIS_SESSIONS, ORDERED, CARTS]);
+    let databases = format!("databases = {:?}", [SPREAD, BOUNDED_CACHE, REDIS_SESSIONS, ORDERED, CARTS, TYPED]);
     format!("listen_http = \"{http}\"\nlisten_redis = \"{redis}\"\n\n[redis]\n{databases}\n\n")
 }
 

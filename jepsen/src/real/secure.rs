@@ -12,7 +12,7 @@ use super::{
     node::Node,
 };
 use crate::workload::{
-    BOUNDED_CACHE, REDIS_SESSIONS, ZONED,
+    BOUNDED_CACHE, REDIS_SESSIONS, TYPED, ZONED,
     converted::CONVERTED,
     expiry::{AP_EXPIRY, EXPIRY},
     feed::{AP_FEED, CONSUMED, FEED, HOOKED, INDEXED},
@@ -190,6 +190,7 @@ impl Secure {
             BOUNDED_CACHE,
             REDIS_SESSIONS,
             CONVERTED,
+            TYPED,
             ZONED,
         ];
         let grants = keyspaces.map(|name| [grant(Action::Read, name, ""), grant(Action::Write, name, "")]).concat();

@@ -312,7 +312,10 @@ impl Caller {
     }
 
     /// Retries a final read until it succeeds.
-    pub async fn retry_until_ok<F: Future<Output = CallResult>>(
+    pub async fn retry_until_ok<
+        E: Into<CallError>,
+        F: Future<Output = Result<(Value, Option<kvorum_client::Receipt>), E>>,
+    >(
         &mut self,
         call: Call,
         make: impl Fn(&Self) -> F,
@@ -320,7 +323,7 @@ impl Caller {
         let until = Instant::now() + FINAL_READ_TIMEOUT;
         loop {
             let future = make(self);
-            if let Some(value) = self.record(call.clone(), future).await {
+            if let Some(value) = self.record_with(call.clone(), future.err_into()).await {
                 return Ok(value);
             }
             if Instant::now() > until {

@@ -34,7 +34,7 @@ pub use adapter::Adapters;
 pub use ap::ZONED;
 pub use caller::{Call, CallError, Caller, CallerConfig, receipt_of, value_of};
 pub use recorder::{Recorder, Sample};
-pub use redis::BOUNDED_CACHE;
+pub use redis::{BOUNDED_CACHE, TYPED};
 pub use sessions::REDIS_SESSIONS;
 
 use adapter::{Protocol, ViaAdapter};
@@ -185,6 +185,13 @@ pub const KINDS: &[WorkloadKind] = &[
         checks: &["counter"],
         clients: 5,
         make: || Box::new(ap::ApCounters::default()),
+    },
+    WorkloadKind {
+        name: "redis-ap-typed",
+        about: "ap: increments and reads of strings, hash fields and scores at quorum, through any node",
+        checks: &["counter"],
+        clients: 5,
+        make: || Box::new(redis::TypedCounters::default()),
     },
     WorkloadKind {
         name: "ap-sessions",

@@ -82,8 +82,9 @@ pub struct Create {
     /// `cp`: Raft, linearizable; `ap`: leaderless, eventually consistent
     #[arg(long, value_name = "cp|ap", default_value = "cp")]
     pub mode: String,
-    /// How concurrent writes merge (ap, immutable): `lww` keeps the last, `siblings` keeps all, `counter` counts every
-    /// increment, `set` keeps every element [default: lww]
+    /// How concurrent writes merge (ap): `lww` keeps the last, `typed` merges Redis's strings, counters, hashes, sets
+    /// and sorted sets, `siblings` keeps all, `counter` counts every increment, `set` keeps every element
+    /// [default: lww]
     #[arg(long, value_name = "RULE")]
     pub merge: Option<String>,
     /// `synced`: writes are durable before they are acknowledged; `interval:10ms` (ap, immutable): they are
@@ -159,9 +160,9 @@ pub struct ConvertKeyspace {
     /// Default number of replicas that must acknowledge a write afterwards (ap) [default: as it is, or quorum]
     #[arg(long, value_name = "ACK", value_parser = parse::ack)]
     pub write_ack: Option<WriteAck>,
-    /// From cp to ap: `counter` makes a counter of each integer, and any other value cancels the conversion
-    /// [default: lww]
-    #[arg(long, value_name = "lww|counter", value_parser = ["lww", "counter"], hide_possible_values = true)]
+    /// The merge rule afterwards (ap): `typed` also takes increments, hashes, sets and sorted sets; `counter` makes a
+    /// counter of each integer of a cp keyspace [default: as it is, or lww]
+    #[arg(long, value_name = "lww|typed|counter", value_parser = ["lww", "typed", "counter"], hide_possible_values = true)]
     pub merge: Option<String>,
     /// Copy at most this much a second: 32MiB [default: unlimited]
     #[arg(long, value_name = "SIZE", value_parser = parse::size)]

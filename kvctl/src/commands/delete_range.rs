@@ -11,15 +11,10 @@ use crate::{
 };
 use anyhow::Context as _;
 use bytes::Bytes;
-use futures::{StreamExt as _, stream};
 use kvorum_api::MergeRule;
-use kvorum_client::{ClientError, Effect, Failure, FailureKind, ReadLevel, Routing, WriteAck};
+use kvorum_client::{ClientError, DELETE_PAGE_KEYS, Effect, Failure, FailureKind, ReadLevel, Routing, WriteAck};
 use serde_json::json;
 use std::{ffi::OsString, process::ExitCode};
-
-/// Keys of one scan, so that none stays open for long.
-const PAGE_KEYS: u64 = 4_096;
-const CONCURRENT_DELETES_MAX: usize = 256;
 
 struct Deleter {
     access: KeyspaceAccess,
@@ -28,7 +23,6 @@ struct Deleter {
     full_scan: bool,
     is_dry_run: bool,
     lists_keys: bool,
-    has_siblings: bool,
     ack: Option<WriteAck>,
     /// The keys that were deleted, or found by a dry run.
     count: u64,
@@ -55,7 +49,6 @@ pub async fn run(globals: &Globals, output: &Output, flags: Delete) -> anyhow::R
         full_scan: range.full_scan,
         is_dry_run: range.dry_run,
         lists_keys: range.dry_run && output.format != OutputFormat::Json,
-        has_siblings,
         ack,
         count: 0,
         after: None,
@@ -156,10 +149,11 @@ impl Deleter {
                     stdout.line(&field(key))?;
                 }
             } else if !self.is_dry_run {
-                self.delete_all(&page, level).await.with_context(|| progress(self.count, false))?;
+                let deleted = self.access.delete_listed(&page, Some(level), self.ack).await;
+                deleted.with_context(|| progress(self.count, false))?;
             }
             self.count += page.len() as u64;
-            if (page.len() as u64) < PAGE_KEYS {
+            if (page.len() as u64) < DELETE_PAGE_KEYS {
                 return stdout.flush();
             }
             self.after = page.last().cloned();
@@ -168,8 +162,7 @@ impl Deleter {
 
     async fn page(&self, level: ReadLevel) -> Result<Vec<Bytes>, ClientError> {
         let [prefix, start, end] = &self.bounds;
-        // A snapshot would be refused on a full disk, which a delete must be able to empty.
-        let mut scan = self.access.scan().per_shard().level(level).keys_only().limit(PAGE_KEYS);
+        let mut scan = self.access.scan().level(level);
         scan = if prefix.is_empty() { scan.start(start.clone()).end(end.clone()) } else { scan.prefix(prefix.clone()) };
         if self.full_scan {
             scan = scan.full_scan();
@@ -177,33 +170,6 @@ impl Deleter {
         if let Some(after) = self.after.clone() {
             scan = scan.after(after);
         }
-        let mut rows = scan.await?;
-        let mut keys = Vec::new();
-        while let Some(entry) = rows.next().await? {
-            keys.push(entry.key);
-        }
-        Ok(keys)
-    }
-
-    async fn delete_all(&self, keys: &[Bytes], level: ReadLevel) -> Result<(), ClientError> {
-        let mut deletes =
-            stream::iter(keys).map(|key| self.delete(key, level)).buffer_unordered(CONCURRENT_DELETES_MAX);
-        while let Some(deleted) = deletes.next().await {
-            // Without the request id: it is the command that is repeated, not one delete.
-            deleted.map_err(|error| error.failure().cloned().map_or(error, ClientError::from))?;
-        }
-        Ok(())
-    }
-
-    async fn delete(&self, key: &Bytes, level: ReadLevel) -> Result<(), ClientError> {
-        let write = match (self.has_siblings, self.ack) {
-            (true, _) => self.access.siblings().delete(key.clone(), self.access.get(key).level(level).await?.context),
-            (false, Some(_)) => self.access.leaderless().delete(key.clone()),
-            (false, None) => return self.access.delete(key.clone()).await.map(drop),
-        };
-        match self.ack {
-            Some(ack) => write.ack(ack).await.map(drop),
-            None => write.await.map(drop),
-        }
+        scan.keys_to_delete().await
     }
 }

@@ -254,7 +254,7 @@ impl Store {
         self.caller.authorizer()?.require_visible(name)?;
         let keyspace = self.server.frontend.keyspace(name).await?;
         match keyspace.row.merge {
-            MergeRule::Lww | MergeRule::Counter => Ok(keyspace),
+            MergeRule::Lww | MergeRule::Counter | MergeRule::Typed => Ok(keyspace),
             rule => Err(Error::new(format!(
                 "keyspace {name} merges by {rule}, so a key has several values: give its --redis-db to another one"
             ))),

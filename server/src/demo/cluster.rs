@@ -42,6 +42,7 @@ const MORE_KEYSPACES: &str = r#"
 [[keyspaces]]
 name = "demo-ap"
 mode = "ap"
+merge = "typed"
 shard_by = "hash:4"
 changes = "new"
 

@@ -1,8 +1,8 @@
 //! A collection of any kind: opening its row, and finishing it for a write.
 
 use crate::{
-    Descriptor, Element, Error, Hash, Kind, List, Pages, Result, Set, Sizes, SortedSet, Stored, Stream, edit::Write,
-    small::Small, store::Store,
+    Descriptor, Element, ElementChange, Error, Hash, Kind, List, NoPages, PageEdits, Pages, Result, Set, Sizes,
+    SortedSet, Stored, Stream, edit::Write, page::Key, small::Small, store::Store,
 };
 use bytes::Bytes;
 use std::ops::Range;
@@ -28,6 +28,30 @@ macro_rules! either {
             Collection::Stream($stream) => $of_stream,
         }
     };
+}
+
+impl Stored {
+    /// A row that has all of these elements and no pages, whatever their size. That is JSON, unless a field is not
+    /// UTF-8 or the JSON is longer than any value. The elements must have distinct names, and there must be one.
+    ///
+    /// # Panics
+    /// If a score is not a number, or it is a stream.
+    #[must_use]
+    pub fn whole(kind: Kind, mut elements: Vec<Element>) -> Stored {
+        if kind == Kind::SortedSet {
+            elements.sort_by(|a, b| Key::by_score(a.score, &a.name).cmp(&Key::by_score(b.score, &b.name)));
+        }
+        if kind != Kind::Hash || elements.iter().all(|element| str::from_utf8(&element.name).is_ok()) {
+            let value = Small::build(kind, elements.clone(), usize::MAX).expect("JSON can hold these elements").json();
+            if value.len() <= kvorum_api::limits::VALUE_BYTES_CEILING {
+                let descriptor = Descriptor { kind, count: elements.len() as u64, paging: None };
+                return Stored { value, descriptor, edits: PageEdits::default() };
+            }
+        }
+        let mut root = Collection::new(kind).with_sizes(Sizes { small_bytes_max: 0, page_bytes: 1 << 40 });
+        root.extend(&mut NoPages, elements).expect("a new collection needs no page");
+        root.finish(0).expect("it has an element")
+    }
 }
 
 impl Collection {
@@ -94,6 +118,16 @@ impl Collection {
     #[must_use]
     pub fn is_changed(&self) -> bool {
         either!(self, store => store.changed, stream => stream.is_changed())
+    }
+
+    /// Has a hash, a set or a sorted set note what is put and removed, until [`Collection::take_changes`].
+    pub fn note_changes(&mut self) {
+        either!(self, store => store.changes = Some(Vec::new()), _ => ());
+    }
+
+    /// What was noted, in order. A put of an equal element is among it.
+    pub fn take_changes(&mut self) -> Vec<ElementChange> {
+        either!(self, store => store.changes.take().unwrap_or_default(), _ => Vec::new())
     }
 
     /// What to write in place of the row that was opened; `None` if it is empty, and the row must be deleted.

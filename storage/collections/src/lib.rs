@@ -101,6 +101,13 @@ pub struct Element {
     pub score: f64,
 }
 
+/// What an operation has done to an element with a unique name.
+#[derive(Clone, Debug, PartialEq)]
+pub enum ElementChange {
+    Put(Element),
+    Removed(Bytes),
+}
+
 impl Element {
     fn named(name: Bytes) -> Element {
         Element { name, ..Element::default() }

@@ -3,7 +3,7 @@
 //! An operation loads every page that it needs before its first edit, so a missing page changes nothing.
 
 use crate::{
-    Descriptor, Element, Error, Kind, PageEdits, Pages, Paging, Result, Sizes, Stored,
+    Descriptor, Element, ElementChange, Error, Kind, PageEdits, Pages, Paging, Result, Sizes, Stored,
     edit::Write,
     load::{Loader, Purpose, remaining_bytes},
     page::{Key, Layout, Node, put_string, take_string},
@@ -25,6 +25,8 @@ pub struct Store {
     /// The generation of the stored pages that the trees refer to.
     pub generation: Option<u64>,
     pub changed: bool,
+    /// `None` unless changes are noted. An operation that fails may have added to them.
+    pub changes: Option<Vec<ElementChange>>,
     form: Form,
 }
 
@@ -161,7 +163,7 @@ impl Store {
     }
 
     fn of(kind: Kind, form: Form) -> Store {
-        Store { kind, sizes: Sizes::default(), generation: None, changed: false, form }
+        Store { kind, sizes: Sizes::default(), generation: None, changed: false, changes: None, form }
     }
 
     pub fn open(value: &[u8], descriptor: &Descriptor) -> Result<Store> {
@@ -331,6 +333,9 @@ impl Store {
             // The sum turns -0 into 0.
             element.score += 0.0;
         }
+        if let Some(changes) = &mut self.changes {
+            changes.extend(elements.iter().cloned().map(ElementChange::Put));
+        }
         let before = self.count();
         let mut loader = self.loader(pages);
         match &mut self.form {
@@ -398,6 +403,10 @@ impl Store {
 
     /// Removes elements by name, and returns how many there were.
     pub fn delete(&mut self, pages: &mut dyn Pages, names: &[Bytes]) -> Result<u64> {
+        if self.changes.is_some() {
+            let found = self.find_many(pages, names)?;
+            self.note_removed(found.into_iter().flatten());
+        }
         let before = self.count();
         let mut loader = self.loader(pages);
         match &mut self.form {
@@ -417,6 +426,12 @@ impl Store {
         let before = self.count();
         let clamped = ranges.iter().map(|ranks| overlap(ranks, 0, before));
         let ranges: Vec<Range<u64>> = clamped.filter(|ranks| !ranks.is_empty()).collect();
+        if self.changes.is_some() {
+            for ranks in &ranges {
+                let found = self.range(pages, ranks.clone())?;
+                self.note_removed(found);
+            }
+        }
         let mut loader = self.loader(pages);
         match &mut self.form {
             Form::Paged(trees) => trees.remove(&mut loader, self.sizes, &ranges)?,
@@ -441,6 +456,12 @@ impl Store {
         let elements = self.range(pages, ranks.clone())?;
         self.remove(pages, &[ranks])?;
         Ok(elements)
+    }
+
+    fn note_removed(&mut self, elements: impl IntoIterator<Item = Element>) {
+        if let Some(changes) = &mut self.changes {
+            changes.extend(elements.into_iter().map(|element| ElementChange::Removed(element.name)));
+        }
     }
 
     fn loader<'a>(&self, pages: &'a mut dyn Pages) -> Loader<'a> {

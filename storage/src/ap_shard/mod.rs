@@ -322,6 +322,9 @@ impl ApShard {
             None => write.entry.clone(),
         };
         *gc_due = entry.gc_due().min(*gc_due);
+        if let Some(due) = entry.resets_due() {
+            *gc_due = due.min(*gc_due);
+        }
         batch.put(ColumnFamily::Data, key, entry.encode());
         if let Some((pending, principal)) = pending {
             pending.push(&write.key, old, &entry, principal);

@@ -60,6 +60,12 @@ impl Entry {
         // The stamp first, which spares decoding a recent CRDT state.
         self.version.stamp <= watermark && self.gc_due() <= watermark
     }
+
+    /// The stamp that the CRDT watermark must pass, in a GC round, before a write drops this key's reset records.
+    pub(super) fn resets_due(&self) -> Option<Stamp> {
+        let has_resets = self.rule == MergeRule::Typed && self.outline().is_some_and(|outline| outline.has_resets);
+        if has_resets { Some(self.version.stamp) } else { None }
+    }
 }
 
 impl ApShard {
@@ -114,6 +120,9 @@ impl ApShard {
             match entry.gc_due() {
                 gc_due if gc_due <= marks.watermark_of(&entry) => garbage.push(key),
                 gc_due => progress.gc_due = progress.gc_due.min(gc_due),
+            }
+            if let Some(due) = entry.resets_due().filter(|due| *due > marks.crdt_watermark) {
+                progress.gc_due = progress.gc_due.min(due);
             }
         }
         Ok((garbage, progress))

@@ -111,6 +111,7 @@ fn operation_bytes(operation: &Operation) -> usize {
         Operation::Touch { key, ttl_ms, if_version } => {
             2 + 8 * usize::from(ttl_ms.is_some()) + 24 * usize::from(if_version.is_some()) + 4 + key.len()
         }
+        Operation::Edit { key, changes, .. } => 4 + key.len() + 4 + changes.len(),
     }
 }
 
@@ -248,6 +249,7 @@ pub(super) fn put_operation(writer: &mut Writer, operation: &Operation) {
             }
             writer.bytes(key);
         }
+        Operation::Edit { .. } => unreachable!("the frontend refuses an edit in a CP keyspace"),
     }
 }
 

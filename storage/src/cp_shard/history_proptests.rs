@@ -126,7 +126,7 @@ impl Model {
         for operation in operations {
             let value = match operation {
                 Operation::Put { value, ttl_ms, .. } => Some((value.clone(), ttl_ms.map(|ttl_ms| time_ms + ttl_ms))),
-                Operation::Delete { .. } | Operation::Increment { .. } | Operation::Touch { .. } => None,
+                _ => None,
             };
             self.versions.insert((operation.key().clone(), stamp), value);
         }

@@ -3,7 +3,7 @@
 //! Three replicas of one key write, restart, and receive any earlier state, however late. GC rounds run in steps
 //! between these. Each replica learns of a watermark, and sweeps, at a time of its own.
 
-use super::{CrdtOp, CrdtState, FIRST_CRDT_WATERMARK};
+use super::{CrdtOp, CrdtState, CrdtWrite, FIRST_CRDT_WATERMARK};
 use crate::{ap_shard::DurableMarks, entry::Entry};
 use bytes::Bytes;
 use kvorum_api::{Actor, Dot, MergeRule, NodeId, Stamp, StartCount, Version, VersionVector};
@@ -96,8 +96,8 @@ impl Model {
         match (self.rule, value) {
             (MergeRule::Siblings, _) => CrdtOp::Replace { seen: seen.clone(), value: bytes },
             (MergeRule::Counter, Some(value)) => CrdtOp::Increment(i64::from(value) * 3 - 4),
-            (MergeRule::Counter, None) => CrdtOp::Reset,
-            (MergeRule::Set | MergeRule::Lww, _) => bytes.map_or(CrdtOp::Clear, CrdtOp::Add),
+            (MergeRule::Counter, None) => CrdtOp::Clear,
+            _ => bytes.map_or(CrdtOp::Clear, CrdtOp::Add),
         }
     }
 
@@ -109,9 +109,10 @@ impl Model {
         let mut written = replica.contents.clone();
         let mut state =
             CrdtState::for_write(written.entry.as_ref().and_then(Entry::crdt), replica.marks.crdt_watermark);
+        let write = CrdtWrite::timeless(self.rule, dot);
         for value in operations {
-            let number = state.change(dot, self.operation(*value, &self.read.0));
-            assert_eq!(number, written.uncollected.change(dot, self.operation(*value, &self.read.1)));
+            let number = state.change(write, self.operation(*value, &self.read.0));
+            assert_eq!(number, written.uncollected.change(write, self.operation(*value, &self.read.1)));
         }
         let entry = Entry::from_crdt(self.rule, Version { stamp, actor }, dot.number, &state);
         assert_eq!(Entry::decode(entry.encode()).as_ref(), Ok(&entry));
@@ -238,7 +239,7 @@ fn without_the_second_pass_a_concurrent_write_brings_removed_values_back() {
 fn format_2_golden_bytes() {
     let mut state = CrdtState::for_write(None, Stamp(9));
     let dot = Dot { actor: Actor { node: NodeId(2), start: StartCount(3) }, number: 5 };
-    state.change(dot, CrdtOp::Increment(7)).unwrap();
+    state.change(CrdtWrite::timeless(MergeRule::Counter, dot), CrdtOp::Increment(7)).unwrap();
     #[rustfmt::skip]
     let fixture: &[u8] = &[
         2,  0, 0, 0, 36,  0, 1,  0, 0, 0, 0, 0, 0, 0, 2,  0, 0, 0, 0, 0, 0, 0, 3,  0, 1,
@@ -247,6 +248,6 @@ fn format_2_golden_bytes() {
         0, 0, 0, 25,  3,  0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 7,  0, 0, 0, 0, 0, 0, 0, 5,
         0, 0, 0, 0, 0, 0, 0, 9,
     ];
-    assert_eq!(state.encode(), fixture);
-    assert_eq!(CrdtState::decode(Bytes::from_static(fixture)).unwrap(), state);
+    assert_eq!(state.encode(MergeRule::Counter), fixture);
+    assert_eq!(CrdtState::decode(MergeRule::Counter, Bytes::from_static(fixture)).unwrap(), state);
 }

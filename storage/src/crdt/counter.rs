@@ -12,149 +12,147 @@
 //! Reset records are lost when a deleted counter is collected. So in a shard that collects, an actor whose cell was
 //! reset starts again from zero, and its new cell names its first write: resets of earlier writes do not apply to it.
 //!
+//! A field or a member with a score has cells and reset records of its own. Totals wrap around, which keeps their
+//! differences exact.
+//!
 //! **Invariant.** The value is the sum of all increments that no reset has seen. Only its actor writes a cell.
 
-use super::Overflow;
-use crate::codec::{Reader, Writer};
-use bytes::Bytes;
-use kvorum_api::{Actor, Dot};
+use super::items::{Content, Item, Items, Origin, Slot};
+use crate::planted;
+use kvorum_api::{Actor, Stamp};
 use std::collections::{BTreeMap, BTreeSet};
 
-type Items = BTreeSet<(Dot, Bytes)>;
+/// An actor's cell.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Cell {
+    /// The sum of the actor's increments: whole numbers under the rule `counter`, and else
+    /// [fixed-point ones](kvorum_api::decimal).
+    pub(super) total: i128,
+    /// The number of the first write that the total includes; 0 if it includes all of the actor's.
+    pub(super) since: u64,
+    pub(super) rounding: Option<Rounding>,
+}
 
-const CELL: u8 = 1;
-const RESET: u8 = 2;
-/// A cell that names its first write (feature version 5).
-const CELL_SINCE: u8 = 3;
-
-/// The size of one actor's record in a reset.
-const RESET_ENTRY_BYTES: usize = 16 + 8 + 16;
+/// What the writer of a score's cell has replied, which a sum of totals can miss in the last digits. Both are the bits
+/// of a double.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Rounding {
+    /// The sum of the score's items after the write.
+    pub(super) sum: u64,
+    /// The score while the items have that sum.
+    pub(super) score: u64,
+}
 
 /// An actor's running total as of one of its writes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct ActorTotal {
-    /// The number of the write.
-    number: u64,
-    /// The sum of the actor's increments. They are 64-bit, so 128 bits cannot overflow in practice.
-    total: i128,
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct SeenTotal {
+    pub(super) actor: Actor,
+    pub(super) number: u64,
+    pub(super) total: i128,
 }
 
-/// An actor's cell.
-#[derive(Clone, Copy, Debug)]
-struct Cell {
-    latest: ActorTotal,
-    /// The number of the first write that the total includes; 0 if it includes all of the actor's.
-    since: u64,
+impl SeenTotal {
+    pub(super) const BYTES: usize = 16 + 8 + 16;
 }
 
-/// The decoded items of a counter.
+/// The cells and reset records of one slot.
 #[derive(Debug, Default)]
-struct CounterState {
-    cells: BTreeMap<Actor, Cell>,
+pub(super) struct Counter {
+    /// Each with the number of its latest write.
+    cells: BTreeMap<Actor, (u64, Cell)>,
     /// Per actor, the newest total that any reset has seen.
-    resets: BTreeMap<Actor, ActorTotal>,
+    resets: BTreeMap<Actor, SeenTotal>,
 }
 
-impl CounterState {
-    fn decode(items: &Items) -> Self {
-        let mut state = CounterState::default();
-        for (dot, payload) in items {
-            // A payload that cannot be read counts as nothing.
-            let _ = state.read(*dot, payload.clone());
-        }
-        state
-    }
-
-    fn read(&mut self, dot: Dot, payload: Bytes) -> Option<()> {
-        match *payload.first()? {
-            kind @ (CELL | CELL_SINCE) => {
-                let mut reader = Reader::open("cell", payload, kind).ok()?;
-                let latest = ActorTotal { number: dot.number, total: reader.u128().ok()?.cast_signed() };
-                let since = if kind == CELL_SINCE { reader.u64().ok()? } else { 0 };
-                self.cells.insert(dot.actor, Cell { latest, since });
-            }
-            RESET => {
-                let mut reader = Reader::open("reset", payload, RESET).ok()?;
-                for _ in 0..reader.count(RESET_ENTRY_BYTES).ok()? {
-                    let actor = reader.actor().ok()?;
-                    let number = reader.u64().ok()?;
-                    let seen = ActorTotal { number, total: reader.u128().ok()?.cast_signed() };
-                    let newest = self.resets.entry(actor).or_default();
-                    *newest = seen.max(*newest);
+impl Counter {
+    pub(super) fn of(items: &[&Item]) -> Counter {
+        let mut counter = Counter::default();
+        for Item { origin, content, .. } in items {
+            match content {
+                Content::Value(_) => {}
+                Content::Cell(cell) => drop(counter.cells.insert(origin.dot.actor, (origin.dot.number, *cell))),
+                Content::Reset(totals) => {
+                    for seen in totals {
+                        let newest = counter.resets.entry(seen.actor).or_insert(*seen);
+                        *newest = *seen.max(newest);
+                    }
                 }
             }
-            _ => return None,
         }
-        Some(())
+        counter
     }
 
-    /// The total and the first write of the cell that an increment under `dot` adds to.
-    fn cell_before(&self, dot: Dot, restarts: bool) -> (i128, u64) {
-        if let Some(cell) = self.cells.get(&dot.actor) {
-            return (cell.latest.total, cell.since);
+    /// `None` if there was no increment since the last reset.
+    pub(super) fn sum(&self) -> Option<i128> {
+        let counted = |(actor, (_, cell)): (&Actor, &(u64, Cell))| {
+            cell.total.wrapping_sub(self.reset_of(actor, cell.since).map_or(0, |seen| seen.total))
+        };
+        self.cells.iter().map(counted).reduce(i128::wrapping_add)
+    }
+
+    /// The cell of a write that adds `amount`. With `restarts`, a new cell does not continue the total that was reset.
+    pub(super) fn cell_after(&self, origin: Origin, amount: i128, restarts: bool) -> Cell {
+        let actor = &origin.dot.actor;
+        let (total, since) = if let Some((_, cell)) = self.cells.get(actor) {
+            (cell.total, cell.since)
+        } else {
+            let since = if restarts { origin.dot.number } else { 0 };
+            // Writes of one round share a dot, so a reset earlier in this round applies to the new cell too.
+            (self.reset_of(actor, since).map_or(0, |seen| seen.total), since)
+        };
+        Cell { total: total.wrapping_add(amount), since, rounding: None }
+    }
+
+    /// The reset of the actor's cell that begins with the write `since`.
+    fn reset_of(&self, actor: &Actor, since: u64) -> Option<&SeenTotal> {
+        self.resets.get(actor).filter(|seen| seen.number >= since)
+    }
+
+    fn needs_resets(&self) -> bool {
+        self.cells.iter().any(|(actor, (_, cell))| self.reset_of(actor, cell.since).is_some())
+    }
+}
+
+/// Replaces the writer's own cell.
+pub(super) fn put_cell(items: &mut Items, slot: Slot, origin: Origin, cell: Cell) {
+    items.remove(&slot, |item| matches!(item.content, Content::Cell(_)) && item.origin.dot.actor == origin.dot.actor);
+    items.insert(slot, origin, Content::Cell(cell));
+}
+
+/// Removes the values of a slot, and replaces its cells with a record of their totals.
+pub(super) fn clear_slot(items: &mut Items, slot: &Slot, origin: Origin) {
+    let Counter { cells, mut resets } = Counter::of(&items.of(slot));
+    if cells.is_empty() || planted!("cell-removed-without-reset") {
+        return items.remove(slot, |item| !item.is_reset());
+    }
+    for (actor, (number, cell)) in cells {
+        resets.insert(actor, SeenTotal { actor, number, total: cell.total });
+    }
+    items.remove(slot, |_| true);
+    items.insert(slot.clone(), origin, Content::Reset(resets.into_values().collect()));
+}
+
+/// As [`clear_slot`], for every chosen slot.
+pub(super) fn clear_slots(items: &mut Items, origin: Origin, is_chosen: impl Fn(&Slot) -> bool) {
+    let cells = items.iter().filter(|item| matches!(item.content, Content::Cell(_)) && is_chosen(&item.slot));
+    let counted: BTreeSet<Slot> = cells.map(|item| item.slot.clone()).collect();
+    for slot in &counted {
+        clear_slot(items, slot, origin);
+    }
+    items.retain(|item| item.is_reset() || !is_chosen(&item.slot));
+}
+
+/// Removes the reset records that no cell can need any more. Below the CRDT watermark, this replica has every cell that
+/// was written without knowing the reset.
+pub(super) fn prune_resets(items: &mut Items, crdt_watermark: Stamp) {
+    if items.size().reset_bytes == 0 {
+        return;
+    }
+    let is_old = |item: &Item| item.is_reset() && item.origin.stamp <= crdt_watermark;
+    let slots: BTreeSet<Slot> = items.iter().filter(|item| is_old(item)).map(|item| item.slot.clone()).collect();
+    for slot in &slots {
+        if !Counter::of(&items.of(slot)).needs_resets() {
+            items.remove(slot, is_old);
         }
-        let since = if restarts { dot.number } else { 0 };
-        // Writes of one round share a dot, so a reset earlier in this round applies to the new cell too.
-        (self.reset_total(&dot.actor, since), since)
     }
-
-    /// How much was reset of the actor's cell that begins with the write `since`.
-    fn reset_total(&self, actor: &Actor, since: u64) -> i128 {
-        self.resets.get(actor).filter(|seen| seen.number >= since).map_or(0, |seen| seen.total)
-    }
-
-    fn sum(&self) -> i128 {
-        self.cells.iter().map(|(actor, cell)| cell.latest.total - self.reset_total(actor, cell.since)).sum()
-    }
-}
-
-fn is_cell(payload: &Bytes) -> bool {
-    matches!(payload.first(), Some(&(CELL | CELL_SINCE)))
-}
-
-/// Whether there was an increment since the last reset.
-pub(super) fn has_cells(items: &Items) -> bool {
-    items.iter().any(|(_, payload)| is_cell(payload))
-}
-
-/// The counter's value; `None` if there was no increment since the last reset.
-pub(super) fn value(items: &Items) -> Option<i128> {
-    let state = CounterState::decode(items);
-    (!state.cells.is_empty()).then(|| state.sum())
-}
-
-/// Adds `delta` to the actor's own cell and returns the counter's new value. With `restarts`, a new cell does not
-/// continue the total that was reset.
-pub(super) fn increment(items: &mut Items, dot: Dot, delta: i64, restarts: bool) -> Result<i64, Overflow> {
-    let state = CounterState::decode(items);
-    let sum = state.sum() + i128::from(delta);
-    let number = i64::try_from(sum).map_err(|_| Overflow(sum))?;
-    let (total, since) = state.cell_before(dot, restarts);
-    items.retain(|(other, payload)| other.actor != dot.actor || !is_cell(payload));
-    items.insert((dot, encode_cell(total + i128::from(delta), since)));
-    Ok(number)
-}
-
-pub(super) fn encode_cell(total: i128, since: u64) -> Bytes {
-    let mut cell = Writer::new(if since > 0 { CELL_SINCE } else { CELL }, 24);
-    cell.u128(total.cast_unsigned());
-    if since > 0 {
-        cell.u64(since);
-    }
-    cell.finish()
-}
-
-/// Replaces all observed cells with a record of their totals.
-pub(super) fn reset(items: &mut Items, dot: Dot) {
-    let CounterState { cells, mut resets } = CounterState::decode(items);
-    resets.extend(cells.into_iter().map(|(actor, cell)| (actor, cell.latest)));
-    let mut seen = Writer::new(RESET, 4 + resets.len() * RESET_ENTRY_BYTES);
-    seen.count(resets.len());
-    for (actor, ActorTotal { number, total }) in resets {
-        seen.actor(actor);
-        seen.u64(number);
-        seen.u128(total.cast_unsigned());
-    }
-    items.clear();
-    items.insert((dot, seen.finish()));
 }

@@ -3,7 +3,7 @@
 //! Three replicas write, exchange states (delayed, duplicated or lost) and restart, possibly from an older state. The
 //! model records for each write which earlier writes it had seen.
 
-use super::{CrdtOp, CrdtState};
+use super::{CrdtOp, CrdtState, CrdtWrite};
 use bytes::Bytes;
 use kvorum_api::{Actor, Dot, MergeRule, NodeId, StartCount, VersionVector};
 use proptest::prelude::*;
@@ -78,10 +78,10 @@ impl Model {
         match (self.rule, adds) {
             (MergeRule::Siblings, _) => CrdtOp::Replace { seen: self.read.0.clone(), value: adds.then_some(value) },
             (MergeRule::Counter, true) => CrdtOp::Increment(i64::from(what) * 3 - 4),
-            (MergeRule::Counter, false) => CrdtOp::Reset,
-            (MergeRule::Set | MergeRule::Lww, true) => CrdtOp::Add(value),
-            (MergeRule::Set | MergeRule::Lww, false) if what == 0 => CrdtOp::Clear,
-            (MergeRule::Set | MergeRule::Lww, false) => CrdtOp::Remove(value),
+            (MergeRule::Counter, false) => CrdtOp::Clear,
+            (_, true) => CrdtOp::Add(value),
+            (_, false) if what == 0 => CrdtOp::Clear,
+            (_, false) => CrdtOp::Remove(value),
         }
     }
 
@@ -92,7 +92,8 @@ impl Model {
                 self.numbers[at] += 1 + u64::from(what % 2);
                 let actor = Actor { node: NodeId(at as u64 + 1), start: StartCount(self.start_counts[at]) };
                 let change = self.change_of(what, adds);
-                self.local[at].0.change(Dot { actor, number: self.numbers[at] }, change).unwrap();
+                let write = CrdtWrite::timeless(self.rule, Dot { actor, number: self.numbers[at] });
+                self.local[at].0.change(write, change).unwrap();
                 let is_of_reader = self.rule == MergeRule::Siblings;
                 let seen = if is_of_reader { self.read.1.clone() } else { self.local[at].1.clone() };
                 self.local[at].1.extend(seen.iter().copied());
@@ -120,7 +121,7 @@ impl Model {
             state.context().encode_into(&mut context);
             let known = self.states.entry(context).or_insert_with(|| state.clone());
             assert_eq!(known, state, "equal contexts imply equal states");
-            assert_eq!(CrdtState::decode(state.encode()).as_ref(), Ok(state));
+            assert_eq!(CrdtState::decode(self.rule, state.encode(self.rule)).as_ref(), Ok(state));
         }
     }
 
@@ -136,7 +137,7 @@ impl Model {
         let cancels = |by: &ModelWrite, write: &ModelWrite| match self.rule {
             MergeRule::Siblings => true,
             MergeRule::Counter => !by.adds,
-            MergeRule::Set | MergeRule::Lww => !by.adds && (by.what == 0 || by.what == write.what),
+            _ => !by.adds && (by.what == 0 || by.what == write.what),
         };
         let live = known.iter().filter(|id| {
             let write = &self.written[**id];

@@ -27,7 +27,11 @@ const NETWORK: [&str; 4] = ["tonic", "prost", "chitchat", "axum"];
 pub const CRATE_RULES: &[CrateRule] = &[
     CrateRule { name: "api", may_import: &[], forbidden: &["tokio", "rocksdb", "librocksdb-sys", "openraft"] },
     CrateRule { name: "admission", may_import: &[], forbidden: &NETWORK },
-    CrateRule { name: "storage", may_import: &["api"], forbidden: &["tonic", "prost", "chitchat", "axum", "openraft"] },
+    CrateRule {
+        name: "storage",
+        may_import: &["api", "collections"],
+        forbidden: &["tonic", "prost", "chitchat", "axum", "openraft"],
+    },
     CrateRule {
         name: "consensus",
         may_import: &["api", "admission", "storage"],

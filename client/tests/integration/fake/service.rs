@@ -295,6 +295,7 @@ fn operation_key(operation: &proto::Operation) -> &Bytes {
         Kind::Touch(touch) => &touch.key,
         Kind::Add(add) => &add.key,
         Kind::Remove(remove) => &remove.key,
+        Kind::Edit(edit) => &edit.key,
     }
 }
 

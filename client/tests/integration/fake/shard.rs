@@ -115,7 +115,9 @@ impl Shard {
             Operation::Put(put) => (&put.key, put.condition.as_ref(), put.return_previous),
             Operation::Delete(delete) => (&delete.key, delete.condition.as_ref(), delete.return_previous),
             Operation::Increment(increment) => (&increment.key, None, increment.return_previous),
-            Operation::Add(_) | Operation::Remove(_) | Operation::Touch(_) => panic!("the fake lacks {operation:?}"),
+            Operation::Add(_) | Operation::Remove(_) | Operation::Touch(_) | Operation::Edit(_) => {
+                panic!("the fake lacks {operation:?}")
+            }
         };
         let existing = self.entries.get(key).cloned();
         let failed = |status: Status| proto::OperationResult {
@@ -137,7 +139,7 @@ impl Shard {
                 number = Some(sum);
                 Some(sum.to_string().into())
             }
-            Operation::Add(_) | Operation::Remove(_) | Operation::Touch(_) => None,
+            Operation::Add(_) | Operation::Remove(_) | Operation::Touch(_) | Operation::Edit(_) => None,
         };
         match value {
             Some(value) => {

@@ -105,6 +105,7 @@ impl FakeNode {
                     frame::Operation::Touch { .. } => "touch",
                     frame::Operation::Add { .. } => "add",
                     frame::Operation::Remove { .. } => "remove",
+                    frame::Operation::Edit { .. } => "edit",
                 };
                 (method, request, vec![operation_of(operation)])
             }
@@ -154,6 +155,7 @@ fn operation_of(operation: frame::Operation) -> proto::Operation {
         frame::Operation::Touch { key, ttl_ms, .. } => Kind::Touch(proto::Touch { key, ttl_ms, if_version: None }),
         frame::Operation::Add { key, element } => Kind::Add(proto::Add { key, element }),
         frame::Operation::Remove { key, element } => Kind::Remove(proto::Remove { key, element }),
+        frame::Operation::Edit { .. } => panic!("the fake has no typed keys"),
     };
     proto::Operation { kind: Some(kind) }
 }

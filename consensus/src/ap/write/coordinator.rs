@@ -20,7 +20,7 @@ use super::{
     crdt::{CrdtPlanner, PendingEntries},
     lww,
     queue::{ObservedEntries, QueueHandle, QueuedWrite, WriteQueue, WriteRequest, WriteResults},
-    removal_read,
+    state_read,
     version_round::VersionRound,
     waiter::Waiter,
 };
@@ -47,7 +47,7 @@ use kvorum_api::{
     Actor, Dot, Effect, MergeRule, Refused, ReplicaId, SessionToken, StartCount, Version, WriteAck, WriteError,
     WriteOrder,
 };
-use kvorum_storage::{Operation, StorageError, WriteCommand, ap_shard::ApRecord, planted};
+use kvorum_storage::{Entry, Operation, StorageError, WriteCommand, ap_shard::ApRecord, planted};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{
     sync::{OwnedSemaphorePermit, oneshot},
@@ -145,15 +145,20 @@ impl WriteCoordinator {
         let mut operations = commands.iter().flat_map(|command| &command.operations);
         let needs_version_round =
             self.needs_version_round(ack) && operations.any(|operation| !matches!(operation, Operation::Touch { .. }));
-        let mut request = WriteRequest { commands, ack, trace, needs_version_round, observed, is_copy: false };
+        let began = Instant::now();
+        let mut request = WriteRequest { commands, ack, trace, needs_version_round, observed, is_copy: false, began };
         let mut time_left = context.timeout;
-        if self.has_crdts && removal_read::is_needed(&request) {
-            let began = Instant::now();
+        if self.has_crdts && ack != WriteAck::One {
             let shard = self.core.shard_id();
             let late = WriteError::DeadlineExceeded { shard, deadline: time_left, effect: Effect::None };
-            let read = timeout(time_left, Box::pin(removal_read::read(&self.core, &request))).await;
+            let read = timeout(time_left, Box::pin(state_read::read(&self.core, &request))).await;
             match read.unwrap_or(Err(late)) {
-                Ok(observed) => request.observed = observed,
+                Ok(observed) => {
+                    for (key, entry) in observed {
+                        let touched = request.observed.remove(&key);
+                        request.observed.insert(key, touched.into_iter().fold(entry, Entry::merge));
+                    }
+                }
                 Err(error) => return vec![Err(error); request.commands.len()],
             }
             time_left = time_left.saturating_sub(began.elapsed());
@@ -192,7 +197,15 @@ impl WriteCoordinator {
         self.check_may_coordinate(&RequestContext { ack, ..RequestContext::default() })?;
         let needs_version_round = self.needs_version_round(ack);
         let observed = ObservedEntries::new();
-        let request = WriteRequest { commands, ack, trace: Bytes::new(), needs_version_round, observed, is_copy: true };
+        let request = WriteRequest {
+            commands,
+            ack,
+            trace: Bytes::new(),
+            needs_version_round,
+            observed,
+            is_copy: true,
+            began: Instant::now(),
+        };
         for result in self.enqueue_and_wait(request, time_left).await {
             result?;
         }

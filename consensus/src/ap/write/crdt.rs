@@ -1,30 +1,40 @@
-//! Plans CRDT writes (counters, sets, siblings) as a read-modify-write of the key's state.
+//! Plans CRDT writes (counters, sets, siblings, typed keys) as a read-modify-write of the key's state.
 //!
-//! The current state is the stored row merged with entries that are logged but not yet applied, and for a removal with
-//! what other replicas have (`removal_read`). A round writes each key once, with its whole state. CRDT writes merge, so
+//! The current state is the stored row merged with entries that are logged but not yet applied, and with what other
+//! replicas have (`state_read`). A round writes each key once, with its whole state. CRDT writes merge, so
 //! they are never superseded.
 //!
 //! **Invariant.** A write builds on all earlier writes coordinated here for its key, so the state it replicates never
 //! regresses (`kvorum_storage::crdt`).
 
 use super::{
+    clock::RoundClock,
     coordinator::{append_error, check_key, next_dot},
-    queue::{ObservedEntries, QueuedWrite, WriteQueue},
-    waiter::{PlannedWrite, Waiter},
+    crdt_command::{self, CrdtCommand},
+    queue::{QueuedWrite, WriteQueue, WriteRequest},
+    waiter::{PlannedWrite, Unwritten, Waiter, failed},
 };
-use crate::ap::replica_core::ReplicaCore;
+use crate::ap::{read::replicated_dots::session_vector, replica_core::ReplicaCore};
 use bytes::Bytes;
-use kvorum_api::{Dot, MergeRule, Refused, Version, WriteError, limits::SIBLINGS_MAX};
+use kvorum_api::{
+    Dot, Feature, MergeRule, Receipt, Refused, Stamp, Version, WriteAck, WriteError, limits::SIBLINGS_MAX,
+};
 use kvorum_storage::{
-    Condition, Entry, Operation, WriteCommand,
+    Entry, WriteCommand,
     ap_shard::{ApRecord, ApWrite},
-    crdt::{CrdtOp, CrdtState},
+    command::OperationStatus,
+    crdt::{CrdtFailure, CrdtOp, CrdtState, CrdtWrite, ExpiryChange, ITEM_OVERHEAD_BYTES},
 };
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc};
 
 /// Record size above which a write to a further key is refused as overloaded.
 pub(super) const RECORD_BYTES_MAX: usize = 16 << 20;
+
+/// How many times `value_bytes_max` a key's reset records may take before writes must wait for their collection.
+const RESET_FACTOR: usize = 3;
+/// The most that they may take, so that the largest key still fits into a message between nodes.
+const RESET_BYTES_MAX: usize = 8 << 20;
 
 /// Entries of the rounds in flight: logged, but possibly not yet applied.
 #[derive(Default)]
@@ -50,7 +60,11 @@ impl PendingEntries {
 struct KeyDraft {
     key: Bytes,
     version: Version,
+    /// The version that the key had, until the round writes it.
+    found: Option<Version>,
     state: CrdtState,
+    /// The CRDT watermark from before the row was read.
+    crdt_watermark: Stamp,
     /// The principal of the last write to the key. A round makes one change record per key, so only one principal is
     /// kept.
     principal: Option<Arc<str>>,
@@ -61,6 +75,7 @@ pub(crate) struct CrdtPlanner<'a> {
     core: &'a ReplicaCore,
     pending_entries: &'a PendingEntries,
     rule: MergeRule,
+    clock: RoundClock,
     first: Dot,
     drafts: Vec<KeyDraft>,
     positions: BTreeMap<Bytes, usize>,
@@ -70,7 +85,9 @@ pub(crate) struct CrdtPlanner<'a> {
 impl<'a> CrdtPlanner<'a> {
     pub(crate) fn new(core: &'a ReplicaCore, pending_entries: &'a PendingEntries, rule: MergeRule) -> Self {
         let first = next_dot(core);
-        CrdtPlanner { core, pending_entries, rule, first, drafts: Vec::new(), positions: BTreeMap::new(), bytes: 0 }
+        let clock = RoundClock::new(core);
+        let positions = BTreeMap::new();
+        CrdtPlanner { core, pending_entries, rule, clock, first, drafts: Vec::new(), positions, bytes: 0 }
     }
 
     /// Returns the record, and a waiter for each request. Requests that do not fit return to the head of `queue`.
@@ -78,12 +95,12 @@ impl<'a> CrdtPlanner<'a> {
         let mut waiters = Vec::new();
         let mut queued = queued.into_iter();
         while self.bytes < self.core.node.size_limits.proposal_bytes_max
-            && let Some(QueuedWrite { request, deadline, responder: answer, .. }) = queued.next()
+            && let Some(QueuedWrite { mut request, deadline, responder: answer, .. }) = queued.next()
         {
             let mut writes = Vec::with_capacity(request.commands.len());
             let no_space = super::disk_space::rejection(self.core, request.ack);
-            for command in request.commands {
-                writes.push(self.plan_one(command, request.is_copy, &request.observed, no_space.as_ref()).await);
+            for command in std::mem::take(&mut request.commands) {
+                writes.push(self.plan_one(command, &request, no_space.as_ref()).await);
             }
             waiters.push(Waiter { ack: request.ack, writes, deadline, responder: answer });
         }
@@ -94,60 +111,135 @@ impl<'a> CrdtPlanner<'a> {
     async fn plan_one(
         &mut self,
         mut command: WriteCommand,
-        is_copy: bool,
-        observed: &ObservedEntries,
+        request: &WriteRequest,
         no_space: Option<&WriteError>,
-    ) -> Result<PlannedWrite, WriteError> {
+    ) -> Result<PlannedWrite, Unwritten> {
         let principal = command.principal.take();
-        let (key, change) = if is_copy { assignment_of(self.rule, command)? } else { change_of(self.rule, command)? };
-        check_key(self.core, &key)?;
-        // Restored and copied values are exempt from the size limits, which concurrent writes may have made them
-        // exceed.
-        let is_restored = is_copy || matches!(change, CrdtOp::AddAll(_));
-        let adds = is_restored
-            || matches!(change, CrdtOp::Add(_) | CrdtOp::Increment(_) | CrdtOp::Replace { value: Some(_), .. });
-        if adds && let Some(error) = no_space {
-            return Err(error.clone());
+        let convert = if request.is_copy { crdt_command::of_copy } else { crdt_command::of_write };
+        let command = convert(self.rule, command)?;
+        check_key(self.core, &command.key)?;
+        if let Some(error) = no_space.filter(|_| command.adds()) {
+            return Err(error.clone().into());
         }
-        let known = self.positions.get(&key).copied();
-        let position = known.unwrap_or(self.drafts.len());
-        if known.is_none() && self.bytes > RECORD_BYTES_MAX {
+        let known = self.positions.get(&command.key).copied();
+        let observed = request.observed.get(&command.key);
+        let position = match known {
+            Some(position) => position,
+            None => self.add_draft(&command.key, observed).await?,
+        };
+        if known.is_some() && observed.is_some() {
+            let KeyDraft { version, state, .. } = &self.drafts[position];
+            self.drafts[position].state =
+                self.state_of(Some(Entry::from_crdt(self.rule, *version, 0, state)), observed);
+        }
+        let dot = Dot { number: self.first.number + position as u64, ..self.first };
+        let mut state = std::mem::take(&mut self.drafts[position].state);
+        let bytes_before = if known.is_some() { state.size().total() } else { 0 };
+        let result = self.change(&mut state, command, &self.drafts[position], dot, request);
+        if result.is_err() && known.is_none() {
+            self.drafts.pop();
+        } else {
+            self.bytes = (self.bytes + state.size().total()).saturating_sub(bytes_before);
+            self.drafts[position].state = state;
+        }
+        let number = result?;
+        let draft = &mut self.drafts[position];
+        draft.principal = principal;
+        draft.found = None;
+        self.positions.insert(draft.key.clone(), position);
+        Ok(PlannedWrite { version: draft.version, dot, number })
+    }
+
+    /// Adds a draft with the key's current state, and returns its position.
+    async fn add_draft(&mut self, key: &Bytes, observed: Option<&Entry>) -> Result<usize, WriteError> {
+        if self.bytes > RECORD_BYTES_MAX {
             return Err(Refused::Overloaded { limit: "record_bytes_max", max: RECORD_BYTES_MAX as u64 }.into());
         }
-        let observed = observed.get(&key);
-        let held = match (known.map(|position| &self.drafts[position]), observed) {
-            (Some(draft), None) => draft.state.clone(),
-            (Some(draft), Some(_)) => {
-                self.state_of(Some(Entry::from_crdt(self.rule, draft.version, 0, &draft.state)), observed)
-            }
-            (None, _) => self.state_of(self.current_entry(&key).await?, observed),
-        };
-        let mut state = held.clone();
-        let before = held.bytes();
-        let dot = Dot { number: self.first.number + position as u64, ..self.first };
-        let number = state.change(dot, change).map_err(|overflow| {
-            let problem = format!("is refused: {overflow}, and the counter stays as it is");
-            Refused::Malformed { field: "increment", problem }
-        })?;
-        if !is_restored {
-            self.check_size(&held, &state)?;
+        let crdt_watermark = self.core.shard.marks().crdt_watermark;
+        let own = self.current_entry(key).await?;
+        let held = own.iter().chain(observed).map(|entry| entry.version.stamp.next());
+        // The stamps within a record ascend. Each also exceeds those in its state, which may have grown since the
+        // record's first stamp was taken.
+        let after = self.drafts.last().map(|draft| draft.version.stamp.next());
+        let stamp = held.fold(after.unwrap_or_else(|| self.core.next_stamp()), Stamp::max);
+        let found = own.iter().chain(observed).map(|entry| entry.version).max();
+        let state = self.state_of(own, observed);
+        let version = Version { stamp, actor: self.first.actor };
+        self.drafts.push(KeyDraft { key: key.clone(), version, found, state, crdt_watermark, principal: None });
+        Ok(self.drafts.len() - 1)
+    }
+
+    /// Applies a command to the state of a draft. After an error the state is unchanged.
+    fn change(
+        &self,
+        state: &mut CrdtState,
+        command: CrdtCommand,
+        draft: &KeyDraft,
+        dot: Dot,
+        request: &WriteRequest,
+    ) -> Result<Option<i64>, Unwritten> {
+        let ack = request.ack;
+        if command.if_version.is_some_and(|version| draft.found != Some(version)) {
+            return Err(self.unwritten(CrdtFailure::Absent, ack));
         }
-        let version = match known {
-            Some(position) => self.drafts[position].version,
-            None => {
-                // The stamps within a record are consecutive.
-                let after = self.drafts.last().map(|draft| draft.version.stamp.next());
-                let version = Version { stamp: after.unwrap_or_else(|| self.core.next_stamp()), actor: dot.actor };
-                self.positions.insert(key.clone(), position);
-                self.drafts.push(KeyDraft { key, version, state: CrdtState::default(), principal: None });
-                self.bytes += before;
-                version
-            }
+        let fence_ms = self.core.shard.marks().gc_fence.ms();
+        // A later time could find the key expired, although a touch that the read has missed has prolonged it.
+        let began_ms = self.core.node.hlc.physical_ms().saturating_sub(request.began.elapsed().as_millis() as u64);
+        let write = CrdtWrite {
+            rule: self.rule,
+            dot,
+            stamp: draft.version.stamp,
+            time_ms: if command.has_seen_key() { fence_ms } else { fence_ms.max(began_ms) },
+            expiry: self.expiry_of(&command, state)?,
+            crdt_watermark: draft.crdt_watermark,
         };
-        self.bytes = (self.bytes + state.bytes()).saturating_sub(before);
-        self.drafts[position].state = state;
-        self.drafts[position].principal = principal;
-        Ok(PlannedWrite { version, dot, number })
+        let before = if self.may_outgrow(&command, state) { Some(state.clone()) } else { None };
+        let number = state.change(write, command.operation).map_err(|failure| self.unwritten(failure, ack))?;
+        if let Some(before) = before
+            && let Err(refused) = self.check_size(&before, state)
+        {
+            *state = before;
+            return Err(refused.into());
+        }
+        Ok(number)
+    }
+
+    fn expiry_of(&self, command: &CrdtCommand, state: &CrdtState) -> Result<ExpiryChange, WriteError> {
+        let config = self.core.config.load();
+        if let Err(refusal) = Feature::CrdtExpiry.require(config.settings.feature_version) {
+            let asks_for_expiry = command.ttl_ms.is_some() || command.operation == CrdtOp::Touch;
+            return if asks_for_expiry { Err(refusal.malformed("ttl_ms").into()) } else { Ok(ExpiryChange::None) };
+        }
+        // As in CP, the default is not for collections.
+        let is_collection = match &command.operation {
+            CrdtOp::Edit(edit) if !edit.steps.is_empty() => edit.kind.is_some(),
+            CrdtOp::Edit(_) | CrdtOp::Touch => self.rule == MergeRule::Typed && state.holds_collection(),
+            _ => false,
+        };
+        let takes_default = config.ap.default_ttl_ms > 0 && command.adds() && !command.is_restored() && !is_collection;
+        let ttl_ms = command.ttl_ms.or(if takes_default { Some(config.ap.default_ttl_ms) } else { None });
+        // With a time that is too early, a new expiry would come early, and an expired value would be written to.
+        let builds_on_expiring = || command.adds() && state.expires_ms().is_some();
+        self.clock.check(|| ttl_ms.is_some() && self.clock.may_be_early() || builds_on_expiring())?;
+        let expires_ms = self.clock.expires_ms(ttl_ms);
+        Ok(if command.sets_expiry { ExpiryChange::Set(expires_ms) } else { ExpiryChange::AtStart(expires_ms) })
+    }
+
+    fn unwritten(&self, failure: CrdtFailure, ack: WriteAck) -> Unwritten {
+        let status = match failure {
+            CrdtFailure::Overflow(_) if self.rule == MergeRule::Counter => {
+                let problem = format!("is refused: {failure}, and the counter stays as it is");
+                return Refused::Malformed { field: "increment", problem }.into();
+            }
+            CrdtFailure::WrongType => {
+                return Refused::WrongType { problem: format!("{failure}: delete it first") }.into();
+            }
+            CrdtFailure::Overflow(_) => OperationStatus::Overflow,
+            CrdtFailure::NotANumber => OperationStatus::NotANumber,
+            CrdtFailure::Absent => OperationStatus::ConditionFailed,
+        };
+        let seen = session_vector(self.core, &self.core.shard.vector(), None);
+        Unwritten::Failed(Box::new(failed(status, Receipt { ack: Some(ack), ..self.core.receipt(None, seen) })))
     }
 
     /// The key's entry, including all writes coordinated here so far.
@@ -169,98 +261,57 @@ impl<'a> CrdtPlanner<'a> {
         CrdtState::for_write(entry.and_then(|entry| entry.crdt()), marks.crdt_watermark)
     }
 
+    /// Whether the size limits must be checked. Restored and copied values are exempt, since concurrent writes may have
+    /// made them exceed the limits. A counter's size depends on the number of actors, and the frontend checks a string.
+    fn may_outgrow(&self, command: &CrdtCommand, state: &CrdtState) -> bool {
+        match &command.operation {
+            CrdtOp::Add(element) => {
+                state.size().value_bytes + ITEM_OVERHEAD_BYTES + element.len() > self.core.config().ap.value_bytes_max
+            }
+            CrdtOp::Edit(edit) => edit.kind.is_some() && !edit.only_removes(),
+            CrdtOp::Replace { .. } => true,
+            _ => false,
+        }
+    }
+
     /// Size limits apply only to writes that grow the value. A value that exceeds them through concurrent merges is
     /// kept and may only shrink.
     fn check_size(&self, before: &CrdtState, after: &CrdtState) -> Result<(), Refused> {
-        let rule = self.rule;
         let bytes_max = self.core.config().ap.value_bytes_max;
-        if rule == MergeRule::Siblings && after.items() > SIBLINGS_MAX && after.items() > before.items() {
+        if self.rule == MergeRule::Siblings && after.value_count() > before.value_count().max(SIBLINGS_MAX) {
             return Err(Refused::OverLimit {
                 field: "siblings",
-                actual: after.items() as u64,
+                actual: after.value_count() as u64,
                 limit: "siblings_max",
                 max: SIBLINGS_MAX as u64,
                 fix: "read the key, and write one value with the context of that answer",
             });
         }
-        // A counter's size depends on the number of actors, not on its value.
-        if rule != MergeRule::Counter && after.bytes() > bytes_max && after.bytes() > before.bytes() {
-            return Err(Refused::OverLimit {
-                field: "value",
-                actual: after.bytes() as u64,
-                limit: "value_bytes_max",
-                max: bytes_max as u64,
-                fix: "remove something first, spread it over more keys, or raise the keyspace's value_bytes_max",
-            });
-        }
-        Ok(())
+        let size = after.size();
+        let (actual, fix) = if size.value_bytes > before.size().value_bytes.max(bytes_max) {
+            let fix = "remove something first, spread it over more keys, or raise the keyspace's value_bytes_max";
+            (size.value_bytes, fix)
+        } else if size.reset_bytes > (RESET_FACTOR * bytes_max).min(RESET_BYTES_MAX)
+            && size.total() > before.size().total()
+        {
+            let fix = "the key keeps records of removed counters for leaderless.tombstone_retention: wait, use another \
+                       key, or raise the keyspace's value_bytes_max";
+            (size.total(), fix)
+        } else {
+            return Ok(());
+        };
+        let max = bytes_max as u64;
+        Err(Refused::OverLimit { field: "value", actual: actual as u64, limit: "value_bytes_max", max, fix })
     }
 
     fn into_record(self) -> ApRecord {
         let CrdtPlanner { rule, first, drafts, .. } = self;
         let mut record = ApRecord { first: Some(first), ..ApRecord::default() };
-        for (position, KeyDraft { key, version, state, principal }) in (0..).zip(drafts) {
+        for (position, KeyDraft { key, version, state, principal, .. }) in (0..).zip(drafts) {
             let entry = Entry::from_crdt(rule, version, first.number + u64::from(position), &state);
             record.writes.push(ApWrite { key, entry });
             record.set_principal(position, principal);
         }
         record
-    }
-}
-
-/// The change that makes a value equal to the one that a conversion copies.
-fn assignment_of(rule: MergeRule, mut command: WriteCommand) -> Result<(Bytes, CrdtOp), Refused> {
-    let malformed = || Refused::Malformed { field: "rows", problem: format!("has no state of the merge rule {rule}") };
-    let (key, source) = match command.operations.pop() {
-        Some(Operation::Put { key, value, .. }) => (key, CrdtState::decode(value).map_err(|_| malformed())?),
-        Some(Operation::Delete { key, .. }) => (key, CrdtState::default()),
-        Some(Operation::Increment { .. } | Operation::Touch { .. }) | None => return Err(malformed()),
-    };
-    Ok((key, CrdtOp::Assign(rule, source)))
-}
-
-/// Converts a command into a CRDT change. Refuses operations that do not fit the merge rule, as the frontend also does.
-fn change_of(rule: MergeRule, command: WriteCommand) -> Result<(Bytes, CrdtOp), Refused> {
-    let refuse = |problem: String| Err(Refused::Malformed { field: "operations", problem });
-    if let [first, _, ..] = &command.operations[..]
-        && rule != MergeRule::Counter
-    {
-        // Only a restore sends several puts of one key: the frontend refuses batches.
-        let value = |operation: &Operation| match operation {
-            Operation::Put { key, value, .. } if key == first.key() => Some(value.clone()),
-            _ => None,
-        };
-        if let Some(values) = command.operations.iter().map(value).collect() {
-            return Ok((first.key().clone(), CrdtOp::AddAll(values)));
-        }
-    }
-    let Ok([operation]) = <[Operation; 1]>::try_from(command.operations) else {
-        return refuse("an ap keyspace takes one operation at a time: send several writes".to_owned());
-    };
-    match (rule, operation) {
-        (MergeRule::Counter, Operation::Increment { key, delta, return_previous: false }) => {
-            Ok((key, CrdtOp::Increment(delta)))
-        }
-        (MergeRule::Counter, Operation::Delete { key, condition: Condition::Always, return_previous: false }) => {
-            Ok((key, CrdtOp::Reset))
-        }
-        (
-            MergeRule::Set,
-            Operation::Put { key, value, ttl_ms: None, condition: Condition::Always, return_previous: false },
-        ) => Ok((key, CrdtOp::Add(value))),
-        (MergeRule::Set, Operation::Delete { key, condition: Condition::Value(element), return_previous: false }) => {
-            Ok((key, CrdtOp::Remove(element)))
-        }
-        (MergeRule::Set, Operation::Delete { key, condition: Condition::Always, return_previous: false }) => {
-            Ok((key, CrdtOp::Clear))
-        }
-        (
-            MergeRule::Siblings,
-            Operation::Put { key, value, ttl_ms: None, condition: Condition::Seen(seen), return_previous: false },
-        ) => Ok((key, CrdtOp::Replace { seen, value: Some(value) })),
-        (MergeRule::Siblings, Operation::Delete { key, condition: Condition::Seen(seen), return_previous: false }) => {
-            Ok((key, CrdtOp::Replace { seen, value: None }))
-        }
-        (rule, _) => refuse(format!("this operation is not supported by a keyspace that merges by {rule}")),
     }
 }

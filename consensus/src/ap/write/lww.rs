@@ -3,6 +3,7 @@
 //! **Invariant.** A touch never prolongs an entry that the GC may collect on some replica.
 
 use super::{
+    clock::RoundClock,
     coordinator::{append_error, check_key, next_dot},
     crdt::RECORD_BYTES_MAX,
     disk_space,
@@ -11,7 +12,7 @@ use super::{
 };
 use crate::ap::replica_core::ReplicaCore;
 use bytes::Bytes;
-use kvorum_api::{Dot, Effect, Expiry, Refused, Version, WriteAck, WriteError};
+use kvorum_api::{Dot, Effect, Refused, Version, WriteAck, WriteError};
 use kvorum_storage::{
     Condition, Entry, Operation, WriteCommand,
     ap_shard::{ApRecord, ApWrite},
@@ -32,12 +33,7 @@ struct RequestInputs<'a> {
 struct LwwPlanner<'a> {
     core: &'a ReplicaCore,
     own_rows: OwnRows,
-    /// Why this node does not know the time.
-    time_doubt: Option<String>,
-    /// See [`later_wall_ms`].
-    later_wall_ms: Option<u64>,
-    /// The time from which a time to live counts.
-    ttl_start_ms: u64,
+    clock: RoundClock,
     /// The version and the dot of the next write.
     version: Version,
     dot: Dot,
@@ -60,7 +56,7 @@ pub(super) async fn plan(core: &ReplicaCore, queued: Vec<QueuedWrite>) -> (ApRec
             no_space: disk_space::rejection(core, request.ack),
             has_asked_majority: request.needs_version_round && request.ack != WriteAck::LocalQuorum,
         };
-        let writes = request.commands.into_iter().map(|command| planner.add(command, &inputs)).collect();
+        let writes = request.commands.into_iter().map(|command| Ok(planner.add(command, &inputs)?)).collect();
         waiters.push(Waiter { ack: request.ack, writes, deadline, responder });
     }
     (planner.record, waiters)
@@ -84,37 +80,20 @@ async fn read_own_rows(core: &ReplicaCore, queued: &[QueuedWrite]) -> OwnRows {
     rows
 }
 
-/// The wall clock's time, if this node only estimates the time and the wall clock is ahead of the estimate. An expiry
-/// that is computed from it is correct after a long downtime, and merely late if the wall clock is fast.
-fn later_wall_ms(core: &ReplicaCore) -> Option<u64> {
-    let node = &core.node;
-    let wall_ms = node.peers.wall_ms();
-    let estimated_ms = node.hlc.physical_ms().max(node.hlc.highest().ms());
-    let is_ahead = wall_ms > estimated_ms + node.timing.clock_offset_max.as_millis() as u64;
-    (is_ahead && node.health.is_time_estimated()).then_some(wall_ms)
-}
-
 fn malformed(problem: &str) -> WriteError {
     Refused::Malformed { field: "operations", problem: problem.to_owned() }.into()
 }
 
 impl<'a> LwwPlanner<'a> {
     fn new(core: &'a ReplicaCore, own_rows: OwnRows) -> Self {
-        let time_doubt = core.node.health.time_doubt();
-        let later_wall_ms = if time_doubt.is_some() { later_wall_ms(core) } else { None };
-        let ttl_start_ms = later_wall_ms.unwrap_or_else(|| core.node.hlc.physical_ms());
         let dot = next_dot(core);
         let version = Version { stamp: core.next_stamp(), actor: dot.actor };
         let record = ApRecord { first: Some(dot), ..ApRecord::default() };
-        LwwPlanner { core, own_rows, time_doubt, later_wall_ms, ttl_start_ms, version, dot, touched_bytes: 0, record }
+        LwwPlanner { core, own_rows, clock: RoundClock::new(core), version, dot, touched_bytes: 0, record }
     }
 
     fn add(&mut self, mut command: WriteCommand, inputs: &RequestInputs<'_>) -> Result<PlannedWrite, WriteError> {
-        if let Some(why) = &self.time_doubt
-            && self.needs_time(&command, inputs)
-        {
-            return Err(WriteError::ClockSuspect { why: why.clone() });
-        }
+        self.clock.check(|| self.needs_time(&command, inputs))?;
         let principal = command.principal.take();
         let ApWrite { key, entry } = self.write_of(command, inputs)?;
         if entry.touch.is_some() {
@@ -139,10 +118,10 @@ impl<'a> LwwPlanner<'a> {
     fn needs_time(&self, command: &WriteCommand, inputs: &RequestInputs<'_>) -> bool {
         let is_ordered_by_clock = !inputs.has_asked_majority && !self.core.others().is_empty();
         command.operations.iter().any(|operation| match operation {
-            Operation::Put { ttl_ms, .. } => ttl_ms.is_some() && self.later_wall_ms.is_none(),
+            Operation::Put { ttl_ms, .. } => ttl_ms.is_some() && self.clock.may_be_early(),
             Operation::Delete { .. } => is_ordered_by_clock,
             Operation::Touch { .. } => true,
-            Operation::Increment { .. } => false,
+            Operation::Increment { .. } | Operation::Edit { .. } => false,
         })
     }
 
@@ -151,19 +130,18 @@ impl<'a> LwwPlanner<'a> {
     fn write_of(&self, command: WriteCommand, inputs: &RequestInputs<'_>) -> Result<ApWrite, WriteError> {
         let [operation] = <[Operation; 1]>::try_from(command.operations)
             .map_err(|_| malformed("an ap keyspace takes one operation at a time: send several writes"))?;
-        let expiry = |ttl_ms: Option<u64>| ttl_ms.map(|ttl_ms| Expiry::from_ttl_ms(ttl_ms).unix_ms(self.ttl_start_ms));
         let (key, entry) = match operation {
             Operation::Put { key, value, ttl_ms, condition: Condition::Always, return_previous: false } => {
-                (key, Entry::plain(self.version, Some(value), expiry(ttl_ms)))
+                (key, Entry::plain(self.version, Some(value), self.clock.expires_ms(ttl_ms)))
             }
             Operation::Delete { key, condition: Condition::Always, return_previous: false } => {
                 (key, Entry::plain(self.version, None, None))
             }
             Operation::Touch { key, ttl_ms, .. } => {
                 let entry = self.entry_to_touch(&key, inputs.observed)?;
-                (key, entry.touched(self.version, expiry(ttl_ms)))
+                (key, entry.touched(self.version, self.clock.expires_ms(ttl_ms)))
             }
-            Operation::Put { .. } | Operation::Delete { .. } | Operation::Increment { .. } => {
+            Operation::Put { .. } | Operation::Delete { .. } | Operation::Increment { .. } | Operation::Edit { .. } => {
                 return Err(malformed("an ap keyspace takes blind puts and deletes: use a cp keyspace for the rest"));
             }
         };

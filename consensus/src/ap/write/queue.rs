@@ -36,11 +36,13 @@ pub(crate) struct WriteRequest {
     pub(crate) trace: Bytes,
     /// Whether the request's stamps must exceed those of other replicas, which a version round first fetches.
     pub(crate) needs_version_round: bool,
-    /// For removals from CRDT values and for touches: what was read under their keys.
+    /// For CRDT values and for touches: what was read under their keys.
     pub(crate) observed: ObservedEntries,
     /// Whether the request copies rows for a conversion. A put to a CRDT value then carries a whole state, and replaces
     /// the value.
     pub(crate) is_copy: bool,
+    /// A moment before `observed` was read.
+    pub(crate) began: Instant,
 }
 
 /// A queued request and its response channel.
@@ -224,7 +226,7 @@ impl WriteQueue {
 
 fn weight_of(operation: &Operation, observed: &ObservedEntries) -> usize {
     let value = match operation {
-        Operation::Put { value, .. } => value.len(),
+        Operation::Put { value, .. } | Operation::Edit { changes: value, .. } => value.len(),
         Operation::Touch { key, .. } => observed.get(key).map_or(0, Entry::value_bytes),
         Operation::Delete { .. } | Operation::Increment { .. } => 0,
     };
@@ -251,6 +253,7 @@ mod tests {
             needs_version_round: false,
             observed: ObservedEntries::new(),
             is_copy: false,
+            began: Instant::now(),
         }
     }
 

@@ -9,6 +9,7 @@
 use super::{
     coordinator::WriteCoordinator,
     queue::{ObservedEntries, WriteResults},
+    waiter::failed,
 };
 use crate::{
     ap::{read::ReadCoordinator, replica_core::ReplicaCore},
@@ -17,11 +18,7 @@ use crate::{
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, stream};
 use kvorum_api::{Effect, ReadError, ReadLevel, Receipt, ShardId, WriteAck, WriteError};
-use kvorum_storage::{
-    Entry, Operation, OperationResult, Outcome, WriteCommand,
-    command::{OperationStatus, Previous},
-    planted,
-};
+use kvorum_storage::{Entry, Operation, WriteCommand, command::OperationStatus, planted};
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::time::Instant;
 
@@ -108,10 +105,7 @@ async fn read_touched_keys(
 
 /// The result of a touch of an absent key. Its receipt continues the session with what the read has seen.
 fn not_found(read: &Receipt, ack: WriteAck) -> WriteResult {
-    let status = OperationStatus::ConditionFailed;
-    let result = OperationResult { status, previous: Previous::Absent, number: None, version: None };
-    let outcome = Outcome::Written { applied: false, repeated: false, results: vec![result] };
-    WriteResult { outcome, receipt: Receipt { level: None, staleness: None, ack: Some(ack), ..read.clone() } }
+    failed(OperationStatus::ConditionFailed, Receipt { level: None, staleness: None, ack: Some(ack), ..read.clone() })
 }
 
 /// Why a touch whose read has failed had no effect.

@@ -33,11 +33,39 @@ pub(crate) struct PlannedWrite {
     pub(crate) number: Option<i64>,
 }
 
+/// Why a command has written nothing.
+pub(crate) enum Unwritten {
+    Refused(WriteError),
+    /// It does not fit its key's value, as an increment of a word.
+    Failed(Box<WriteResult>),
+}
+
+impl<E: Into<WriteError>> From<E> for Unwritten {
+    fn from(error: E) -> Self {
+        Unwritten::Refused(error.into())
+    }
+}
+
+impl Unwritten {
+    fn into_result(self) -> Result<WriteResult, WriteError> {
+        match self {
+            Unwritten::Refused(error) => Err(error),
+            Unwritten::Failed(result) => Ok(*result),
+        }
+    }
+}
+
+/// The result of a command whose operation has failed with `status`.
+pub(super) fn failed(status: OperationStatus, receipt: Receipt) -> WriteResult {
+    let result = OperationResult { status, previous: Previous::Absent, number: None, version: None };
+    WriteResult { outcome: Outcome::Written { applied: false, repeated: false, results: vec![result] }, receipt }
+}
+
 /// A request that waits for a round in flight.
 pub(crate) struct Waiter {
     pub(crate) ack: WriteAck,
-    /// Per command: the planned write, or why it was refused.
-    pub(crate) writes: Vec<Result<PlannedWrite, WriteError>>,
+    /// Per command: the planned write, or why there is none.
+    pub(crate) writes: Vec<Result<PlannedWrite, Unwritten>>,
     /// When its caller stops waiting.
     pub(crate) deadline: Instant,
     pub(crate) responder: oneshot::Sender<WriteResults>,
@@ -52,10 +80,10 @@ impl Waiter {
         self.deadline.saturating_duration_since(Instant::now() + RESPONSE_MARGIN)
     }
 
-    /// Fails every planned write with `why`; refused commands keep their own error.
+    /// Fails every planned write with `why`; the other commands keep their own result.
     pub(crate) fn fail(self, why: impl Fn(Version) -> WriteError) {
         let writes = self.writes.into_iter();
-        let results = writes.map(|write| Err(write.map_or_else(|refused| refused, |planned| why(planned.version))));
+        let results = writes.map(|write| write.map_or_else(Unwritten::into_result, |it| Err(why(it.version))));
         let _ = self.responder.send(results.collect());
     }
 
@@ -76,8 +104,10 @@ impl Waiter {
             });
         }
         let seen = self.session_vector(core);
-        let writes = self.writes.into_iter();
-        let results = writes.map(|write| write.map(|planned| write_result(core, ack, planned, &seen, acks)));
+        let results = self.writes.into_iter().map(|write| match write {
+            Ok(planned) => Ok(write_result(core, ack, planned, &seen, acks)),
+            Err(unwritten) => unwritten.into_result(),
+        });
         let _ = self.responder.send(results.collect());
     }
 

@@ -349,7 +349,7 @@ pub async fn load(
 ) -> Result<(), TxnError> {
     let now_ms = node.stamp().ms();
     rows.retain(|row| row.expires_ms.is_none_or(|expires_ms| expires_ms > now_ms));
-    let is_single = matches!(rule, MergeRule::Lww | MergeRule::Counter);
+    let is_single = matches!(rule, MergeRule::Lww | MergeRule::Counter | MergeRule::Typed);
     if rows.iter().any(|row| row.values.is_empty() || is_single && row.values.len() > 1) {
         return Err(malformed(format!("has a number of values that the merge rule {rule} does not allow")).into());
     }
@@ -395,11 +395,19 @@ fn command_of(row: RestoredRow, rule: MergeRule, now_ms: u64) -> Result<WriteCom
     let key = row.key;
     // An implied expiry is left over from a bound, which AP does not have.
     let ttl_ms = row.expires_ms.filter(|expires_ms| *expires_ms < IMPLIED_TTL_MS).map(|expires_ms| expires_ms - now_ms);
+    if rule == MergeRule::Typed || rule == MergeRule::Counter && ttl_ms.is_some() {
+        let plain =
+            Entry { collection: row.collection, ..Entry::plain(row.version, row.values.first().cloned(), None) };
+        let value = plain.to_state(rule).map_err(|unfit| malformed(format!("has {unfit}")))?.encode(rule);
+        let condition = Condition::Seen(VersionVector::new());
+        let operations = vec![Operation::Put { key, value, ttl_ms, condition, return_previous: false }];
+        return Ok(WriteCommand { request: None, principal: None, operations });
+    }
     let operation = |value: Bytes| {
         let key = key.clone();
         let return_previous = false;
         let condition = match rule {
-            MergeRule::Lww | MergeRule::Set => Condition::Always,
+            MergeRule::Lww | MergeRule::Set | MergeRule::Typed => Condition::Always,
             MergeRule::Siblings => Condition::Seen(VersionVector::new()),
             MergeRule::Counter => {
                 let delta = str::from_utf8(&value).ok().and_then(|text| text.parse().ok());

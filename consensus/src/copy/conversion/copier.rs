@@ -6,7 +6,7 @@
 //!
 //! The row of a paged collection goes before its pages. If the target has that generation, a change sends only the
 //! pages that it names; otherwise all. A crash can leave a row without some pages, so the second pass, which follows
-//! every start, sends them all again.
+//! every start, sends them all again. A typed target gets such a collection whole, with every change.
 //!
 //! **Invariant.** Between steps, a key that the scan has passed is equal in both keyspaces, or is in a change that is
 //! still to be read. After a drain, or a start on a closed replica, nothing is sent until the replica reopens.
@@ -17,11 +17,11 @@ use super::{
     local::LocalReplica,
     rows::{self, ChangedKeys, PIECE_BYTES, PageTask, WantedPages},
     sender::Sender,
-    wire::Failure,
+    wire::{Capacity, Failure},
 };
 use crate::changes::feed::Subscription;
 use bytes::Bytes;
-use kvorum_api::{MergeRule, Mode, backoff};
+use kvorum_api::backoff;
 use kvorum_storage::{Entry, backup::CopiedRow, cp_shard::Row, fence::Fence, planted};
 use parking_lot::MutexGuard;
 use std::{
@@ -247,8 +247,9 @@ impl<'a> Copier<'a> {
         self.check_not_replaced()?;
         let changed = rows::changed_keys(&changes);
         let mut keys: VecDeque<Bytes> = changed.keys().cloned().collect();
+        let to = Capacity::of(&sender.attempt.target);
         while !keys.is_empty() {
-            let read = self.feed.blocking(move |source| Ok((rows::read_rows(source, &mut keys)?, keys)));
+            let read = self.feed.blocking(move |source| Ok((rows::read_rows(source, &mut keys, to)?, keys)));
             let (current, rest) = read.await?;
             self.check_not_replaced()?;
             keys = rest;
@@ -300,9 +301,7 @@ impl<'a> Copier<'a> {
             entry.is_protected = replica.shard().is_lock(&entry);
         }
         let attempt = &self.sender.attempt;
-        let entry = rows::convert(entry, attempt.source.mode, attempt.target.mode)?;
-        let becomes_counter = attempt.source.mode == Mode::Cp && attempt.target.merge == MergeRule::Counter;
-        if becomes_counter { rows::into_counter(&entry) } else { Ok(entry) }
+        rows::convert(entry, attempt.source.mode, Capacity::of(&attempt.target), attempt.target.merge)
     }
 
     async fn send_pages(&self, mut tasks: VecDeque<PageTask>, cause: Cause) -> Result<(), Failure> {
@@ -352,9 +351,10 @@ impl<'a> Copier<'a> {
             Some(rate) if is_copying => PIECE_BYTES.min(rate as usize),
             _ => PIECE_BYTES,
         };
-        let scanned = self.feed.background(move |source| Ok(rows::scan(source, start, bytes_max)?)).await?;
+        let to = Capacity::of(&sender.attempt.target);
+        let scan = self.feed.background(move |source| Ok(rows::scan_for(source, start, bytes_max, to)?));
+        let (scanned, next_start) = scan.await?;
         self.check_not_replaced()?;
-        let next_start = rows::next_start(&scanned);
         let bytes: usize = scanned.iter().map(Row::bytes).sum();
         let mut piece = Vec::with_capacity(scanned.len());
         for Row { key, entry } in scanned {

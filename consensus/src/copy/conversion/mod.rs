@@ -20,6 +20,8 @@ mod rows;
 mod sender;
 mod wire;
 
+pub use wire::Capacity;
+
 use crate::{
     metadata::{ClusterMap, ConvertCommand, KeyspaceRow, MetadataService, Predecessor},
     replicas::ReplicaRegistry,
@@ -108,8 +110,8 @@ impl Conversions {
     /// of one copy of the keyspace.
     ///
     /// # Errors
-    /// A node is down or its disk is full, or the keyspace holds what a conversion to this mode cannot carry over.
-    pub async fn check(&self, source: KeyspaceId, to: Mode, time_limit: Duration) -> Result<u64, AdminError> {
+    /// A node is down or its disk is full, or the keyspace holds what a conversion to this target cannot carry over.
+    pub async fn check(&self, source: KeyspaceId, target: Capacity, time_limit: Duration) -> Result<u64, AdminError> {
         let began = Instant::now();
         let map = self.node.metadata.map();
         let row = keyspace_row(&map, source)?;
@@ -117,7 +119,7 @@ impl Conversions {
             return Ok(self.progress(source, time_limit).await.total_bytes);
         }
         let nodes = &required_nodes(&map) | &map.nodes_of(source);
-        let check = Call::Check { source, revision: map.revision, refuses_collections: to == Mode::Ap };
+        let check = Call::Check { source, revision: map.revision, target };
         let why = loop {
             match try_join_all(call_each(&self.node, &nodes, &check, time_left(began + time_limit))).await {
                 Ok(answers) => {

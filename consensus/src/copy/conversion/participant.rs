@@ -9,7 +9,7 @@ use super::{
     clients,
     local::LocalReplica,
     rows::{self, PIECE_BYTES},
-    wire::{Answer, Call, Failure, Frontier, Response},
+    wire::{Answer, Call, Capacity, Failure, Frontier, Response},
 };
 use crate::{
     ap::LoadError,
@@ -82,9 +82,7 @@ impl Participant {
             Call::Seal(step, loaded) => self.seal(step, loaded, deadline).boxed(),
             Call::Load { shard, start, batch } => self.load(shard, start, batch, deadline).boxed(),
             Call::Digests { shard, keys } => self.digests(shard, keys, deadline).boxed(),
-            Call::Check { source, revision, refuses_collections } => {
-                self.check(source, revision, refuses_collections, deadline).boxed()
-            }
+            Call::Check { source, revision, target } => self.check(source, revision, target, deadline).boxed(),
             Call::Clients { shard, fence, from } => clients::serve(self, shard, fence, from).boxed(),
             Call::Fence { shard, fence } => Box::pin(async move {
                 self.raise_fence(shard, fence, Stamp::default(), deadline).await.map(|()| Answer::Done)
@@ -369,7 +367,7 @@ impl Participant {
     }
 
     /// Answers with the size of the shards that this node would copy.
-    async fn check(&self, source: KeyspaceId, revision: u64, refuses_collections: bool, deadline: Instant) -> Response {
+    async fn check(&self, source: KeyspaceId, revision: u64, target: Capacity, deadline: Instant) -> Response {
         let scan_until = deadline - time_left(deadline) / 2;
         let map = wait_for(deadline, || {
             let map = self.metadata.map();
@@ -390,25 +388,30 @@ impl Participant {
         for shard in shards {
             let LocalReplica::Cp(replica) = self.replica(shard)? else { continue };
             check_convertible(replica.shard())?;
-            if refuses_collections {
-                self.check_no_collections(replica.shard(), scan_until).await?;
+            if target != Capacity::Everything {
+                self.check_collections(replica.shard(), target, scan_until).await?;
             }
         }
         Ok(Answer::Size(bytes))
     }
 
-    /// Fails if a scan of the shard finds a collection before `until`. A scan is needed because no counter covers small
-    /// collections. The copier refuses any collection that the scan does not reach.
-    async fn check_no_collections(&self, shard: &Arc<CpShard>, until: Instant) -> Result<(), Failure> {
+    /// Fails if a scan of the shard finds, before `until`, a collection that the target cannot hold. A scan is needed
+    /// because no counter covers small collections. The copier refuses those that the scan does not reach.
+    async fn check_collections(&self, shard: &Arc<CpShard>, target: Capacity, until: Instant) -> Result<(), Failure> {
         let pool = self.context.env.blocking.background();
         let mut start = Bytes::new();
         while Instant::now() < until {
             let shard = shard.clone();
-            let scanned = pool.run(move || rows::scan(&*shard, start, PIECE_BYTES)).await?;
-            if scanned.iter().any(|row| row.entry.collection.is_some()) {
-                return Err(rows::collections_refused());
-            }
-            let Some(next) = rows::next_start(&scanned) else { break };
+            let check_piece = move || -> Result<Option<Bytes>, Failure> {
+                let scanned = rows::scan(&*shard, start, PIECE_BYTES)?;
+                let scanned = rows::up_to_a_piece(scanned);
+                let next = rows::next_start(&scanned);
+                for row in scanned.into_iter().filter(|row| row.entry.collection.is_some()) {
+                    rows::check_collection(&*shard, row, target)?;
+                }
+                Ok(next)
+            };
+            let Some(next) = pool.run(check_piece).await? else { break };
             start = next;
         }
         Ok(())

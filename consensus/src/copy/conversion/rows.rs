@@ -2,17 +2,17 @@
 //!
 //! Keys are placement keys of the source. Every read may wait for the disk, and keeps no view.
 
-use super::wire::Failure;
+use super::wire::{Capacity, Failure};
 use crate::changes::feed::Changes;
 use bytes::Bytes;
-use kvorum_api::{Actor, Dot, MergeRule, Mode, collection::PageId};
+use kvorum_api::{MergeRule, Mode, Version, collection::PageId, frame::edit::Edit};
 use kvorum_storage::{
     Entry, StorageError,
     backup::CopiedRow,
     changelog::{ChangeSource, RowSnapshot},
     codec::field::encode,
     cp_shard::{Row, ScanRange},
-    crdt::{CrdtOp, CrdtState},
+    crdt::{CrdtState, UnfitRow},
     pages::{PageRead, StoredPage},
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -63,15 +63,55 @@ pub(super) fn next_start(rows: &[Row]) -> Option<Bytes> {
     rows.last().map(|row| [&row.key[..], &[0]].concat().into())
 }
 
+/// The first rows that make a piece once they have the elements of their pages.
+pub(super) fn up_to_a_piece(mut rows: Vec<Row>) -> Vec<Row> {
+    let mut page_bytes = 0;
+    let last = rows.iter().position(|row| {
+        page_bytes += row.entry.paging().map_or(0, |paging| paging.page_bytes);
+        page_bytes >= PIECE_BYTES as u64
+    });
+    rows.truncate(last.map_or(rows.len(), |last| last + 1));
+    rows
+}
+
+/// As [`scan`], in the form that the target needs, and where the scan continues.
+pub(super) fn scan_for(
+    source: &dyn ChangeSource,
+    start: Bytes,
+    bytes_max: usize,
+    to: Capacity,
+) -> Result<(Vec<Row>, Option<Bytes>), StorageError> {
+    let scanned = scan(source, start, bytes_max)?;
+    if !matches!(to, Capacity::Typed { .. }) {
+        let next = next_start(&scanned);
+        return Ok((scanned, next));
+    }
+    let scanned = up_to_a_piece(scanned);
+    let next = next_start(&scanned);
+    let mut rows = Vec::with_capacity(scanned.len());
+    for row in scanned {
+        let key = row.key.clone();
+        rows.extend(with_elements(source, row, to)?.map(|entry| Row { key, entry }));
+    }
+    Ok((rows, next))
+}
+
 /// Takes the first keys, and returns their current rows.
-pub(super) fn read_rows(source: &dyn ChangeSource, keys: &mut VecDeque<Bytes>) -> Result<Vec<CopiedRow>, StorageError> {
+pub(super) fn read_rows(
+    source: &dyn ChangeSource,
+    keys: &mut VecDeque<Bytes>,
+    to: Capacity,
+) -> Result<Vec<CopiedRow>, StorageError> {
     let mut rows = Vec::new();
     let mut bytes = 0;
     while bytes < PIECE_BYTES && rows.len() < PIECE_ROWS_MAX {
         let Some(key) = keys.pop_front() else { break };
-        let entry = source.current_row(&key)?.filter(|entry| !entry.is_deleted());
+        let entry = match source.current_row(&key)?.filter(|entry| !entry.is_deleted()) {
+            Some(entry) if to != Capacity::Everything => with_elements(source, Row { key: key.clone(), entry }, to)?,
+            entry => entry,
+        };
         bytes += key.len() + entry.as_ref().map_or(0, Entry::value_bytes);
-        let needs_root = entry.as_ref().and_then(Entry::generation).is_some();
+        let needs_root = to == Capacity::Everything && entry.as_ref().and_then(Entry::generation).is_some();
         rows.push(CopiedRow { key, entry, needs_root });
     }
     Ok(rows)
@@ -113,46 +153,108 @@ pub(super) fn read_pages(
     Ok(pages)
 }
 
-/// The entry that a target of mode `to` loads for a live entry of the source.
-pub(super) fn convert(entry: Entry, from: Mode, to: Mode) -> Result<Entry, Failure> {
-    match (from, to) {
-        (Mode::Cp, _) if entry.number != 0 => Err(blocked_by("keys with leases (revoke them, or let them expire)")),
-        (Mode::Cp, Mode::Cp) | (Mode::Ap, Mode::Ap) => Ok(entry),
-        (Mode::Cp, Mode::Ap) if entry.collection.is_some() => Err(collections_refused()),
-        // An implied expiry and the protection from eviction are left over from a bound, which AP does not have.
-        (Mode::Cp, Mode::Ap) => Ok(Entry::plain(entry.version, entry.value.clone(), entry.own_expires_ms())),
-        (Mode::Ap, Mode::Cp) => match entry.rule {
-            MergeRule::Lww | MergeRule::Counter => {
-                Ok(Entry::plain(entry.version, visible_values(&entry).pop(), entry.expires_ms))
-            }
-            rule => Err(Failure::Cancel(format!("a CP keyspace cannot hold values of the merge rule {rule}"))),
-        },
+/// The row of a CP source as it is now, with the elements of its pages. Any other row is returned as it is, and so is a
+/// collection that the target refuses for its type or its size.
+pub(super) fn with_elements(source: &dyn ChangeSource, row: Row, to: Capacity) -> Result<Option<Entry>, StorageError> {
+    if row.entry.paging().is_none() || check_descriptor(&row.entry, to).is_err() {
+        return Ok(Some(row.entry));
+    }
+    let end = Some([&row.key[..], &[0]].concat().into());
+    let mut view = source.row_snapshot(&ScanRange { start: row.key, end, ..ScanRange::default() }, 0)?;
+    let Some(Row { key, entry }) = view.next(PIECE_BYTES, 1)?.pop() else { return Ok(None) };
+    let Some(generation) = entry.generation().filter(|_| check_descriptor(&entry, to).is_ok()) else {
+        return Ok(Some(entry));
+    };
+    let pages = view.pages(&key, generation, 0, usize::MAX)?.into_iter().collect();
+    Ok(Some(entry.into_whole(&pages)))
+}
+
+/// Refuses a collection that the target cannot hold, as far as its descriptor shows that.
+fn check_descriptor(entry: &Entry, to: Capacity) -> Result<(), Failure> {
+    let Some(descriptor) = &entry.collection else { return Ok(()) };
+    let page_bytes = descriptor.paging.as_ref().map_or(0, |paging| paging.page_bytes);
+    match to {
+        Capacity::Everything => Ok(()),
+        _ if !Edit::KINDS.contains(&descriptor.kind) => Err(unfit(UnfitRow::NeedsConsensus(descriptor.kind))),
+        Capacity::Strings => Err(Failure::Cancel(
+            "it has collections, which an AP keyspace holds only with --merge typed: pass that, or delete them".into(),
+        )),
+        // A sorted set has each element in two trees.
+        Capacity::Typed { bytes_max } if page_bytes > 3 * bytes_max => Err(too_large(entry, bytes_max)),
+        Capacity::Typed { .. } => Ok(()),
     }
 }
 
-/// The counter with the value of a plain entry. The loader keeps only that value, so the dot does not matter.
-pub(super) fn into_counter(entry: &Entry) -> Result<Entry, Failure> {
-    if entry.expires_ms.is_some() {
-        return Err(Failure::Cancel("it has keys that expire, which counters cannot: merge by lww".to_owned()));
-    }
-    let text = entry.value.as_deref().and_then(|value| str::from_utf8(value).ok()).unwrap_or_default();
-    // A counter would read `007` as `7`, and a conversion changes no value.
-    let Some(number) = text.parse::<i64>().ok().filter(|number| number.to_string() == text) else {
-        let why = "it has values that are not plain 64-bit integers, as counters are: delete them, or merge by lww";
-        return Err(Failure::Cancel(why.to_owned()));
+fn too_large(entry: &Entry, bytes_max: u64) -> Failure {
+    let (kind, count) = entry.collection.as_ref().map_or(("value", 1), |it| (it.kind.name(), it.count));
+    Failure::Cancel(format!(
+        "it has a {kind} of {count} elements, and an AP key must fit into the value_bytes_max of {bytes_max}: shorten \
+         it, or raise that with `kvctl keyspace alter --value-bytes-max`"
+    ))
+}
+
+fn unfit(row: UnfitRow) -> Failure {
+    let fix = match row {
+        UnfitRow::NotAnInteger => "delete them, or merge by lww or typed".to_owned(),
+        UnfitRow::NeedsConsensus(kind) => format!("delete those that `SCAN 0 TYPE {kind}` finds, or keep the mode"),
+        UnfitRow::Unreadable(_) => "run `kvctl doctor`".to_owned(),
     };
-    let dot = Dot { actor: Actor::default(), number: 1 };
-    let mut state = CrdtState::default();
-    state.change(dot, CrdtOp::Increment(number)).expect("one increment of an empty counter fits into 64 bits");
-    Ok(Entry::from_crdt(MergeRule::Counter, entry.version, dot.number, &state))
+    Failure::Cancel(format!("it has {row}: {fix}"))
+}
+
+/// The typed state of a plain row that has its elements.
+fn typed_state(entry: &Entry, to: Capacity) -> Result<CrdtState, Failure> {
+    check_descriptor(entry, to)?;
+    let state = entry.to_state(MergeRule::Typed).map_err(unfit)?;
+    match to {
+        Capacity::Typed { bytes_max } if entry.collection.is_some() && state.size().value_bytes as u64 > bytes_max => {
+            Err(too_large(entry, bytes_max))
+        }
+        _ => Ok(state),
+    }
+}
+
+/// Refuses a collection of a CP source that the target cannot hold.
+pub(super) fn check_collection(source: &dyn ChangeSource, row: Row, to: Capacity) -> Result<(), Failure> {
+    check_descriptor(&row.entry, to)?;
+    match with_elements(source, row, to)? {
+        Some(entry) => typed_state(&entry, to).map(drop),
+        None => Ok(()),
+    }
+}
+
+/// The entry that the target loads for a live entry of the source. For a typed target, a collection must have its
+/// [elements](with_elements).
+pub(super) fn convert(entry: Entry, from: Mode, to: Capacity, rule: MergeRule) -> Result<Entry, Failure> {
+    let mode = if to == Capacity::Everything { Mode::Cp } else { Mode::Ap };
+    let plain = match (from, mode) {
+        (Mode::Cp, _) if entry.number != 0 => {
+            return Err(blocked_by("keys with leases (revoke them, or let them expire)"));
+        }
+        (Mode::Cp, Mode::Cp) => return Ok(entry),
+        (Mode::Ap, Mode::Ap) if entry.rule == rule => return Ok(entry),
+        // An implied expiry and the protection from eviction are left over from a bound, which AP does not have.
+        (Mode::Cp, Mode::Ap) => Entry { expires_ms: entry.own_expires_ms(), is_protected: false, ..entry },
+        (Mode::Ap, _) => match entry.rule {
+            MergeRule::Typed => entry.into_shown(),
+            MergeRule::Lww | MergeRule::Counter => {
+                Entry::plain(entry.version, visible_values(&entry).pop(), entry.expires_ms)
+            }
+            own => return Err(Failure::Cancel(format!("only an AP keyspace that merges by {own} holds its values"))),
+        },
+    };
+    check_descriptor(&plain, to)?;
+    let state = match rule {
+        MergeRule::Typed => typed_state(&plain, to)?,
+        MergeRule::Counter => plain.to_state(MergeRule::Counter).map_err(unfit)?,
+        MergeRule::Lww | MergeRule::Siblings | MergeRule::Set => return Ok(plain),
+    };
+    // The loader keeps only the value and the expiry, so the dot does not matter.
+    Ok(Entry::from_crdt(rule, plain.version, 1, &state))
 }
 
 pub(super) fn blocked_by(what: &str) -> Failure {
     Failure::Cancel(format!("it has {what}, which a conversion cannot carry over"))
-}
-
-pub(super) fn collections_refused() -> Failure {
-    Failure::Cancel("it has collections, which an AP keyspace cannot hold: delete them, or keep the mode".to_owned())
 }
 
 fn visible_values(entry: &Entry) -> Vec<Bytes> {
@@ -167,6 +269,9 @@ pub(super) fn digest(entry: Option<&Entry>, mode: Mode) -> u64 {
     let Some(entry) = entry.filter(|entry| !entry.is_deleted()) else { return 0 };
     match mode {
         Mode::Cp => xxh3_64(&entry.encode()),
+        Mode::Ap if entry.rule == MergeRule::Typed => {
+            xxh3_64(&Entry { version: Version::default(), ..entry.clone().into_shown() }.encode())
+        }
         Mode::Ap => xxh3_64(&encode(1, &(visible_values(entry), entry.expires_ms))),
     }
 }
@@ -174,11 +279,19 @@ pub(super) fn digest(entry: Option<&Entry>, mode: Mode) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_api::Version;
     use kvorum_storage::bounds::IMPLIED_TTL_MS;
 
     fn entry(expires_ms: Option<u64>) -> Entry {
         Entry::plain(Version::default(), Some("v".into()), expires_ms)
+    }
+
+    fn convert(entry: Entry, from: Mode, to: Mode) -> Result<Entry, Failure> {
+        let to = if to == Mode::Cp { Capacity::Everything } else { Capacity::Strings };
+        super::convert(entry, from, to, MergeRule::Lww)
+    }
+
+    fn into_counter(entry: &Entry) -> Result<Entry, Failure> {
+        super::convert(entry.clone(), Mode::Cp, Capacity::Strings, MergeRule::Counter)
     }
 
     #[test]
@@ -197,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn only_plain_integers_without_an_expiry_become_counters() {
+    fn only_plain_integers_become_counters() {
         let with_value = |text: &'static str| Entry { value: Some(text.into()), ..entry(None) };
         for text in ["0", "5", "-9223372036854775808"] {
             let counter = Entry::decode(into_counter(&with_value(text)).unwrap().encode()).unwrap();
@@ -207,7 +320,7 @@ mod tests {
         for text in ["", "v", "007", "+7", "1.5", "9223372036854775808"] {
             assert!(matches!(into_counter(&with_value(text)), Err(Failure::Cancel(_))), "{text}");
         }
-        assert!(into_counter(&Entry { expires_ms: Some(7), ..with_value("5") }).is_err());
+        assert_eq!(into_counter(&Entry { expires_ms: Some(7), ..with_value("5") }).unwrap().expires_ms, Some(7));
     }
 
     #[test]

@@ -1,8 +1,12 @@
 //! The calls between the nodes of a conversion, and their answers.
 
-use crate::{changes::feed::FeedError, metadata::ConversionStep, txn::TxnError};
+use crate::{
+    changes::feed::FeedError,
+    metadata::{ConversionStep, KeyspaceRow},
+    txn::TxnError,
+};
 use bytes::Bytes;
-use kvorum_api::{AdminError, KeyspaceId, ReadError, ShardId, Stamp, VersionVector};
+use kvorum_api::{AdminError, KeyspaceId, MergeRule, Mode, ReadError, ShardId, Stamp, VersionVector};
 use kvorum_storage::{StorageError, backup::CopyBatch, fence::Fence, message, record, tagged};
 use std::collections::BTreeMap;
 use thiserror::Error;
@@ -13,6 +17,28 @@ const FORMAT: u8 = 1;
 pub(super) struct Request {
     pub(super) timeout_ms: u64,
     pub(super) call: Call,
+}
+
+/// Which collections the target of a conversion holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Capacity {
+    /// All: it is CP.
+    Everything,
+    /// None.
+    Strings,
+    /// Hashes, sets and sorted sets of up to this size.
+    Typed { bytes_max: u64 },
+}
+
+impl Capacity {
+    #[must_use]
+    pub fn of(target: &KeyspaceRow) -> Capacity {
+        match (target.mode, target.merge) {
+            (Mode::Cp, _) => Capacity::Everything,
+            (Mode::Ap, MergeRule::Typed) => Capacity::Typed { bytes_max: target.limits.value_bytes_max as u64 },
+            (Mode::Ap, _) => Capacity::Strings,
+        }
+    }
 }
 
 /// Each call is about the replicas and copiers of the node that receives it, and may be repeated.
@@ -46,7 +72,7 @@ pub(super) enum Call {
     Check {
         source: KeyspaceId,
         revision: u64,
-        refuses_collections: bool,
+        target: Capacity,
     },
     /// Makes a fence durable in an AP replica.
     Fence {
@@ -139,6 +165,7 @@ record!(Report {
     obstacle,
     setback
 });
+tagged!(Capacity { 0 => Everything {}, 1 => Strings {}, 2 => Typed { bytes_max } });
 tagged!(Call {
     1 => Status { target, scanners },
     2 => Prepare { 0: step },
@@ -147,7 +174,7 @@ tagged!(Call {
     5 => Seal { 0: step, 1: frontier },
     6 => Load { shard, start, batch },
     7 => Digests { shard, keys },
-    8 => Check { source, revision, refuses_collections },
+    8 => Check { source, revision, target },
     9 => Fence { shard, fence },
     10 => Clients { shard, fence, from },
 });
@@ -240,7 +267,7 @@ mod tests {
             (Call::Seal(step, frontier), "5 u32:2 u32:3 u64:10 u64:5 u64:6 u32:0"),
             (Call::Load { shard, start: 2, batch }, "6 u64:7 u64:2 u64:4 u64:5 u64:6 u32:0 u32:0"),
             (Call::Digests { shard, keys: vec!["k".into()] }, "7 u64:7 u32:1 text:k"),
-            (Call::Check { source: step.source, revision: 4, refuses_collections: true }, "8 u32:2 u64:4 1"),
+            (Call::Check { source: step.source, revision: 4, target: Capacity::Strings }, "8 u32:2 u64:4 1"),
             (Call::Fence { shard, fence: step.fence }, "9 u64:7 u64:10"),
             (Call::Clients { shard, fence: step.fence, from: 3 }, "10 u64:7 u64:10 u64:0 u64:3"),
         ];

@@ -11,7 +11,7 @@ use super::{
 use crate::metadata::{
     ClusterMap, ConvertState, KeyspaceOptions, KeyspaceRow, KeyspaceSpec, LayoutOptions, SplitNotice, Task, check_bound,
 };
-use kvorum_api::{AdminError, Feature, MergeRule, Mode, NodeId, ReadLevel, Sharding, WriteAck, bound};
+use kvorum_api::{AdminError, Feature, MergeRule, Mode, NodeId, ReadLevel, Sharding, WriteAck, WriteOrder, bound};
 use std::collections::BTreeSet;
 
 impl PlanBuilder<'_> {
@@ -23,7 +23,10 @@ impl PlanBuilder<'_> {
     ) -> Result<NewKeyspace, AdminError> {
         let mode = request.mode.unwrap_or(source.mode);
         let spec = inherited_spec(self.map, source, request, mode);
-        let options = inherited_options(source, mode);
+        let mut options = inherited_options(source, mode);
+        if spec.merge.is_some_and(|rule| rule != MergeRule::Lww) {
+            options.write_order = WriteOrder::default();
+        }
         self.new_keyspace(&format!("converting-{}", source.id), &spec, &options, now_ms)
     }
 }
@@ -98,6 +101,9 @@ fn inherited_options(source: &KeyspaceRow, mode: Mode) -> KeyspaceOptions {
         },
         ..old.inherited(mode)
     };
+    // The first writes after the swap may reach a shard before its new settings do, and must expire too.
+    options.bound.default_ttl_ms = old.bound.default_ttl_ms;
+    options.bound.changed_ms = u64::from(old.bound.is_set());
     if mode == Mode::Ap {
         options.layout.keep_together = old.layout.keep_together.clone();
         options.layout.regions = old.layout.regions.clone();
@@ -107,9 +113,6 @@ fn inherited_options(source: &KeyspaceRow, mode: Mode) -> KeyspaceOptions {
     options.indexes = old.indexes.clone();
     options.history.bytes_max = old.history.bytes_max;
     options.history.changed_ms = u64::from(old.history.bytes_max > 0);
-    // The first writes after the swap may reach a shard before its new settings do, and must expire too.
-    options.bound.default_ttl_ms = old.bound.default_ttl_ms;
-    options.bound.changed_ms = u64::from(old.bound.is_set());
     options
 }
 
@@ -123,7 +126,7 @@ pub(super) fn check(
     check_source(map, source)?;
     check_contents(map, source, target)?;
     let row = &target.row;
-    if (row.mode, row.sharding) == (source.mode, source.sharding)
+    if (row.mode, row.merge, row.sharding) == (source.mode, source.merge, source.sharding)
         && (row.replicas, &row.options.zones.replicas) == (source.replicas, &source.options.zones.replicas)
         && target.ranges == map.ranges_of(source.id)
     {
@@ -216,12 +219,19 @@ fn check_contents(map: &ClusterMap, source: &KeyspaceRow, target: &NewKeyspace) 
             None => Ok(()),
         };
     }
-    if (source.mode, target.row.merge) == (Mode::Cp, MergeRule::Counter) {
-        Feature::CounterConversions.require(map.feature_version.0).map_err(|refusal| refusal.invalid("merge"))?;
-    } else if target.row.merge != rule {
-        let problem =
-            format!("a conversion keeps the merge rule, {rule}, unless it is from cp to counter: leave it out");
-        return Err(invalid("merge", problem));
+    match (rule, target.row.merge) {
+        (from, to) if from == to => {}
+        (MergeRule::Lww, MergeRule::Counter) if source.mode == Mode::Cp => {
+            Feature::CounterConversions.require(map.feature_version.0).map_err(|refusal| refusal.invalid("merge"))?;
+        }
+        (MergeRule::Lww | MergeRule::Counter, MergeRule::Typed) => {}
+        _ => {
+            let problem = format!(
+                "a conversion keeps the merge rule, {rule}, unless it is from cp to counter, or from cp, lww or \
+                 counter to typed: leave it out"
+            );
+            return Err(invalid("merge", problem));
+        }
     }
     if target.row.interval_ms != source.interval_ms {
         return Err(invalid("durability", "a conversion keeps the durability: leave it out"));

@@ -51,13 +51,13 @@ pub fn check_name(name: &str) -> Result<(), AdminError> {
     ))
 }
 
-/// Interval durability requires at least a quorum acknowledgement, and excludes counters and sets, which must not lose
-/// writes.
+/// Interval durability requires at least a quorum acknowledgement, and excludes counters, sets and typed keys, which
+/// must not lose writes.
 pub(crate) fn check_interval(row: &KeyspaceRow) -> Result<(), AdminError> {
     if row.interval_ms == 0 {
         return Ok(());
     }
-    if matches!(row.merge, MergeRule::Counter | MergeRule::Set) {
+    if matches!(row.merge, MergeRule::Counter | MergeRule::Set | MergeRule::Typed) {
         let problem = format!(
             "a keyspace that merges by {} must not lose writes: leave the interval out, or merge by lww or siblings",
             row.merge

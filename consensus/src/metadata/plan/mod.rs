@@ -307,6 +307,9 @@ impl<'a> PlanBuilder<'a> {
         let mode = spec.mode.unwrap_or(Mode::Cp);
         keyspace_spec::check_name(name)?;
         keyspace_spec::check_values(spec, mode)?;
+        if spec.merge == Some(kvorum_api::MergeRule::Typed) {
+            Feature::TypedKeys.require(self.map.feature_version.0).map_err(|refusal| refusal.invalid("merge"))?;
+        }
         let spec = &if mode == Mode::Ap { defaults::with_read_level(spec) } else { spec.clone() };
         let mut options = base.with(spec, mode, spec.merge.unwrap_or_default(), self.map.feature_version.0)?;
         options.layout = layout::merged(&base.layout, &spec.options.layout)?;

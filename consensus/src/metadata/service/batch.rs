@@ -44,7 +44,7 @@ fn operation(edit: RowEdit, before: &Condition) -> Operation {
 fn logged_bytes(operation: &Operation) -> usize {
     let value_bytes = match operation {
         Operation::Put { value, .. } => value.len(),
-        Operation::Delete { .. } | Operation::Increment { .. } | Operation::Touch { .. } => 0,
+        Operation::Delete { .. } | Operation::Increment { .. } | Operation::Touch { .. } | Operation::Edit { .. } => 0,
     };
     OPERATION_OVERHEAD_BYTES + operation.key().len() + value_bytes
 }

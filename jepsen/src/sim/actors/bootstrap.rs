@@ -27,7 +27,7 @@ impl World {
         let deadline = Instant::now() + CONVERGE_TIMEOUT;
         while Instant::now() < deadline {
             if let Some((node, _)) = self.leader_of(METADATA_SHARD).and_then(|leader| self.network.node(leader)) {
-                for (name, merge) in [(NAME, MergeRule::Lww), (crdt::NAME, crdt::rule_of(self.seed))] {
+                for (name, merge) in [(NAME, MergeRule::Lww), (crdt::NAME, crdt::keyspace_rule_of(self.seed))] {
                     let images = (name == NAME && self.scenario.has_ap_changelog()).then_some(images);
                     let mode = Some(Mode::Ap);
                     let merge = Some(merge);

@@ -12,10 +12,14 @@ use super::{
 use crate::sim::{
     history::Key,
     invariants::crdt_history::{CrdtCompletion, CrdtInvocation, CrdtOpRecord},
-    scenario::crdt::{NAME, rule_of},
+    scenario::crdt::{NAME, elements_of, keyspace_rule_of, rule_of},
 };
 use bytes::Bytes;
-use kvorum_api::{Effect, KeyspaceId, MergeRule, ReadLevel, VersionVector, WriteAck};
+use kvorum_api::{
+    Effect, KeyspaceId, MergeRule, ReadLevel, VersionVector, WriteAck,
+    collection::Kind,
+    frame::edit::{Action, Edit, Step},
+};
 use kvorum_consensus::{RequestContext, replicator::ReadResult};
 use kvorum_storage::{Condition, Entry, Operation, WriteCommand};
 use std::{collections::BTreeSet, time::Duration};
@@ -40,6 +44,7 @@ pub struct CrdtClient {
     client: Client,
     keyspace: KeyspaceId,
     rule: MergeRule,
+    keyspace_rule: MergeRule,
     /// The last read: its key, its elements and its causal context.
     seen: Option<(Bytes, BTreeSet<Bytes>, VersionVector)>,
 }
@@ -56,7 +61,7 @@ impl CrdtClient {
         let known = |id| ctx.network.node(id)?.0.map().keyspace(NAME).map(|row| row.id);
         let keyspace = ctx.nodes().into_iter().find_map(known)?;
         let client = Client::new(FIRST_ID + number, seed, ctx.clone());
-        Some(CrdtClient { client, keyspace, rule: rule_of(seed), seen: None })
+        Some(CrdtClient { client, keyspace, rule: rule_of(seed), keyspace_rule: keyspace_rule_of(seed), seen: None })
     }
 
     async fn run(mut self) {
@@ -97,9 +102,7 @@ impl CrdtClient {
             (MergeRule::Siblings, Some((seen, elements, _))) if rng.hits(700) => {
                 return (seen.clone(), CrdtInvocation::Add(element, elements.clone(), ack));
             }
-            (MergeRule::Set | MergeRule::Siblings | MergeRule::Lww, _) => {
-                CrdtInvocation::Add(element, BTreeSet::new(), ack)
-            }
+            _ => CrdtInvocation::Add(element, BTreeSet::new(), ack),
         };
         (name, op)
     }
@@ -160,7 +163,7 @@ impl CrdtClient {
     fn on_read(&mut self, key: &Key, on_read: ReadResult) -> CrdtCompletion {
         self.client.apply_receipt(key, &on_read.receipt);
         let state = on_read.entry.as_ref().and_then(Entry::crdt).unwrap_or_default();
-        let elements: BTreeSet<Bytes> = state.visible_values(self.rule).into_iter().collect();
+        let elements = elements_of(&state, self.keyspace_rule);
         self.seen = Some((key.name.clone(), elements.clone(), state.context().clone()));
         CrdtCompletion::Found(elements)
     }
@@ -171,7 +174,15 @@ impl CrdtClient {
         let return_previous = false;
         let name = &key.name;
         let key = placement;
+        let is_typed = self.keyspace_rule == MergeRule::Typed;
+        let edit = |member: &Bytes, action| {
+            let edit =
+                Edit { kind: Some(Kind::Set), steps: vec![Step { name: member.clone(), action }], ..Edit::default() };
+            Operation::Edit { key: key.clone(), changes: edit.encode(), ttl_ms: None }
+        };
         Some(match op {
+            CrdtInvocation::Add(element, _, ack) if is_typed => (edit(element, Action::Put(Bytes::new())), *ack),
+            CrdtInvocation::Remove(element, ack) if is_typed => (edit(element, Action::Remove), *ack),
             CrdtInvocation::Add(element, replaced, ack) => {
                 let seen = self.seen.as_ref().filter(|(seen, elements, _)| seen == name && elements == replaced);
                 let condition = match self.rule {
@@ -179,7 +190,7 @@ impl CrdtClient {
                         let context = seen.filter(|_| !replaced.is_empty()).map(|(_, _, context)| context.clone());
                         Condition::Seen(context.unwrap_or_default())
                     }
-                    MergeRule::Set | MergeRule::Counter | MergeRule::Lww => condition,
+                    _ => condition,
                 };
                 (Operation::Put { key, value: element.clone(), ttl_ms: None, condition, return_previous }, *ack)
             }
@@ -202,9 +213,7 @@ pub async fn write_to_all(seed: u64, ctx: &WorkloadContext, timeout: Duration) -
         let element = Bytes::from(format!("last-{}", actor.client.sequence));
         let op = match actor.rule {
             MergeRule::Counter => CrdtInvocation::Count(1, WriteAck::All),
-            MergeRule::Siblings | MergeRule::Set | MergeRule::Lww => {
-                CrdtInvocation::Add(element, BTreeSet::new(), WriteAck::All)
-            }
+            _ => CrdtInvocation::Add(element, BTreeSet::new(), WriteAck::All),
         };
         actor.perform("last".into(), op).await;
         if ctx.crdt_history.lock().last().is_some_and(|record| record.result == CrdtCompletion::Written) {

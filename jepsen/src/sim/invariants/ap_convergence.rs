@@ -79,8 +79,11 @@ impl World {
         }
         let rule = crdt::rule_of(self.seed);
         let replicas = self.replica_history(crdt::NAME);
-        let elements =
-            self.ap_replicas(crdt::NAME).next().map(|(_, replica)| crdt_elements(&replica, rule)).unwrap_or_default();
+        let elements = self
+            .ap_replicas(crdt::NAME)
+            .next()
+            .map(|(_, replica)| crdt_elements(&replica, crdt::keyspace_rule_of(self.seed)))
+            .unwrap_or_default();
         for violation in crdt_history::violations(
             rule,
             &ctx.crdt_history.lock(),
@@ -165,7 +168,7 @@ impl World {
 fn crdt_elements(replica: &ApReplica, rule: MergeRule) -> BTreeMap<Bytes, BTreeSet<Bytes>> {
     let elements = |key: &Bytes| {
         let state = replica.shard().entry(key).ok()??.crdt()?;
-        Some(state.visible_values(rule).into_iter().collect())
+        Some(crdt::elements_of(&state, rule))
     };
     rows(replica).into_keys().map(|key| (key.clone(), elements(&key).unwrap_or_default())).collect()
 }

@@ -9,6 +9,7 @@ mod pipelines;
 mod pubsub;
 mod queues;
 mod streams;
+mod typed;
 
 pub use appends::{Appends, Wrapper};
 pub use cache::{BOUNDED_CACHE, FullCache};
@@ -17,6 +18,7 @@ pub use pipelines::Pipelines;
 pub use pubsub::PubSub;
 pub use queues::Queues;
 pub use streams::Streams;
+pub use typed::{TYPED, TypedCounters};
 
 use super::{
     CallError,

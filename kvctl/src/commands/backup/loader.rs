@@ -103,6 +103,7 @@ pub struct Loader<'a> {
     routes: Vec<proto::Shard>,
     sharding: Sharding,
     has_counters: bool,
+    can_repeat: bool,
     /// Whether the load goes on without keys that have no row, and gives the nearest value to a counter that no write
     /// can set.
     pub allows_partial: bool,
@@ -111,6 +112,12 @@ pub struct Loader<'a> {
     /// One permit for each batch in flight.
     in_flight: Semaphore,
     pacer: Pacer,
+}
+
+/// Whether a batch may be sent twice. A second copy of a counter would count too. That of another merged value could
+/// stay on a node that is down, and come back after a client has removed the first.
+pub fn can_repeat(keyspace: &proto::KeyspaceDescription) -> bool {
+    crate::commands::keyspace::merge_rule(keyspace).is_none()
 }
 
 impl<'a> Loader<'a> {
@@ -130,6 +137,7 @@ impl<'a> Loader<'a> {
             pace,
             sharding: Sharding::of_spec(&spec),
             has_counters: spec.merge == "counter",
+            can_repeat: can_repeat(keyspace),
             allows_partial: false,
             failures: routes.iter().map(|_| AtomicUsize::new(0)).collect(),
             in_flight: Semaphore::new(pace.batches),
@@ -258,8 +266,8 @@ impl<'a> Loader<'a> {
                 return Ok(());
             };
             let is_final = failure.kind == FailureKind::Request || is_denied(&failure) || failure.reason == "NOT_FOUND";
-            if self.has_counters && failure.effect == Effect::Unknown {
-                anyhow::bail!("a batch of counters may have been applied, and cannot be sent twice: {failure}");
+            if !self.can_repeat && failure.effect == Effect::Unknown {
+                anyhow::bail!("a batch of merged values may have been applied, and cannot be sent twice: {failure}");
             } else if is_final || Instant::now() >= deadline {
                 return Err(ClientError::from(failure).into());
             }

@@ -203,7 +203,6 @@ impl Settings {
             "merge" | "durability" | "write-ack" => self.spec.mode == "ap",
             "leases" | "history" | "history-bytes-max" | "max-bytes" | "eviction" | "split" | "leader-zone"
             | "leaders" => self.spec.mode == "cp",
-            "default-ttl" => self.spec.mode == "cp" || self.spec.merge == "lww",
             "split-at" => self.spec.shard_by == "range",
             "keep-together" => self.spec.shard_by == "range" || self.placement.keep_together.is_some(),
             "split-size" => self.placement.split == Some(SplitMode::Auto),

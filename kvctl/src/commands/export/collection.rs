@@ -63,7 +63,7 @@ impl RowReader<'_> {
             expires_ms: entry.expires_ms,
             elements: Spool::new(descriptor.kind),
         });
-        if descriptor.paging.is_none() {
+        if descriptor.paging.as_ref().is_none_or(|paging| paging.page_bytes == 0 && !descriptor.is_stream()) {
             let small = Collection::open(&entry.value, &descriptor)?.elements(&mut NoPages, 0..descriptor.count)?;
             let elements = small.into_iter().map(|it| Element { name: it.name, value: it.value, score: it.score });
             whole.elements.extend(elements)?;

@@ -8,12 +8,17 @@ use super::{
     workers::{ImportContext, is_row_error},
 };
 use crate::{commands::export::elements::to_record, output::escaped};
+use kvorum_api::{
+    Refused,
+    frame::edit::{Edit, Step},
+    limits::VALUE_BYTES_CEILING,
+};
 use kvorum_client::{
     ClientError, Condition, Delete, ReadLevel, Version,
     collections::{CollectionError, Element, Part},
 };
 use kvorum_collections::{Collection, Kind, StreamRecord};
-use std::slice;
+use std::{collections::BTreeSet, slice};
 
 /// What became of a collection.
 enum Outcome {
@@ -47,6 +52,36 @@ fn part_of(row: &Row, collection: &RowCollection, index: usize, elements: Vec<El
         Some(total) if index + 1 == collection.elements.part_count() => part.total(total),
         Some(_) | None => part,
     }
+}
+
+/// The edit that stores a whole hash, set or sorted set in a keyspace that merges by `typed`.
+pub fn edit_of(collection: &RowCollection) -> Result<Edit, Refused> {
+    let spool = &collection.elements;
+    let malformed = |problem: String| Refused::Malformed { field: "elements", problem };
+    let mut steps = Vec::new();
+    let mut bytes = 0;
+    for index in 0..spool.part_count() {
+        for Element { name, value, score } in spool.part(index).map_err(|error| malformed(format!("{error:#}")))? {
+            bytes += name.len() + value.len();
+            steps.push(Step::put(Some(spool.kind), name, value, score));
+        }
+        if bytes > VALUE_BYTES_CEILING {
+            let fix = "an ap keyspace stores a collection whole: import it into one of mode cp";
+            let max = VALUE_BYTES_CEILING as u64;
+            return Err(Refused::OverLimit {
+                field: "value",
+                actual: bytes as u64,
+                limit: "value_bytes_max",
+                max,
+                fix,
+            });
+        }
+    }
+    let count = steps.iter().map(|step| &step.name[..]).collect::<BTreeSet<_>>().len() as u64;
+    if let Some(total) = collection.total.filter(|total| *total != count) {
+        return Err(malformed(format!("has {count} of {total}: some are missing or repeated")));
+    }
+    Ok(Edit::replacement(Some(spool.kind), steps))
 }
 
 /// Writes parts atomically; `None` if the condition of one does not hold.

@@ -1,7 +1,7 @@
 //! Imports a row into a counter, a set or siblings: reads the key, and writes the difference.
 //!
-//! **Invariant.** Afterwards the key has the row's value, as after a put. A key that has it already is not written, so
-//! a repeated import counts once. A row above the limits of a key is rejected before its first write.
+//! **Invariant.** Afterwards the key has the row's value and expiry, as after a put. A value that it has already is not
+//! written, so a repeated import counts once. A row above the limits of a key is rejected before its first write.
 
 use super::rows::{Row, counter_value};
 use crate::{TIMEOUT_DEFAULT, commands::keyspace::removal_ack, exit::print_stderr};
@@ -51,10 +51,25 @@ impl CrdtWriter {
     }
 
     pub async fn store(&self, row: &Row) -> Result<(), ClientError> {
-        let stored = self.read(&row.key).await?;
-        if self.rule == MergeRule::Counter {
-            return self.store_counter(row, &stored).await;
+        let keyspace = self.keyspace.leaderless();
+        let mut stored = self.read(&row.key).await?;
+        if stored.entry.as_ref().is_some_and(|entry| entry.expires_ms.is_some()) {
+            // Only the difference is written, so the stored value must not expire meanwhile.
+            self.send(keyspace.persist(row.key.clone()), self.ack).await?;
+            stored = self.read(&row.key).await?;
         }
+        if self.rule == MergeRule::Counter {
+            self.store_counter(row, &stored).await?;
+        } else {
+            self.store_values(row, &stored).await?;
+        }
+        match row.expires_ms {
+            Some(unix_ms) => self.send(keyspace.expire_at_ms(row.key.clone(), unix_ms), self.ack).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn store_values(&self, row: &Row, stored: &GetReply) -> Result<(), ClientError> {
         let wanted: BTreeSet<&Bytes> = row.values.iter().collect();
         let present: BTreeSet<&Bytes> = stored.values().iter().collect();
         if wanted == present {

@@ -220,10 +220,13 @@ fn write_mode(
         return Err(Usage(format!("--if-absent: {name} is an ap keyspace, which has no conditions: leave it out")));
     }
     let rule = rule_of(described);
+    if rule == MergeRule::Typed {
+        return Ok(WriteMode::typed(import.ack));
+    }
     if rule != MergeRule::Lww && import.key.is_some() {
         return Err(Usage(format!(
             "--key: {} merges by {rule}, and takes only the lines of an export: import rows into a keyspace of mode \
-             cp, or of mode ap that merges by lww",
+             cp, or of mode ap that merges by lww or typed",
             globals.keyspace
         )));
     }

@@ -294,9 +294,6 @@ impl Encoder {
     /// Fits a line of an export to the keyspace's merge rule.
     fn row_of_entry(&self, line: u64, entry: ExportedEntry) -> Result<Parsed, String> {
         let rule = self.rule;
-        if rule != MergeRule::Lww && entry.expires_ms.is_some() && !matches!(entry.values, Values::Part(_)) {
-            return Err(format!("the keyspace merges by {rule}, where nothing expires: remove expires_ms"));
-        }
         let mut row = Row { expires_ms: entry.expires_ms, ..Row::new(line, entry.key, Bytes::new()) };
         let takes_several = matches!(rule, MergeRule::Set | MergeRule::Siblings);
         match entry.values {

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{commands::export::spool::PART_WEIGHT_MAX, output::escaped};
 use futures::future::join_all;
-use kvorum_api::proto::KeyspaceDescription;
+use kvorum_api::{frame::edit::Edit, proto::KeyspaceDescription};
 use kvorum_client::{ClientError, Condition, Cp, Effect, Keyspace, Operation, Pacer, Put, WriteAck};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -51,6 +51,8 @@ pub enum WriteMode {
     Batched,
     /// One put per row, for AP keyspaces, with this acknowledgement level and a concurrency limit.
     Individual(Option<WriteAck>, Semaphore),
+    /// As `Individual`, and one edit for each collection.
+    Typed(Option<WriteAck>, Semaphore),
     /// For counters, sets and siblings.
     Crdt(Box<CrdtWriter>),
 }
@@ -61,6 +63,10 @@ impl WriteMode {
 
     pub fn individual(ack: Option<WriteAck>) -> Self {
         WriteMode::Individual(ack, Semaphore::new(Self::IN_FLIGHT_MAX))
+    }
+
+    pub fn typed(ack: Option<WriteAck>) -> Self {
+        WriteMode::Typed(ack, Semaphore::new(Self::IN_FLIGHT_MAX))
     }
 
     pub fn crdt(keyspace: Keyspace<Cp>, described: &KeyspaceDescription, ack: Option<WriteAck>) -> Self {
@@ -213,6 +219,7 @@ impl ImportContext {
         while let Some(mut part) = parts.pop() {
             if let [row] = &part[..]
                 && let Some(large) = row.large_collection()
+                && matches!(self.mode, WriteMode::Batched)
             {
                 Box::pin(collection::store(self, row, large)).await?;
                 continue;
@@ -239,17 +246,18 @@ impl ImportContext {
     }
 
     fn reject_collections(&self, rows: &mut Vec<Row>) {
-        for row in rows.iter() {
-            let Some(collection) = &row.collection else { continue };
-            let problem = format!(
-                "{} is a {}, and an ap keyspace holds no collections: import into a keyspace of mode cp",
-                escaped(&row.key),
-                collection.elements.kind
-            );
-            self.report.rejected_row(row, problem);
+        let is_typed = matches!(self.mode, WriteMode::Typed(..));
+        rows.retain(|row| {
+            let Some(kind) = row.collection.as_ref().map(|collection| collection.elements.kind) else { return true };
+            let why = match (Edit::KINDS.contains(&kind), is_typed) {
+                (true, true) => return true,
+                (true, false) => "which an ap keyspace holds only if it merges by typed: import into one, or one",
+                (false, _) => "which needs consensus: import into a keyspace",
+            };
+            self.report.rejected_row(row, format!("{} is a {kind}, {why} of mode cp", escaped(&row.key)));
             self.checkpointer.complete(slice::from_ref(row), true);
-        }
-        rows.retain(|row| row.collection.is_none());
+            false
+        });
     }
 
     /// Stores the rows, with one request for their plain values and one for their collections where there are batches.
@@ -267,7 +275,9 @@ impl ImportContext {
         }
         let mut collections = Vec::new();
         for row in &puts {
-            if let Some(whole) = &row.collection {
+            if let Some(whole) = &row.collection
+                && matches!(self.mode, WriteMode::Batched)
+            {
                 collections.push(collection::first_part(row, whole));
             }
         }
@@ -281,7 +291,7 @@ impl ImportContext {
                 let puts = puts.into_iter().map(|row| put_of(row).into());
                 self.keyspace.batch().operations(puts).await?;
             }
-            WriteMode::Individual(ack, permits) => {
+            WriteMode::Individual(ack, permits) | WriteMode::Typed(ack, permits) => {
                 let writes = puts.into_iter().map(|row| self.store_row(row, *ack, permits));
                 worst(join_all(writes).await)?;
             }
@@ -350,6 +360,13 @@ impl ImportContext {
 
     async fn store_row(&self, row: &Row, ack: Option<WriteAck>, permits: &Semaphore) -> Result<(), ClientError> {
         let _permit = permits.acquire().await.expect("the semaphore is never closed");
+        if let Some(whole) = &row.collection {
+            let write = self.keyspace.leaderless().edit(row.key.clone(), &collection::edit_of(whole)?, row.expires_ms);
+            return match ack {
+                Some(ack) => write.ack(ack).await.map(drop),
+                None => write.await.map(drop),
+            };
+        }
         let write = self.keyspace.leaderless().put(row.key.clone(), row.value.clone());
         let write = match row.expires_ms {
             None => write,

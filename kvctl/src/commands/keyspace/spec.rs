@@ -148,7 +148,7 @@ fn check_mode(create: &Create) -> Result<(), String> {
     }
     if let Some(name) = &create.merge {
         match MergeRule::parse(name) {
-            None => return Err(format!("--merge {name:?} is invalid: use lww, siblings, counter or set")),
+            None => return Err(format!("--merge {name:?} is invalid: use lww, typed, siblings, counter or set")),
             Some(rule) if mode == Mode::Cp => {
                 let problem =
                     "a cp keyspace agrees on every write, and has nothing to merge: leave it out, or use --mode ap";
@@ -248,7 +248,7 @@ mod tests {
             ("--read-level local_quorum", "--mode ap"),
             ("--write-ack one", "--mode ap"),
             ("--merge counter", "--mode ap"),
-            ("--mode ap --merge crdt", "lww, siblings, counter or set"),
+            ("--mode ap --merge crdt", "lww, typed, siblings, counter or set"),
             ("--mode ap --read-level local", "the nearest is one"),
             ("--mode ap --read-level linearizable", "the nearest is quorum"),
             ("--read-level one", "the nearest is local"),

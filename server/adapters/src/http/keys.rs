@@ -117,7 +117,7 @@ pub async fn get(request: &Request<'_>) -> Result<Response, Problem> {
         MergeRule::Siblings | MergeRule::Set => {
             body::json_response(&json!({ "values": json::of_values(&entry.values) }), headers)
         }
-        MergeRule::Lww | MergeRule::Counter => body::response(body::BINARY, entry.value, headers),
+        MergeRule::Lww | MergeRule::Counter | MergeRule::Typed => body::response(body::BINARY, entry.value, headers),
     })
 }
 

@@ -18,6 +18,7 @@ mod json;
 mod keys;
 mod leases;
 mod locks;
+mod many_keys;
 mod openapi;
 mod origin;
 mod precondition;
@@ -219,6 +220,8 @@ impl Server {
             Handler::Get => keys::get(&request).await,
             Handler::Put | Handler::Delete | Handler::Increment | Handler::Patch => keys::write(&request).boxed().await,
             Handler::Scan => request.until_revoked(scan::page(&request)).boxed().await,
+            Handler::GetMany => many_keys::get(&request).boxed().await,
+            Handler::DeleteRange => many_keys::delete_range(&request).boxed().await,
             Handler::Transact => txn::transact(&request).boxed().await,
             Handler::GrantLease => leases::grant(&request).boxed().await,
             Handler::KeepLeaseAlive => leases::keep_alive(&request).boxed().await,

@@ -122,6 +122,8 @@ fn allow_null_members(schema: &mut Value, schemas: &mut Value) {
 fn operation_id(route: &Route) -> String {
     let name = match (route.handler, route.method) {
         (Handler::Get, "HEAD") => "KvHead".to_owned(),
+        (Handler::GetMany, _) => "KvGetMany".to_owned(),
+        (Handler::DeleteRange, _) => "KvDeleteRange".to_owned(),
         (Handler::Patch, _) => "KvChangeSet".to_owned(),
         (Handler::Admin { bound: "names" }, _) => "KeyspacesGet".to_owned(),
         _ => route.call.replace('/', ""),

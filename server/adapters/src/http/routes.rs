@@ -16,6 +16,8 @@ pub enum Handler {
     Increment,
     Patch,
     Scan,
+    GetMany,
+    DeleteRange,
     Transact,
     GrantLease,
     KeepLeaseAlive,
@@ -191,6 +193,12 @@ pub static ROUTES: &[Route] = &[
         .about("Scan one page of keys", &[(200, "Page")])
         .takes(Input::None, "prefix start end limit reverse keys_only full_scan per_shard continuation level zone at \
                              collections streams timeout Kvorum-Session"),
+    Route::new("POST", "/v1/keyspaces/{keyspace}/get", "Kv/Get", Handler::GetMany)
+        .about("Read several keys, each on its own", &[(200, "Entries")])
+        .takes(Input::Json("Keys", LARGE_JSON_BYTES_MAX), "level zone collections streams timeout Kvorum-Session"),
+    Route::new("POST", "/v1/keyspaces/{keyspace}/delete", "Kv/Delete", Handler::DeleteRange)
+        .about("Delete the first 1,000 keys of a range, each on its own", &[(200, "Deleted")])
+        .takes(Input::Json("Range", 64 << 10), "level ack zone timeout Kvorum-Session"),
     Route::new("POST", "/v1/transactions", "Txn/Transact", Handler::Transact)
         .about("Apply all operations or none", &[(200, "Committed")])
         .takes(Input::Json("Transaction", LARGE_JSON_BYTES_MAX),

@@ -101,7 +101,7 @@ fn keyspace(value: Value) -> Result<String, String> {
     Ok(name)
 }
 
-fn range(line: &mut Object) -> Result<KeyRange, Problem> {
+pub fn range(line: &mut Object) -> Result<KeyRange, Problem> {
     let prefix = line.take("prefix", json::bytes)?;
     let start = line.take("start", json::bytes)?;
     let end = line.take("end", json::bytes)?;

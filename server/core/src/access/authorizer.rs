@@ -14,7 +14,11 @@ use super::{
     policy::Principal,
 };
 use crate::text::quoted;
-use kvorum_api::{Permission, frame::Operation, proto::Grant};
+use kvorum_api::{
+    Permission,
+    frame::{Operation, edit::Edit},
+    proto::Grant,
+};
 use sha2::{Digest as _, Sha256};
 use std::{sync::Arc, time::Duration};
 
@@ -262,7 +266,10 @@ impl Authorizer<'_> {
     pub fn check_room(&self, keyspace: &str, operations: &[Operation]) -> Result<(), Denial> {
         let Some(&KeyspaceQuota { id, bytes_max: max }) = self.current.quotas.get(keyspace) else { return Ok(()) };
         let bytes = self.caller.access.keyspace_bytes(id);
-        let frees = |operation: &Operation| matches!(operation, Operation::Delete { .. } | Operation::Remove { .. });
+        let frees = |operation: &Operation| match operation {
+            Operation::Edit { changes, .. } => Edit::decode(changes.clone()).is_ok_and(|edit| edit.only_removes()),
+            _ => matches!(operation, Operation::Delete { .. } | Operation::Remove { .. }),
+        };
         if bytes < max || operations.iter().all(frees) {
             return Ok(());
         }

@@ -5,7 +5,7 @@
 use crate::text::quoted;
 use kvorum_api::{
     Permission,
-    frame::{Condition, Operation},
+    frame::{Condition, Operation, edit::Edit},
     proto::Grant,
 };
 use std::fmt;
@@ -148,6 +148,7 @@ pub fn reveals_value(operation: &Operation) -> bool {
             *return_previous || !matches!(condition, Condition::None | Condition::Seen(_))
         }
         Operation::Increment { .. } | Operation::Touch { .. } => true,
+        Operation::Edit { changes, .. } => !Edit::decode(changes.clone()).is_ok_and(|edit| edit.replaces),
         Operation::Add { .. } | Operation::Remove { .. } => false,
     }
 }

@@ -126,8 +126,9 @@ const OWN_FIELDS: &[Field] = &[
     field("keyspaces", "durability", Kind::Text, None,
         "ap only, fixed at creation. `synced` (default): writes are synced to disk before they are acknowledged; \
          `interval:10ms`: writes are acknowledged from memory and synced within that interval"),
-    field("keyspaces", "merge", Kind::Word(&["lww", "siblings", "counter", "set"]), None,
-        "ap only, fixed at creation: how concurrent writes are resolved. `lww` (default): last writer wins; \
+    field("keyspaces", "merge", Kind::Word(&["lww", "typed", "siblings", "counter", "set"]), None,
+        "ap only: how concurrent writes are resolved. `lww` (default): last writer wins; \
+         `typed`: Redis's strings, counters, hashes, sets and sorted sets each merge in their own way; \
          `siblings`: all values are kept until a client that has read them writes a new one; `counter`: all increments \
          are summed; `set`: an element stays until a client that has seen it removes it"),
     field("keyspaces", "value_bytes_max", Kind::Size, Some("1MiB"),

@@ -142,7 +142,7 @@ pub(super) fn op_of(operation: &Operation) -> Op {
         Operation::Delete { .. } => Op::Delete,
         Operation::Increment { .. } => Op::Increment,
         Operation::Touch { .. } => Op::Touch,
-        Operation::Add { .. } | Operation::Remove { .. } => Op::Batch,
+        Operation::Add { .. } | Operation::Remove { .. } | Operation::Edit { .. } => Op::Batch,
     }
 }
 
@@ -156,6 +156,7 @@ pub fn operation_bytes(operation: &Operation) -> usize {
         Operation::Put { key, value, condition, .. } => key.len() + value.len() + condition_bytes(condition),
         Operation::Delete { key, condition, .. } => key.len() + condition_bytes(condition),
         Operation::Increment { key, .. } | Operation::Touch { key, .. } => key.len(),
+        Operation::Edit { key, changes, .. } => key.len() + changes.len(),
         Operation::Add { key, element } | Operation::Remove { key, element } => key.len() + element.len(),
     }
 }

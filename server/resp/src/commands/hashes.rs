@@ -1,6 +1,9 @@
 //! The commands that read and write the fields of a hash. Pure.
 
-use super::{integer, keyword, numbers::Float};
+use super::{
+    integer, keyword,
+    numbers::{Float, addition, float_addition},
+};
 use crate::{
     parse,
     reply::{Error, OK, OVERFLOW, Reply, Result},
@@ -114,6 +117,7 @@ pub fn hincrby(view: &mut View<'_>, args: &[Bytes]) -> Result {
     };
     let sum = number.checked_add(delta).ok_or(OVERFLOW)?;
     set_value(view, args, sum.to_string().into())?;
+    view.note_sum(|| addition(delta));
     Ok(Reply::Integer(sum))
 }
 
@@ -126,5 +130,6 @@ pub fn hincrbyfloat(view: &mut View<'_>, args: &[Bytes]) -> Result {
     let number = Float::parse(&text).map_err(|_| Error::fixed("hash value is not a float"))?;
     let sum = number.plus(&delta)?;
     set_value(view, args, sum.clone())?;
+    view.note_sum(|| float_addition(&text, &sum));
     Ok(Reply::Bulk(sum))
 }

@@ -6,9 +6,11 @@ use crate::{
     view::{Value, View},
 };
 use bytes::Bytes;
+use kvorum_api::{
+    decimal::{self, PLACES},
+    frame::edit::Action,
+};
 
-/// The decimal places that Redis keeps of a sum.
-const PLACES: usize = 17;
 const FLOAT_BYTES_MAX: usize = 5 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,15 +39,35 @@ pub fn increment(view: &mut View<'_>, args: &[Bytes], sign: Sign) -> Result {
         None => 0,
     };
     let sum = number.checked_add(delta).ok_or(OVERFLOW)?;
-    view.put(&args[1], Value { bytes: sum.to_string().into(), ..value.unwrap_or_default() });
+    view.put_sum(&args[1], Value { bytes: sum.to_string().into(), ..value.unwrap_or_default() }, || addition(delta));
     Ok(Reply::Integer(sum))
 }
 
 pub fn incrbyfloat(view: &mut View<'_>, args: &[Bytes]) -> Result {
     let value = view.get(&args[1])?.unwrap_or(Value { bytes: "0".into(), expiry: None });
     let bytes = Float::parse(&value.bytes)?.plus(&Float::parse(&args[2])?)?;
-    view.put(&args[1], Value { bytes: bytes.clone(), ..value });
+    view.put_sum(&args[1], Value { bytes: bytes.clone(), ..value }, || float_addition(&value.bytes, &bytes));
     Ok(Reply::Bulk(bytes))
+}
+
+/// An increment as an edit.
+pub fn addition(delta: i64) -> Vec<Action> {
+    vec![Action::Add(i128::from(delta) * decimal::ONE)]
+}
+
+/// The edit that turns the number `old` into `sum`. Increments add up only on a number in its shortest spelling, so any
+/// other is spelled anew. Beyond the range of fixed-point numbers, the sum is stored.
+pub fn float_addition(old: &[u8], sum: &Bytes) -> Vec<Action> {
+    let base = Float::parse(old).ok().and_then(|number| number.units).map(decimal::text).unwrap_or_default();
+    let Some((before, after)) = decimal::parse(base.as_bytes()).zip(decimal::parse(sum)) else {
+        return vec![Action::Put(sum.clone())];
+    };
+    let add = Action::Add(after - before);
+    if base.as_bytes() == old {
+        vec![add]
+    } else {
+        vec![Action::Respell { old: Bytes::copy_from_slice(old), new: base.into() }, add]
+    }
 }
 
 /// Redis adds in the C type `long double`, so that 0.1 + 0.2 prints as 0.3. Decimal arithmetic does that on every
@@ -81,15 +103,8 @@ impl Float {
         }
         let units = self.units.zip(other.units).and_then(|(left, right)| left.checked_add(right));
         Ok(Bytes::from(match units {
-            Some(units) => fixed_point_text(units),
+            Some(units) => decimal::text(units),
             None => binary.to_string(),
         }))
     }
-}
-
-fn fixed_point_text(units: i128) -> String {
-    let sign = if units < 0 { "-" } else { "" };
-    let one = 10_u128.pow(PLACES as u32);
-    let text = format!("{sign}{}.{:0PLACES$}", units.unsigned_abs() / one, units.unsigned_abs() % one);
-    text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }

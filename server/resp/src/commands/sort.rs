@@ -57,8 +57,12 @@ impl<'a> Options<'a> {
 
     /// The elements of `key` that the limit selects, in their order.
     fn select(&self, view: &mut View<'_>, key: &Bytes) -> Result<Vec<Bytes>> {
-        let kind = view.head_in(view.db, key).and_then(|head| head.kind);
+        let head = view.head_in(view.db, key);
+        let is_absent = head.is_none();
+        let kind = head.and_then(|head| head.kind);
         let length = match kind {
+            // An AP keyspace would refuse a read of a list, before it has fetched the key.
+            None if is_absent => view.len::<Set>(key)?,
             Some(Kind::Set) => view.len::<Set>(key)?,
             Some(Kind::SortedSet) => view.len::<SortedSet>(key)?,
             _ => view.len::<List>(key)?,
@@ -134,6 +138,7 @@ fn read(view: &mut View<'_>, key: &Bytes, kind: Option<Kind>, ranks: Range<u64>)
             let members = view.read(key, |set: &SortedSet, pages| Ok(set.range(pages, ranks)?))?;
             members.into_iter().map(|(member, _)| member).collect()
         }
+        None => Vec::new(),
         _ => view.read(key, |list: &List, pages| Ok(list.range(pages, ranks)?))?,
     };
     charge_visits(view, &elements)?;

@@ -10,6 +10,7 @@ use crate::{
     view::View,
 };
 use bytes::Bytes;
+use kvorum_api::frame::edit::Action;
 use kvorum_collections::{End, Pages, SortedSet};
 use std::collections::BTreeMap;
 
@@ -96,23 +97,23 @@ impl AddOptions {
         let members: Vec<Bytes> = given.iter().map(|(member, _)| member.clone()).collect();
         let stored = set.scores(pages, &members)?;
         let mut written: BTreeMap<&[u8], f64> = BTreeMap::new();
-        let mut changes = Vec::new();
+        let mut accepted = Vec::new();
+        let mut changed = 0_usize;
         let mut last_score = None;
         for ((member, score), stored) in given.iter().zip(stored) {
             let old = written.get(&member[..]).copied().or(stored);
             last_score = self.new_score(old, *score)?;
-            if let Some(new) = last_score
-                && last_score != old
-            {
+            if let Some(new) = last_score {
                 written.insert(&member[..], new);
-                changes.push((member.clone(), new));
+                accepted.push((member.clone(), new));
+                changed += usize::from(last_score != old);
             }
         }
-        let added = set.insert(pages, &changes)?;
+        let added = set.insert(pages, &accepted)?;
         if self.is_increment {
             return Ok(score_reply(last_score));
         }
-        Ok(if self.counts_changes { changes.len().into() } else { added.into() })
+        Ok(if self.counts_changes { changed.into() } else { added.into() })
     }
 }
 
@@ -130,12 +131,17 @@ fn add(view: &mut View<'_>, args: &[Bytes], is_increment: bool) -> Result {
     for pair in pairs.as_chunks::<2>().0 {
         given.push((pair[1].clone(), doubles::parse(&pair[0]).ok_or(NOT_A_FLOAT)?));
     }
-    view.edit(&args[1], |set: &mut SortedSet, pages| {
+    view.has_conditions |= options.if_absent || options.if_present || options.if_greater || options.if_less;
+    let reply = view.edit(&args[1], |set: &mut SortedSet, pages| {
         if options == AddOptions::default() {
             return Ok(set.insert(pages, &given)?.into());
         }
         options.add(set, pages, &given)
-    })
+    })?;
+    if options.is_increment && !matches!(reply, Reply::Null) {
+        view.note_sum(|| vec![Action::AddScore(given[0].1)]);
+    }
+    Ok(reply)
 }
 
 pub fn zrem(view: &mut View<'_>, args: &[Bytes]) -> Result {

@@ -85,12 +85,14 @@ impl<'a> Options<'a> {
 }
 
 fn store(view: &mut View<'_>, key: &Bytes, bytes: &Bytes, expiry: Option<ExpiryChange>) {
-    let expiry = match expiry {
-        None | Some(ExpiryChange::Remove) => None,
-        Some(ExpiryChange::Keep) => view.head(key).and_then(|head| head.expiry),
-        Some(ExpiryChange::Set(expiry)) => return view.put_expiring(key, bytes.clone(), expiry),
-    };
-    view.put(key, Value { bytes: bytes.clone(), expiry });
+    match expiry {
+        None | Some(ExpiryChange::Remove) => view.put(key, Value { bytes: bytes.clone(), expiry: None }),
+        Some(ExpiryChange::Keep) => {
+            let expiry = view.head(key).and_then(|head| head.expiry);
+            view.put_keeping_expiry(key, Value { bytes: bytes.clone(), expiry });
+        }
+        Some(ExpiryChange::Set(expiry)) => view.put_expiring(key, bytes.clone(), expiry),
+    }
 }
 
 /// The value that a write is about to replace. Only one client may get it.

@@ -7,13 +7,16 @@ use crate::{
     reply::{REPLY_BYTES_MAX, REPLY_TOO_LARGE, Reply, Result},
     statistics::Lookups,
     store::Commit,
-    view::{self, Content, Entries, Fetched, Item, Key, PageMap, View},
+    view::{self, Content, EditLog, Entries, Fetched, Item, Key, PageMap, View},
 };
 use bytes::Bytes;
 use kvorum_api::{
     Expiry, Version,
     collection::{Descriptor, Kind},
-    frame::{Condition, Entry, Operation},
+    frame::{
+        Condition, Entry, Operation,
+        edit::{Action, Step as EditStep},
+    },
 };
 use kvorum_collections::Collection;
 use kvorum_server_core::{
@@ -36,12 +39,13 @@ pub struct Evaluation {
     pub tracked: BTreeSet<Key>,
     pub publications: Vec<Publication>,
     pub lookups: Lookups,
-    /// Set if a command is one of a collection.
+    /// As [`View::collection_kind`].
     pub collection_kind: Option<Kind>,
     /// As [`View::has_conditions`].
     pub has_conditions: bool,
     tested: BTreeSet<Key>,
     writes: BTreeMap<Key, Option<Item>>,
+    edit_log: Option<EditLog>,
     discarded: BTreeSet<Key>,
     /// The stored pages that were read; empty unless the commands write.
     pages: PageMap,
@@ -164,7 +168,8 @@ impl Replies {
 }
 
 impl Evaluation {
-    pub fn new(view: View<'_>, replies: Replies) -> Evaluation {
+    pub fn new(mut view: View<'_>, replies: Replies) -> Evaluation {
+        let edit_log = view.edit_log.take();
         let has_conditions = view.has_conditions;
         let View { db, reads, tested, writes, discarded, publications, lookups, collection_kind, pages, .. } = view;
         let pages = if writes.is_empty() { PageMap::new() } else { pages };
@@ -181,6 +186,7 @@ impl Evaluation {
             has_conditions,
             tested,
             writes,
+            edit_log,
             discarded,
             pages,
         }
@@ -203,9 +209,47 @@ impl Evaluation {
         self.writes.keys().chain(self.reads.iter().filter(|key| !self.writes.contains_key(*key)))
     }
 
-    /// The writes to an AP keyspace, which checks no read. A new expiry is a touch, because writing the value again
-    /// could undo another client's write. It applies only to the version that was read.
-    pub fn blind_writes(&self, stored: &Entries) -> Vec<Operation> {
+    /// The writes to an AP keyspace, which checks no read.
+    pub fn take_ap_writes(&mut self, stored: &Entries) -> Vec<Operation> {
+        match self.edit_log.take() {
+            Some(log) => self.edits(log, stored),
+            None => self.blind_writes(stored),
+        }
+    }
+
+    fn edits(&self, log: EditLog, stored: &Entries) -> Vec<Operation> {
+        let mut operations = Vec::new();
+        for (key, mut edit) in log.into_edits() {
+            let old = stored.get(&key).and_then(Option::as_ref);
+            let expiry = match self.writes.get(&key).and_then(Option::as_ref) {
+                Some(item) => {
+                    if let Content::String(bytes) = &item.content
+                        && edit.replaces
+                        && edit.steps.is_empty()
+                    {
+                        edit.steps.push(EditStep { name: Bytes::new(), action: Action::Put(bytes.clone()) });
+                    }
+                    item.expiry
+                }
+                None if edit.replaces && edit.steps.is_empty() => {
+                    operations.push(view::operation(key.1, None, Condition::None));
+                    continue;
+                }
+                // The elements that other clients have added meanwhile keep their expiry.
+                None => {
+                    edit.sets_expiry = false;
+                    None
+                }
+            };
+            edit.has_seen_key = old.is_some();
+            operations.push(Operation::Edit { key: key.1, changes: edit.encode(), ttl_ms: expiry.map(Expiry::ttl_ms) });
+        }
+        operations
+    }
+
+    /// Under `lww`, a new expiry is a touch, because writing the value again could undo another client's write. It
+    /// applies only to the version that was read.
+    fn blind_writes(&self, stored: &Entries) -> Vec<Operation> {
         let operation = |(stored_key @ (_, key), write): (&Key, &Option<Item>)| match write {
             Some(Item { is_touch: true, expiry, .. }) => {
                 let if_version = version_of(stored, stored_key);

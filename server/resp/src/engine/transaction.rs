@@ -20,7 +20,7 @@ use crate::{
     pubsub,
     reply::{Code, Error, Result},
     store::{Commit, Outcome, Store},
-    view::{Entries, Fetched, Key, View, can_exist},
+    view::{EditLog, Entries, Fetched, Key, View, can_exist},
 };
 use bytes::Bytes;
 use kvorum_api::{
@@ -281,7 +281,7 @@ impl Transaction<'_> {
         if !scripts::is_among(self.commands) {
             return self.read_and_evaluate(pages, reservation).await;
         }
-        let (evaluation, fetched) = Box::pin(scripts::read_and_evaluate(self, pages, reservation)).await?;
+        let (evaluation, fetched) = Box::pin(scripts::read_and_evaluate(self, pages, reservation, Mode::Cp)).await?;
         self.check_keyspaces(&evaluation, true).await?;
         Ok((evaluation, fetched))
     }
@@ -312,7 +312,7 @@ impl Transaction<'_> {
         let mut is_local = false;
         loop {
             yield_if_large(self.commands.len().max(stored.len())).await;
-            let evaluation = self.evaluate(&stored, pages).await?;
+            let evaluation = self.evaluate(&stored, pages, None).await?;
             yield_if_large(self.commands.len().max(evaluation.reads.len())).await;
             let mut level = self.check_keyspaces(&evaluation, may_write).await?;
             if reservation.is_some() {
@@ -437,7 +437,12 @@ impl Transaction<'_> {
 
     /// Runs one pass over the commands. A command that lacks a page is repeated on its own, so that a pass takes linear
     /// time.
-    pub async fn evaluate(&mut self, stored: &Entries, pages: &mut PageReads) -> Result<Evaluation> {
+    pub async fn evaluate(
+        &mut self,
+        stored: &Entries,
+        pages: &mut PageReads,
+        edit_log: Option<EditLog>,
+    ) -> Result<Evaluation> {
         let commands = self.commands;
         self.store.check_time(|| {
             let has_expiry = has_expiry(stored);
@@ -451,6 +456,7 @@ impl Transaction<'_> {
                 numbering.all().map(|(_, db)| (db, (server.max_bytes(db), server.eviction_policy(db)))).collect();
         }
         view.seed = server.random();
+        view.edit_log = edit_log;
         view.add_pages(pages.fetched.clone());
         let has_pages = stored.values().flatten().filter_map(Entry::descriptor).any(|it| it.paging.is_some());
         let mut replies = Replies::default();
@@ -497,8 +503,11 @@ impl Transaction<'_> {
         let databases: BTreeSet<usize> = evaluation.keys().map(|(db, _)| *db).collect();
         for db in databases {
             let keyspace = self.store.keyspace(db).await?;
-            if (needs_consensus || evaluation.collection_kind.is_some()) && keyspace.row.mode == Mode::Ap {
-                return Err(needs_cp(&self.name(), &keyspace.row.name));
+            if keyspace.row.mode == Mode::Ap {
+                if needs_consensus {
+                    return Err(needs_cp(&self.name(), &keyspace.row.name));
+                }
+                leaderless::check_collections(self, evaluation, &keyspace)?;
             }
             if needs_consensus || may_block || self.store.is_strict(&keyspace) {
                 level = Some(ReadLevel::Linearizable);
@@ -507,8 +516,13 @@ impl Transaction<'_> {
         Ok(level)
     }
 
+    /// Whether the commands are independent of each other, and so run one by one after an error.
+    pub fn is_combined(&self) -> bool {
+        self.watches.is_none() && self.commands.len() > 1
+    }
+
     /// The name of the transaction's command, for an error message.
-    fn name(&self) -> String {
+    pub fn name(&self) -> String {
         if self.watches.is_some() {
             return "MULTI".to_owned();
         }

@@ -4,9 +4,11 @@
 //! all of its commands, or in a script the last one, after a rollback. A page that has not been fetched fails its
 //! command, and is noted in `missing_pages`. The caller rolls that command back, fetches the page and repeats it.
 
+mod edit_log;
 mod fetched;
 mod item;
 
+pub use edit_log::EditLog;
 pub use fetched::{Entries, Fetch, Fetched, Key, Listing, MissingPages, PageMap};
 pub use item::{Content, Head, Item, Typed, Value};
 
@@ -21,10 +23,13 @@ use fetched::PageSource;
 use kvorum_api::{
     Expiry,
     collection::Kind,
-    frame::{Condition, Entry, Operation},
+    frame::{
+        Condition, Entry, Operation,
+        edit::{Action, Edit},
+    },
     limits::{KEY_BYTES_MAX, TXN_BYTES_MAX},
 };
-use kvorum_collections::{Collection, Pages};
+use kvorum_collections::{Collection, ElementChange, NoPages, Pages};
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use std::{
     borrow::Cow,
@@ -45,6 +50,7 @@ struct Savepoint {
     db: usize,
     lookups: Lookups,
     publications: usize,
+    edit_log: usize,
     seed: u64,
     work_bytes: usize,
     /// The keys that were written since.
@@ -87,7 +93,9 @@ pub struct View<'a> {
     /// What was read without being fetched.
     pub missing: Vec<Fetch>,
     pub missing_pages: MissingPages,
-    /// The first type of collection that a command has asked for.
+    /// `None` unless the keyspace merges by `typed`.
+    pub edit_log: Option<EditLog>,
+    /// A type of collection that a command has asked for: a list or a stream, if there was one.
     pub collection_kind: Option<Kind>,
     /// Whether a command that writes promises that its key did not change since it was read, as `SET NX` does.
     pub has_conditions: bool,
@@ -130,6 +138,7 @@ impl<'a> View<'a> {
             discarded: BTreeSet::new(),
             missing: Vec::new(),
             missing_pages: MissingPages::new(),
+            edit_log: None,
             collection_kind: None,
             has_conditions: false,
             publications: Vec::new(),
@@ -267,24 +276,81 @@ impl<'a> View<'a> {
         keys
     }
 
-    /// Stores a string in place of whatever the key holds.
+    /// Stores a string in place of whatever the key holds. An expiry of the value is the one that the key had.
     pub fn put(&mut self, key: &Bytes, value: Value) {
-        self.write((self.db, key.clone()), Item::new(Content::String(value.bytes), value.expiry));
+        if value.expiry.is_none()
+            && let Some(log) = &mut self.edit_log
+        {
+            log.set_expiry(&(self.db, key.clone()));
+        }
+        self.put_keeping_expiry(key, value);
+    }
+
+    /// As [`View::put`], but a key without an expiry does not lose one that another client sets meanwhile.
+    pub fn put_keeping_expiry(&mut self, key: &Bytes, value: Value) {
+        let key = (self.db, key.clone());
+        if let Some(log) = &mut self.edit_log {
+            log.put_string(&key, &value.bytes);
+        }
+        self.write(key, Item::new(Content::String(value.bytes), value.expiry));
     }
 
     /// As [`View::put`], with a new expiry.
     pub fn put_expiring(&mut self, key: &Bytes, bytes: Bytes, expiry: Expiry) {
-        self.write_expiring((self.db, key.clone()), Item::new(Content::String(bytes), Some(expiry)));
+        let key = (self.db, key.clone());
+        if let Some(log) = &mut self.edit_log {
+            log.put_string(&key, &bytes);
+        }
+        self.write_expiring(key, Item::new(Content::String(bytes), Some(expiry)));
+    }
+
+    /// Stores the sum of an increment, which `addition` expresses as an edit.
+    pub fn put_sum(&mut self, key: &Bytes, sum: Value, addition: impl FnOnce() -> Vec<Action>) {
+        let key = (self.db, key.clone());
+        if let Some(log) = &mut self.edit_log {
+            log.add(&key, None, Bytes::new(), addition());
+        }
+        self.write(key, Item::new(Content::String(sum.bytes), sum.expiry));
+    }
+
+    /// Notes that the element which [`View::edit`] has just stored is the sum of an increment.
+    pub fn note_sum(&mut self, addition: impl FnOnce() -> Vec<Action>) {
+        if let Some(log) = &mut self.edit_log {
+            log.restate_last(addition());
+        }
     }
 
     /// Stores a new collection in place of whatever the key holds.
     pub fn replace(&mut self, key: &Bytes, collection: Collection) {
-        self.collection_kind.get_or_insert(collection.kind());
+        self.note_kind(collection.kind());
         if collection.is_empty() {
             self.remove(key);
         } else {
             self.work_bytes = self.work_bytes.saturating_add(collection.bytes() as usize);
-            self.write((self.db, key.clone()), Item::new(Content::Collection(collection), None));
+            self.write_whole((self.db, key.clone()), Item::new(Content::Collection(collection), None));
+        }
+    }
+
+    /// Replaces both the value and the expiry of a key. A collection must refer to no stored page.
+    fn write_whole(&mut self, key: Key, item: Item) {
+        if let Some(log) = &mut self.edit_log {
+            log.set_expiry(&key);
+            match &item.content {
+                Content::String(bytes) => log.put_string(&key, bytes),
+                Content::Collection(collection) => {
+                    let elements = collection.elements(&mut NoPages, 0..collection.len());
+                    let elements = elements.expect("a new or detached collection has its elements in memory");
+                    log.replace(&key);
+                    log.add_changes(&key, collection.kind(), elements.into_iter().map(ElementChange::Put));
+                }
+            }
+        }
+        self.write(key, item);
+    }
+
+    fn note_kind(&mut self, kind: Kind) {
+        if self.collection_kind.is_none_or(|earlier| Edit::KINDS.contains(&earlier)) {
+            self.collection_kind = Some(kind);
         }
     }
 
@@ -293,7 +359,7 @@ impl<'a> View<'a> {
         let key = (self.db, key.clone());
         let exists = self.find(&key).is_some();
         if exists {
-            self.delete(key);
+            self.delete_whole(key);
         }
         exists
     }
@@ -319,13 +385,13 @@ impl<'a> View<'a> {
             *collection = collection.detach(&mut pages, TXN_BYTES_MAX as u64)?;
             self.charge(collection.bytes() as usize)?;
         }
-        self.write((db, target.clone()), Item { is_touch: false, ..item });
+        self.write_whole((db, target.clone()), Item { is_touch: false, ..item });
         Ok(true)
     }
 
     /// Refuses a key of another type. Returns whether it exists.
     fn check_kind(&mut self, key: &Key, kind: Kind) -> Result<bool> {
-        self.collection_kind.get_or_insert(kind);
+        self.note_kind(kind);
         match self.find_head(key) {
             Some(head) if head.kind != Some(kind) => Err(WRONG_TYPE),
             head => Ok(head.is_some()),
@@ -385,12 +451,20 @@ impl<'a> View<'a> {
         let generation = collection.generation();
         let count_before = added_count(collection);
         let mut pages = PageSource { key: &key, generation, pages: &self.pages, missing: &mut self.missing_pages };
+        if self.edit_log.is_some() {
+            collection.note_changes();
+        }
         let result = edit(T::of_mut(collection).expect("its type was checked"), &mut pages);
+        let changes = collection.take_changes();
+        let has_changes = !changes.is_empty();
+        if let Some(log) = &mut self.edit_log {
+            log.add_changes(&key, T::KIND, changes);
+        }
         if collection.is_empty() {
             if exists {
                 self.delete(key);
             }
-        } else if was_written || collection.is_changed() {
+        } else if was_written || has_changes || collection.is_changed() {
             if exists && !was_written && generation.is_none() {
                 self.work_bytes = self.work_bytes.saturating_add(DECODED_FACTOR * collection.bytes() as usize);
             }
@@ -434,13 +508,26 @@ impl<'a> View<'a> {
     /// merely keeps is left to its shard.
     fn write_expiring(&mut self, key: Key, item: Item) {
         if item.expiry.is_some_and(|expiry| self.unix_ms(expiry) <= self.now_ms) {
-            self.delete(key);
-        } else {
-            self.write(key, item);
+            return self.delete_whole(key);
         }
+        if let Some(log) = &mut self.edit_log {
+            log.set_expiry(&key);
+        }
+        self.write(key, item);
+    }
+
+    /// Deletes a key with all its elements, and not because its last one was removed.
+    fn delete_whole(&mut self, key: Key) {
+        if let Some(log) = &mut self.edit_log {
+            log.replace(&key);
+        }
+        self.delete(key);
     }
 
     fn delete(&mut self, key: Key) {
+        if let Some(log) = &mut self.edit_log {
+            log.set_expiry(&key);
+        }
         self.save(&key);
         if let Some(Some(_)) = self.writes.insert(key.clone(), None) {
             self.discarded.insert(key);
@@ -453,6 +540,7 @@ impl<'a> View<'a> {
             db: self.db,
             lookups: self.lookups,
             publications: self.publications.len(),
+            edit_log: self.edit_log.as_ref().map_or(0, EditLog::position),
             seed: self.seed,
             work_bytes: self.work_bytes,
             earlier: BTreeMap::new(),
@@ -482,6 +570,9 @@ impl<'a> View<'a> {
         self.db = savepoint.db;
         self.lookups = savepoint.lookups;
         self.publications.truncate(savepoint.publications);
+        if let Some(log) = &mut self.edit_log {
+            log.roll_back(savepoint.edit_log);
+        }
         for (key, earlier) in savepoint.earlier {
             if !earlier.is_discarded {
                 self.discarded.remove(&key);

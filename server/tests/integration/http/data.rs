@@ -24,6 +24,7 @@ async fn every_node_serves_every_route() {
     leases(&nodes);
     administration_and_queries(&nodes).await;
     ap_keyspaces(&nodes);
+    range_deletes(&nodes);
     watches(&nodes);
 
     // An idempotency key outlives the node that took it, and the leader that applied it.
@@ -253,6 +254,36 @@ fn ap_keyspaces([one, two, three]: &[Curl; 3]) {
     three.header("Kvorum-Context", both.header("kvorum-context")).put(&siblings, "ab").is(204);
     assert_eq!(both.json()["values"].as_array().unwrap().len(), 2);
     assert_eq!(one.get(&format!("{siblings}?level=quorum")).json(), json!({ "values": ["ab"] }));
+
+    for path in [&plain, &counter, &set, &siblings] {
+        let keyspace = path.trim_end_matches("/keys/k");
+        let read = |node: &Curl| node.json("POST", &format!("{keyspace}/get"), json!({ "keys": ["none", "k"] })).json();
+        let found = read(two);
+        assert!(found["found"] == 1 && found["entries"][0].is_null() && found["entries"][1]["key"] == "k", "{found}");
+        let deleted = three.json("POST", &format!("{keyspace}/delete"), json!({ "prefix": "k" }));
+        assert_eq!(deleted.json(), json!({ "deleted": 1, "more": false }), "{path}");
+        assert_eq!(read(one), json!({ "entries": [null, null], "found": 0 }), "{path}");
+    }
+}
+
+fn range_deletes([one, two, three]: &[Curl; 3]) {
+    let keyspace = create(one, "swept", json!({}));
+    let put = |n: u32| json!({ "op": "put", "key": format!("old/{n:04}"), "value": "v" });
+    for first in (0..1_100).step_by(100) {
+        transact(one, "swept", (first..first + 100).map(put).collect()).is(200);
+    }
+    one.put(&format!("{keyspace}/keys/older"), "stays").is(204);
+    let delete = |range: Value| two.json("POST", &format!("{keyspace}/delete"), range);
+    for range in [json!({}), json!({ "prefix": "" }), json!({ "start": "b", "end": "a" })] {
+        delete(range).refuses("range");
+    }
+    assert_eq!(delete(json!({ "prefix": "old/" })).json(), json!({ "deleted": 1_000, "more": true }));
+    assert_eq!(delete(json!({ "prefix": "old/" })).json(), json!({ "deleted": 100, "more": false }));
+    let read = |keys: Value| three.json("POST", &format!("{keyspace}/get"), json!({ "keys": keys }));
+    assert_eq!(read(json!(["old/1099", "older"])).json()["entries"][1]["value"], "stays");
+    assert_eq!(three.get(&format!("{keyspace}/keys")).json()["entries"].as_array().unwrap().len(), 1);
+    read(json!([])).refuses("keys");
+    read(json!(vec!["k"; 1_001])).refuses("keys");
 }
 
 fn watches([one, two, three]: &[Curl; 3]) {

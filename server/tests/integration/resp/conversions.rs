@@ -71,6 +71,22 @@ async fn commands_at_the_leader_apply_once_across_reshardings_and_strings_go_on_
 }
 
 #[tokio::test]
+async fn increments_and_collections_apply_once_across_conversions_to_typed_and_back() {
+    let cluster = Cluster::start_with(3, |_| SETTINGS.to_owned()).await;
+    let conversions = ["default --mode ap --merge typed", "default --shard-by hash:2", "default --mode cp"];
+    convert_under_load(&cluster, &conversions, |redis, id, number| {
+        let count = format!(":{number}");
+        assert_eq!(redis.call(&format!("INCR n{id}")), count);
+        let commands =
+            [format!("HINCRBY a{id} f 1"), format!("HINCRBY b{id} f 1"), format!("SADD s{id} {number:_>300}")];
+        assert_eq!(redis.pipeline(&commands), [count.as_str(), count.as_str(), ":1"]);
+        assert_eq!(redis.call(&format!("SCARD s{id}")), count);
+        assert_eq!(redis.exec(&[format!("HINCRBY m{id} f 1"), format!("EXPIRE m{id} 3600")]), format!("*2 {count} :1"));
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn cursor_watch_tracking_and_blocked_pop_notice_a_resharding() {
     let cluster = Cluster::start_with(1, |_| SETTINGS.to_owned()).await;
     let [mut redis, mut watcher, mut tracker, mut worker] = [(); 4].map(|()| Redis::connect(&cluster.nodes[0], 0));

@@ -2,7 +2,7 @@
 //!
 //! `KVORUM_TEST_SEED` chooses another sequence, and `KVORUM_TEST_ROUNDS` a longer one.
 
-use super::{Redis, start, strings, valkey::Valkey};
+use super::{Redis, start, strings, typed::start_typed, valkey::Valkey};
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
 use std::collections::BTreeSet;
 
@@ -198,6 +198,29 @@ async fn random_commands_get_the_replies_of_valkey() {
                      in {commands:?}"
                 );
             }
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs Valkey: ./dev test installs it with micromamba"]
+async fn random_commands_in_a_typed_keyspace_get_the_replies_of_valkey() {
+    let cluster = start_typed(3).await;
+    let valkey = Valkey::start(&cluster);
+    let seed = setting("KVORUM_TEST_SEED", 1);
+    let mut theirs = valkey.connect().await;
+    let mut ours = Redis::connect(&cluster.nodes[0], 0);
+    let mut generator = Generator::new(seed, CHOICES, strings(&theirs.call("TIME"))[0].parse().unwrap());
+    let rounds = setting("KVORUM_TEST_ROUNDS", 150);
+    for round in 0..rounds + rounds / 10 {
+        let mut commands = if round < rounds { generator.round() } else { generator.bit_round() };
+        // These need consensus, or a second database.
+        commands
+            .retain(|it| !["WATCH", "SELECT", "MOVE"].iter().any(|name| it.starts_with(name)) && !it.contains(" DB "));
+        let replies = ours.pipeline(&commands).into_iter().zip(theirs.pipeline(&commands));
+        for (command, (ours, theirs)) in commands.iter().zip(replies) {
+            let context = format!("seed {seed}, round {round}, in {commands:?}");
+            assert!(is_same(command, &ours, &theirs), "{command:?} gave {ours:?}, and {theirs:?} in Valkey: {context}");
         }
     }
 }

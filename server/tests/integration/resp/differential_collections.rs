@@ -6,6 +6,7 @@ use super::{
     Redis,
     differential::{Generator, long_element, setting, split_commands},
     encode, start, strings,
+    typed::start_typed,
     valkey::Valkey,
 };
 use rand::seq::SliceRandom as _;
@@ -295,25 +296,8 @@ impl Servers {
         self.compare_all(Mode::Multi, CONTENTS);
     }
 
-    /// Gives each collection `count` long elements. The second of a kind has every other one, and as many of its own.
     fn fill(&mut self, count: u64) {
-        let elements = |command: &str, step: usize, words: fn(u64) -> String| {
-            let words: Vec<String> = (0..).step_by(step).take(count as usize).map(words).collect();
-            format!("{command} {}", words.join(" "))
-        };
-        let scored = |number: u64| format!("{} {}", number % 97, long_element(number));
-        let commands = [
-            "DEL h1 s1 s2 z1 z2 lex l1 l2".to_owned(),
-            elements("HSET h1", 1, |number| format!("{} {number}", long_element(number))),
-            elements("SADD s1", 1, long_element),
-            elements("SADD s2", 2, long_element),
-            elements("ZADD z1", 1, scored),
-            elements("ZADD z2", 2, scored),
-            elements("ZADD lex", 1, |number| format!("0 {}", long_element(number))),
-            elements("RPUSH l1", 1, long_element),
-            elements("LPUSH l2", 1, |number| if number % 7 == 0 { "a".to_owned() } else { long_element(number) }),
-        ];
-        self.compare(Mode::Multi, &commands);
+        self.compare(Mode::Multi, &fill_commands(count));
     }
 
     /// Removes most elements of large collections, in several commits.
@@ -330,6 +314,26 @@ impl Servers {
     }
 }
 
+/// Gives each collection `count` long elements. The second of a kind has every other one, and as many of its own.
+fn fill_commands(count: u64) -> Vec<String> {
+    let elements = |command: &str, step: usize, words: fn(u64) -> String| {
+        let words: Vec<String> = (0..).step_by(step).take(count as usize).map(words).collect();
+        format!("{command} {}", words.join(" "))
+    };
+    let scored = |number: u64| format!("{} {}", number % 97, long_element(number));
+    vec![
+        "DEL h1 s1 s2 z1 z2 lex l1 l2".to_owned(),
+        elements("HSET h1", 1, |number| format!("{} {number}", long_element(number))),
+        elements("SADD s1", 1, long_element),
+        elements("SADD s2", 2, long_element),
+        elements("ZADD z1", 1, scored),
+        elements("ZADD z2", 2, scored),
+        elements("ZADD lex", 1, |number| format!("0 {}", long_element(number))),
+        elements("RPUSH l1", 1, long_element),
+        elements("LPUSH l2", 1, |number| if number % 7 == 0 { "a".to_owned() } else { long_element(number) }),
+    ]
+}
+
 /// Each command that Valkey lists for these types has a template, or is refused by name.
 fn templates_cover_every_command(servers: &mut Servers) {
     let templates = split_commands(TEMPLATES);
@@ -339,6 +343,39 @@ fn templates_cover_every_command(servers: &mut Servers) {
             if !templates.iter().any(|template| template.split(' ').next() == Some(name)) {
                 let refusal = format!("-ERR unknown command '{name}': Kvorum does not support the expiry of hash");
                 servers.ours.expect(name, &refusal);
+            }
+        }
+    }
+}
+
+/// Whether a template is one of lists, may block, or sorts into a list.
+fn needs_consensus(template: &str) -> bool {
+    template.starts_with(['L', 'B']) || template.starts_with("RP") || template.starts_with("SORT")
+}
+
+#[tokio::test]
+#[ignore = "needs Valkey: ./dev test installs it with micromamba"]
+async fn collections_of_a_typed_keyspace_get_the_replies_of_valkey() {
+    let cluster = start_typed(3).await;
+    let valkey = Valkey::start(&cluster);
+    let seed = setting("KVORUM_TEST_SEED", 1);
+    let ours = Redis::connect(&cluster.nodes[0], 0);
+    let mut servers = Servers { ours, theirs: valkey.connect().await, context: format!("seed {seed}") };
+    let mut generator = Generator::new(seed, CHOICES, 0);
+    let without_lists = |commands: &'static str| {
+        let commands = split_commands(commands).into_iter();
+        commands.filter(|command| !needs_consensus(command)).collect::<Vec<_>>()
+    };
+    servers.compare_all(Mode::Alone, "SET str 1");
+    for _ in 0..setting("KVORUM_TEST_PASSES", 1) {
+        for (count, mode) in [(3, Mode::Alone), (3, Mode::Multi), (3, Mode::Script), (LARGE, Mode::Multi)] {
+            let fill = fill_commands(count).into_iter().filter(|command| !needs_consensus(command));
+            servers.compare(Mode::Multi, &fill.collect::<Vec<_>>());
+            let mut templates = without_lists(TEMPLATES);
+            templates.shuffle(&mut generator.rng);
+            for part in templates.chunks(10) {
+                servers.compare(mode, &Vec::from_iter(part.iter().map(|template| generator.expand(template))));
+                servers.compare_all(Mode::Multi, &without_lists(CONTENTS).join("|"));
             }
         }
     }

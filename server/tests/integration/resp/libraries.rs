@@ -5,6 +5,7 @@
 use super::{
     clients::{node_script, run, run_through_kill, run_with_kills, script},
     start,
+    typed::start_typed,
 };
 use crate::cluster::{Kvd, prerequisite, program::kvctl};
 use std::process::Command;
@@ -54,11 +55,11 @@ async fn run_in_both_keyspaces(program: impl Fn() -> Command) {
     }
 }
 
-/// Runs a program in a CP keyspace, and in an AP keyspace.
+/// Runs a program in a CP keyspace, and in AP keyspaces that merge by `lww` and by `typed`.
 async fn run_in_both_modes(program: impl Fn() -> Command) {
-    let cluster = start(3).await;
+    let cluster = start_typed(3).await;
     kvctl(&cluster, &["keyspace", "alter", "ap", "--conditions", "relaxed"]).await.ok();
-    for db in [1, 2] {
+    for db in [1, 2, 0] {
         run(program().args(urls(&cluster.nodes, db)), "");
     }
 }

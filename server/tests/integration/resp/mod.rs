@@ -35,6 +35,7 @@ mod stream_commands;
 mod stream_storage;
 mod touches;
 mod tracking;
+mod typed;
 mod valkey;
 
 use crate::cluster::{Cluster, Kvd, WAIT_TIMEOUT, http};

@@ -14,12 +14,12 @@ use std::time::Duration;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
-async fn run(cluster: &Cluster, command: &str) -> Run {
+pub(super) async fn run(cluster: &Cluster, command: &str) -> Run {
     kvctl(cluster, &command.split(' ').collect::<Vec<_>>()).await
 }
 
 /// The time to live of a key in hours, rounded; `None` if it has none.
-fn hours(redis: &mut Redis, key: &str) -> Option<i64> {
+pub(super) fn hours(redis: &mut Redis, key: &str) -> Option<i64> {
     let seconds: i64 = redis.call(&format!("TTL {key}"))[1..].parse().unwrap();
     assert!(seconds >= -1, "{key} is absent");
     (seconds >= 0).then_some((seconds + 1_800) / 3_600)
@@ -62,7 +62,10 @@ async fn expiry_changes_alike_in_both_modes() {
         assert_eq!(redis.pipeline(&["EXPIRE k -1", "GET k"]), [":1", "$-1"]);
     }
     run(&cluster, "touch k").await.refused(&["--ttl"]);
-    run(&cluster, "-k counters touch k --ttl 1h").await.refused(&["touch", "merges by counter"]);
+    let mut counters = Redis::connect(&cluster.nodes[0], 3);
+    counters.expect("INCR k", ":1");
+    run(&cluster, "-k counters touch k --ttl 1h").await.ok();
+    assert_eq!((counters.call("INCR k"), hours(&mut counters, "k")), (":2".to_owned(), Some(1)));
 
     let mut redis = Redis::connect(&cluster.nodes[0], 1);
     let members: Vec<String> = (0..2_000).map(|number| format!("member-{number:_>40}")).collect();
@@ -83,7 +86,6 @@ async fn default_ttl_and_conditions_outlast_conversions_and_restores() {
         let reply = redis.call(command);
         assert!(reply.starts_with("-ERR") && reply.contains("alter ap --conditions relaxed"), "{reply}");
     }
-    run(&cluster, "keyspace alter counters --default-ttl 1h").await.refused(&["lww"]);
     run(&cluster, "keyspace alter ap --conditions loose").await.refused(&["exact or relaxed"]);
     run(&cluster, "keyspace alter ap --default-ttl 2h --conditions relaxed").await.ok();
     for mode in ["cp", "ap"] {

@@ -91,7 +91,7 @@ pub(in crate::cp_shard) fn growth_max(entries: &[LoggedEntry]) -> u64 {
 pub fn commands_growth_max(commands: &[Command]) -> u64 {
     const NUMBER_BYTES_MAX: usize = 20;
     let operation_bytes = |operation: &Operation| match operation {
-        Operation::Put { key, value, .. } => key.len() + value.len(),
+        Operation::Put { key, value, .. } | Operation::Edit { key, changes: value, .. } => key.len() + value.len(),
         Operation::Delete { key, .. } | Operation::Increment { key, .. } | Operation::Touch { key, .. } => {
             key.len() + NUMBER_BYTES_MAX
         }

@@ -205,6 +205,7 @@ pub(super) fn evaluate_operation(
             // As after any write, the key is no longer attached to a lease.
             Ok(RowAction::Touch(Entry { expires_ms, number: 0, is_protected: rules.is_lock(found), ..entry.clone() }))
         }
+        Operation::Edit { .. } => Err(OperationStatus::ConditionFailed),
     }
 }
 
@@ -236,7 +237,7 @@ pub(super) fn returns_previous(operation: &Operation) -> bool {
         Operation::Put { return_previous, .. }
         | Operation::Delete { return_previous, .. }
         | Operation::Increment { return_previous, .. } => *return_previous,
-        Operation::Touch { .. } => false,
+        Operation::Touch { .. } | Operation::Edit { .. } => false,
     }
 }
 

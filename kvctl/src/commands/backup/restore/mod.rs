@@ -400,11 +400,10 @@ fn can_continue(keyspace: &KeyspaceDescription, name: &str, saved: &SavedKeyspac
     if keyspace.name == name {
         return saved.is_loaded();
     }
-    // Batches beyond the checkpoint are sent again, and a counter would count twice.
-    let has_counters = keyspace.spec.as_ref().is_some_and(|spec| spec.merge == "counter");
+    // Batches beyond the checkpoint are sent again.
     keyspace.name.starts_with(temporary::PREFIX)
         && temporary::incarnations(keyspace) == saved.incarnations
-        && (saved.is_loaded() || !has_counters)
+        && (saved.is_loaded() || super::loader::can_repeat(keyspace))
 }
 
 /// Whether the same command would fail again, or what it has loaded is in the way.

@@ -14,6 +14,7 @@ use crate::{
     output::escaped,
 };
 use kvorum_api::{
+    MergeRule,
     partition::HASH_TAG,
     placement::zone_counts,
     proto::{BackupSettings, KeyspaceSpec, Placement},
@@ -48,10 +49,11 @@ pub fn check(choice: &Choice<'_>, args: &RestoreBackup) -> anyhow::Result<()> {
     }
     if args.mode.as_deref() == Some("ap")
         && let Some(name) = choice.keyspace_with(|file| file.has_collections)
+        && Target::of(choice.keyspaces[0].0, args)?.spec.merge != MergeRule::Typed.as_str()
     {
         anyhow::bail!(Usage(format!(
-            "the backup of {} has collections, which an ap keyspace cannot hold: leave out --mode, or delete them and \
-             make a full backup",
+            "the backup of {} has collections, which an lww keyspace cannot hold: leave out --mode, and then run \
+             `kvctl keyspace convert --mode ap --merge typed`",
             escaped(name.as_bytes())
         )));
     }

@@ -65,8 +65,8 @@ impl Keyspace<'_> {
             "changes" if !is_ap && self.is("changes", &["off"]) => {
                 "a cp keyspace always keeps a changelog: use keys for the smallest one"
             }
-            "durability" if has_interval && self.is("merge", &["counter", "set"]) => {
-                "counters and sets must not lose writes: leave the interval out, or merge by lww or siblings"
+            "durability" if has_interval && self.is("merge", &["counter", "set", "typed"]) => {
+                "counters, sets and typed keys must not lose writes: leave the interval out, or merge by lww or siblings"
             }
             "write-ack" if has_interval && !self.is("write-ack", &["quorum", "all"]) => {
                 "with an interval, a write could be in the memory of only one node or zone: use quorum or all"
@@ -75,7 +75,7 @@ impl Keyspace<'_> {
                 kvorum_api::bound::EVICTION_NEEDS_BOUND
             }
             "columnar" if is_columnar && self.is("merge", &["siblings", "set"]) => {
-                "a keyspace with several values for each key cannot be queried: merge by lww or counter"
+                "a keyspace with several values for each key cannot be queried: merge by lww, typed or counter"
             }
             _ => mode_problem(setting, self.after["mode"].as_str()?, self.after["merge"].as_str()?)?,
         };

@@ -74,9 +74,12 @@ pub async fn run(globals: &Globals, output: &Output, import: &Import, url: &str)
 
     let target = Target::find(globals).await?;
     let rule = rule_of(target.described.as_ref());
-    if rule != MergeRule::Lww {
+    if !matches!(rule, MergeRule::Lww | MergeRule::Typed) {
         let name = &globals.keyspace;
-        return Err(Usage(format!("{name} merges by {rule}: copy a Redis into a keyspace of mode cp")).into());
+        return Err(Usage(format!(
+            "{name} merges by {rule}: copy a Redis into a keyspace of mode cp, or one that merges by typed"
+        ))
+        .into());
     }
     let report = Report::start(output, Input::Redis { keys }, import.errors.as_deref())?;
     let checkpointer = Arc::new(Checkpointer::begin(None, ImportPosition::default()));

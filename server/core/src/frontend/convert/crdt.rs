@@ -5,6 +5,9 @@
 //! | `siblings` | put and delete, each with the context of what was read | removes the siblings that were read |
 //! | `counter` | increment | resets the observed increments |
 //! | `set` | add and remove | removes every observed element |
+//! | `typed` | put, increment and edit | removes all that was observed |
+//!
+//! Each also takes a touch.
 //!
 //! **Invariant.** An unsupported operation is refused with an error that names the supported ones.
 
@@ -16,7 +19,6 @@ use kvorum_storage::{Condition, Operation};
 /// The options of a write, which not every merge rule supports.
 struct WriteOptions {
     condition: frame::Condition,
-    ttl_ms: Option<u64>,
     return_previous: bool,
 }
 
@@ -32,16 +34,23 @@ pub fn operation(
 ) -> Result<Operation, Refused> {
     let condition_of = |options: WriteOptions, key: &Bytes| options.condition(rule, keyspace, key);
     match (rule, operation) {
-        (MergeRule::Siblings, frame::Operation::Put { value, condition, ttl_ms, return_previous, .. }) => {
-            let condition = condition_of(WriteOptions { condition, ttl_ms, return_previous }, &key)?;
-            Ok(Operation::Put { key, value, ttl_ms: None, condition, return_previous: false })
+        (
+            MergeRule::Siblings | MergeRule::Typed,
+            frame::Operation::Put { value, condition, ttl_ms, return_previous, .. },
+        ) => {
+            let condition = condition_of(WriteOptions { condition, return_previous }, &key)?;
+            Ok(Operation::Put { key, value, ttl_ms, condition, return_previous: false })
+        }
+        (_, frame::Operation::Touch { ttl_ms, if_version, .. }) => Ok(Operation::Touch { key, ttl_ms, if_version }),
+        (MergeRule::Typed, frame::Operation::Edit { changes, ttl_ms, .. }) => {
+            Ok(Operation::Edit { key, changes, ttl_ms })
         }
         (rule, frame::Operation::Delete { condition, return_previous, .. }) if rule != MergeRule::Lww => {
-            let condition = condition_of(WriteOptions { condition, ttl_ms: None, return_previous }, &key)?;
+            let condition = condition_of(WriteOptions { condition, return_previous }, &key)?;
             Ok(Operation::Delete { key, condition, return_previous: false })
         }
-        (MergeRule::Counter, frame::Operation::Increment { delta, return_previous, .. }) => {
-            condition_of(WriteOptions { condition: frame::Condition::None, ttl_ms: None, return_previous }, &key)?;
+        (MergeRule::Counter | MergeRule::Typed, frame::Operation::Increment { delta, return_previous, .. }) => {
+            condition_of(WriteOptions { condition: frame::Condition::None, return_previous }, &key)?;
             Ok(Operation::Increment { key, delta, return_previous: false })
         }
         (MergeRule::Set, frame::Operation::Add { element, .. }) => {
@@ -58,11 +67,6 @@ pub fn operation(
 impl WriteOptions {
     /// Checks the options against the merge rule and returns the write's condition.
     fn condition(self, rule: MergeRule, keyspace: KeyspaceId, key: &[u8]) -> Result<Condition, Refused> {
-        if self.ttl_ms.is_some() {
-            let problem =
-                format!("is for keyspaces where the last writer wins, and this one merges by {rule}: leave it out");
-            return Err(malformed("ttl_ms", problem));
-        }
         if self.return_previous {
             let problem = "is not supported in an ap keyspace, where the replaced value is unknown: read the key first";
             return Err(malformed("return_previous", problem));
@@ -94,9 +98,9 @@ impl WriteOptions {
 /// The error for an operation that belongs to another merge rule.
 fn unsupported_operation(rule: MergeRule, operation: &frame::Operation) -> Refused {
     let (field, required_rule) = match operation {
-        frame::Operation::Put { .. } | frame::Operation::Delete { .. } => ("put", "lww or siblings"),
-        frame::Operation::Increment { .. } => ("increment", "counter, or a cp keyspace"),
-        frame::Operation::Touch { .. } => ("touch", "lww, or a cp keyspace"),
+        frame::Operation::Put { .. } | frame::Operation::Delete { .. } => ("put", "lww, typed or siblings"),
+        frame::Operation::Increment { .. } => ("increment", "counter or typed, or a cp keyspace"),
+        frame::Operation::Touch { .. } | frame::Operation::Edit { .. } => ("edit", "typed"),
         frame::Operation::Add { .. } => ("add", "set"),
         frame::Operation::Remove { .. } => ("remove", "set"),
     };
@@ -104,6 +108,7 @@ fn unsupported_operation(rule: MergeRule, operation: &frame::Operation) -> Refus
         MergeRule::Lww | MergeRule::Siblings => "put a value here",
         MergeRule::Counter => "increment the key, or delete it to reset it",
         MergeRule::Set => "add and remove elements",
+        MergeRule::Typed => "use the Redis commands SADD and SREM",
     };
     malformed(
         field,

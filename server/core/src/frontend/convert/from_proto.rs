@@ -126,6 +126,9 @@ pub fn operation(operation: proto::Operation) -> Result<Operation, Refused> {
             ttl_ms: touch.ttl_ms,
             if_version: touch.if_version.as_ref().map(version),
         }),
+        Some(operation::Kind::Edit(proto::Edit { key, changes, ttl_ms })) => {
+            Ok(Operation::Edit { key, changes, ttl_ms })
+        }
         Some(operation::Kind::Add(add)) => Ok(Operation::Add { key: add.key, element: add.element }),
         Some(operation::Kind::Remove(remove)) => Ok(Operation::Remove { key: remove.key, element: remove.element }),
     }

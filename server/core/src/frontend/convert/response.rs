@@ -21,7 +21,7 @@ pub fn found(found: ReadResult, key: &[u8], keyspace: &KeyspaceRow) -> frame::Ou
             let state = stored.as_ref().and_then(Entry::crdt).unwrap_or_default();
             causal_context::encode(keyspace.id, key, state.context())
         }
-        MergeRule::Lww | MergeRule::Counter | MergeRule::Set => Bytes::new(),
+        MergeRule::Lww | MergeRule::Counter | MergeRule::Set | MergeRule::Typed => Bytes::new(),
     };
     let entry = live_entry(stored);
     frame::Outcome::Found { delivered: WireReceipt { keyspace: keyspace.id, receipt }, entry, context }
@@ -103,6 +103,7 @@ pub fn live_entry(stored: Option<Entry>) -> Option<frame::Entry> {
 /// Converts a stored entry. The caller filters out tombstones, which have no value.
 #[must_use]
 pub fn entry(entry: Entry) -> frame::Entry {
+    let entry = entry.into_shown();
     let version = entry.version;
     let expires_ms = entry.own_expires_ms();
     let Some(state) = entry.crdt() else {
@@ -119,7 +120,7 @@ pub fn entry(entry: Entry) -> frame::Entry {
     let value = match entry.rule {
         MergeRule::Counter => values.pop(),
         MergeRule::Siblings if values.len() == 1 => values.first().cloned(),
-        MergeRule::Siblings | MergeRule::Set | MergeRule::Lww => None,
+        MergeRule::Siblings | MergeRule::Set | MergeRule::Lww | MergeRule::Typed => None,
     };
     frame::Entry { value: value.unwrap_or_default(), values, version, expires_ms }
 }

@@ -126,6 +126,7 @@ pub fn operation(operation: Operation) -> proto::Operation {
         Operation::Touch { key, ttl_ms, if_version } => {
             Kind::Touch(proto::Touch { key, ttl_ms, if_version: if_version.map(version) })
         }
+        Operation::Edit { key, changes, ttl_ms } => Kind::Edit(proto::Edit { key, changes, ttl_ms }),
         Operation::Add { key, element } => Kind::Add(proto::Add { key, element }),
         Operation::Remove { key, element } => Kind::Remove(proto::Remove { key, element }),
     };

@@ -3,7 +3,12 @@
 use super::{crdt, malformed};
 use bytes::Bytes;
 use kvorum_api::{
-    Expiry, Feature, Limits, MergeRule, Mode, ReadLevel, Refused, Sharding, WriteAck, capabilities, frame, limits,
+    Expiry, Feature, Limits, MergeRule, Mode, ReadLevel, Refused, Sharding, WriteAck, capabilities,
+    frame::{
+        self,
+        edit::{Action, Edit},
+    },
+    limits,
 };
 use kvorum_consensus::metadata::{ClusterMap, KeyspaceRow};
 use kvorum_storage::{Condition, Operation, RequestId, WriteCommand};
@@ -60,7 +65,7 @@ fn ttl_ms(ttl_ms: Option<u64>) -> Result<Option<u64>, Refused> {
     }
 }
 
-/// The default time to live of an AP keyspace. In CP the shard applies the default, from its replicated settings.
+/// The default time to live of an AP keyspace that merges by lww. Any other shard applies its default itself.
 fn ap_default_ttl_ms(keyspace: &KeyspaceRow) -> Option<u64> {
     let ttl_ms = keyspace.options.bound.default_ttl_ms;
     if keyspace.mode == Mode::Ap && ttl_ms > 0 { Some(ttl_ms) } else { None }
@@ -101,9 +106,7 @@ fn placed(operation: frame::Operation, keyspace: &KeyspaceRow, sharding: Shardin
     let limits = &keyspace.limits;
     let key = placement(operation.key(), limits, sharding)?;
     if keyspace.merge != MergeRule::Lww {
-        if let frame::Operation::Put { value: new, .. } | frame::Operation::Add { element: new, .. } = &operation {
-            value("value", new.clone(), limits)?;
-        }
+        check_crdt_limits(&operation, limits)?;
         return crdt::operation(operation, key, keyspace.id, keyspace.merge);
     }
     Ok(match operation {
@@ -123,10 +126,31 @@ fn placed(operation: frame::Operation, keyspace: &KeyspaceRow, sharding: Shardin
         frame::Operation::Touch { ttl_ms: ttl, if_version, .. } => {
             Operation::Touch { key, ttl_ms: ttl_ms(ttl)?.or(ap_default_ttl_ms(keyspace)), if_version }
         }
-        frame::Operation::Add { .. } | frame::Operation::Remove { .. } => {
+        frame::Operation::Add { .. } | frame::Operation::Remove { .. } | frame::Operation::Edit { .. } => {
             return crdt::operation(operation, key, keyspace.id, MergeRule::Lww);
         }
     })
+}
+
+/// Checks the strings and the time to live of a CRDT write. Its coordinator checks the size of a whole collection.
+fn check_crdt_limits(operation: &frame::Operation, limits: &Limits) -> Result<(), Refused> {
+    if let frame::Operation::Put { value: new, .. } | frame::Operation::Add { element: new, .. } = operation {
+        value("value", new.clone(), limits)?;
+    }
+    if let frame::Operation::Edit { changes, .. } = operation {
+        for step in Edit::decode(changes.clone()).map_err(|error| malformed("changes", error.to_string()))?.steps {
+            if let Action::Put(new) = step.action {
+                value("value", new, limits)?;
+            }
+        }
+    }
+    if let frame::Operation::Put { ttl_ms: ttl, .. }
+    | frame::Operation::Touch { ttl_ms: ttl, .. }
+    | frame::Operation::Edit { ttl_ms: ttl, .. } = operation
+    {
+        ttl_ms(*ttl)?;
+    }
+    Ok(())
 }
 
 fn operation_bytes(operation: &Operation) -> usize {
@@ -139,6 +163,7 @@ fn operation_bytes(operation: &Operation) -> usize {
         Operation::Put { key, value, condition, .. } => key.len() + value.len() + condition_bytes(condition),
         Operation::Delete { key, condition, .. } => key.len() + condition_bytes(condition),
         Operation::Increment { key, .. } | Operation::Touch { key, .. } => key.len(),
+        Operation::Edit { key, changes, .. } => key.len() + changes.len(),
     }
 }
 
@@ -146,7 +171,7 @@ fn returns_previous(operation: &Operation) -> bool {
     match operation {
         Operation::Put { return_previous, .. } | Operation::Delete { return_previous, .. } => *return_previous,
         // The previous value of an increment is a small number.
-        Operation::Increment { .. } | Operation::Touch { .. } => false,
+        Operation::Increment { .. } | Operation::Touch { .. } | Operation::Edit { .. } => false,
     }
 }
 
@@ -278,10 +303,11 @@ pub fn check_write_supported(command: &WriteCommand, keyspace: &KeyspaceRow) -> 
         Operation::Put { condition, return_previous, .. } | Operation::Delete { condition, return_previous, .. } => {
             (condition, *return_previous)
         }
-        Operation::Touch { .. } => return Ok(()),
+        // `crdt::operation` has already refused an edit.
+        Operation::Touch { .. } | Operation::Edit { .. } => return Ok(()),
         Operation::Increment { .. } => {
             let problem = "is not supported in an ap keyspace that merges by lww, where concurrent increments would be lost: \
-                 put a value, use one that merges by counter";
+                 put a value, use one that merges by counter or typed";
             return refuse("increment", problem);
         }
     };

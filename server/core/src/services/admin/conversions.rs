@@ -9,9 +9,14 @@ use crate::{
     frontend::{Cost, Deadline, Frontend},
     services::{context::ServerContext, describe, snapshot::moment::refresh_map},
 };
-use kvorum_api::{AdminError, Effect, KeyspaceId, MergeRule, Mode, Sharding, capabilities::CAPABILITIES, proto, text};
-use kvorum_consensus::metadata::{
-    ClusterMap, ConversionPreview, ConvertCommand, KeyspaceRow, MetadataCommand, ShardRow, preview_conversion,
+use kvorum_api::{
+    AdminError, Conditions, Effect, KeyspaceId, MergeRule, Mode, Sharding, capabilities::CAPABILITIES, proto, text,
+};
+use kvorum_consensus::{
+    copy::conversion::Capacity,
+    metadata::{
+        ClusterMap, ConversionPreview, ConvertCommand, KeyspaceRow, MetadataCommand, ShardRow, preview_conversion,
+    },
 };
 use std::time::Duration;
 
@@ -69,7 +74,7 @@ pub async fn convert(call: &AdminCall, request: proto::ConvertRequest) -> Result
         reply.id = running.first_target.0;
     } else {
         let time_limit = CHECK_TIME_MAX.min(deadline.time_left() / 2);
-        let bytes = Box::pin(frontend.node.conversions().check(source.id, target.mode, time_limit)).await?;
+        let bytes = Box::pin(frontend.node.conversions().check(source.id, Capacity::of(&target), time_limit)).await?;
         Box::pin(check_disks(&call.context, &shards, bytes)).await?;
         reply.disk_bytes = bytes.saturating_mul(target.replicas.into());
     }
@@ -240,7 +245,13 @@ fn changes(source: &KeyspaceRow, shards_before: usize, target: &KeyspaceRow, sha
         lines.push("counters become integers: to convert them back, pass --merge counter".to_owned());
     }
     if source.mode == Mode::Cp && target.merge == MergeRule::Counter {
-        lines.push("integers become counters: any other value, or a key that expires, cancels it".to_owned());
+        lines.push("integers become counters: any other value cancels it".to_owned());
+    }
+    if source.merge == MergeRule::Typed && target.mode == Mode::Cp {
+        lines.push("keys keep their types: to convert them back, pass --merge typed".to_owned());
+    }
+    if source.merge != MergeRule::Typed && target.merge == MergeRule::Typed {
+        lines.push("concurrent writes to a key are merged, and a collection must fit into value_bytes_max".to_owned());
     }
     lines.push("watches and caches start again, and the next backup is a full one".to_owned());
     lines
@@ -272,9 +283,14 @@ fn refused_features(source: &KeyspaceRow, target: &KeyspaceRow) -> Vec<String> {
             features.push(row.feature.to_owned());
         }
     }
-    // In AP only counters take increments, and they take no puts.
     if source.mode == Mode::Cp && target.mode == Mode::Ap {
-        features.push(if target.merge == MergeRule::Counter { "puts" } else { "increments" }.to_owned());
+        let lacking: &[&str] = match target.merge {
+            MergeRule::Typed if target.options.conditions == Conditions::Relaxed => &[],
+            MergeRule::Typed => &["scripts, SET NX and a MULTI of several keys, without --conditions relaxed"],
+            MergeRule::Counter => &["puts", "hashes, sets and sorted sets"],
+            _ => &["increments", "hashes, sets and sorted sets, without --merge typed"],
+        };
+        features.extend(lacking.iter().map(|feature| (*feature).to_owned()));
     }
     match target.sharding {
         Sharding::Hash if source.sharding != target.sharding => {

@@ -54,7 +54,7 @@ pub fn parsed(spec: proto::KeyspaceSpec) -> Result<KeyspaceSpec, AdminError> {
         has_leases: spec.leases,
         write_ack: parse_name("write_ack", &spec.write_ack, WriteAck::parse, "one, local_quorum, quorum or all")?,
         interval_ms: spec.interval_ms,
-        merge: parse_name("merge", &spec.merge, MergeRule::parse, "lww, siblings, counter or set")?,
+        merge: parse_name("merge", &spec.merge, MergeRule::parse, "lww, typed, siblings, counter or set")?,
         split_at: spec.split_at,
     })
 }

@@ -160,6 +160,7 @@ fn record_of(record: Record) -> BackupRecord {
         Record::Unchanged(key) => BackupRecord { kind: Kind::Unchanged.into(), key, ..BackupRecord::default() },
         Record::Deleted(key, version) => new(Kind::Deleted, key, version),
         Record::Present(Row { key, entry }) => {
+            let entry = entry.into_shown();
             // A restore to a time goes by this version, so it must be that of the write which set the expiry.
             let mut record = new(Kind::Present, key, entry.last_write());
             record.expires_ms = entry.expires_ms;
@@ -217,7 +218,7 @@ pub fn load(records: Vec<BackupRecord>, keyspace: &Keyspace, route: &ShardRoute,
         let is_cp = keyspace.row.mode == Mode::Cp;
         match Kind::try_from(record.kind) {
             Ok(Kind::Present) => load.rows.push(restored_row(key, record, keyspace.row.merge, now_ms)?),
-            Ok(Kind::Collection) if is_cp => {
+            Ok(Kind::Collection) if is_cp || keyspace.row.merge == MergeRule::Typed => {
                 let collection = Some(Arc::new(descriptor_of(&record)?));
                 load.rows.push(RestoredRow { collection, ..restored_row(key, record, keyspace.row.merge, now_ms)? });
             }
@@ -240,7 +241,7 @@ fn restored_row(key: Bytes, record: BackupRecord, rule: MergeRule, now_ms: u64) 
     let version = <[u8; Version::BYTES]>::try_from(&version[..]).map(Version::from_bytes).ok();
     let version = version.filter(|version| version.stamp.ms() < now_ms + STAMP_AHEAD_MS_MAX);
     let version = version.ok_or_else(|| malformed("without a valid version"))?;
-    // Several siblings are loaded by one operation that replaces equal values, so that a batch can be repeated.
+    // Several siblings are loaded by one operation that replaces equal values, so that none is stored twice.
     if let [only] = &values[..]
         && rule == MergeRule::Siblings
     {
@@ -254,7 +255,7 @@ fn descriptor_of(record: &BackupRecord) -> Result<Descriptor, Refused> {
     let descriptor = Descriptor::decode(record.collection.clone()).ok_or_else(invalid)?;
     let page_bytes = descriptor.paging.as_ref().map_or(0, |paging| paging.page_bytes);
     let is_empty = descriptor.count == 0 && !descriptor.is_stream();
-    if is_empty || page_bytes > COLLECTION_BYTES_MAX || record.collection.len() > VALUE_BYTES_CEILING {
+    if is_empty || page_bytes > COLLECTION_BYTES_MAX {
         return Err(invalid());
     }
     match &record.values[..] {

@@ -37,11 +37,18 @@ pub async fn read(call: &TxnCall<'_>, request: ReadRequest) -> Result<proto::Rea
     let Some(mut row) = row.filter(|row| version.is_none_or(|version| version == row.version)) else {
         return Ok(reply);
     };
-    let Some(elements) = elements_from(&mut location, &mut row, offset).await? else { return Ok(reply) };
+    // A merge can change a typed key without changing its version, so parts of it could skip or repeat elements.
+    let is_one_part = location.is_ap();
+    let elements = if is_one_part {
+        Some(row.collection.elements(&mut row.pages, offset..u64::MAX).map_err(damaged)?)
+    } else {
+        elements_from(&mut location, &mut row, offset).await?
+    };
+    let Some(elements) = elements else { return Ok(reply) };
     let mut bytes = 0;
     for Element { name, value, score } in elements {
         bytes += name.len() + value.len();
-        if bytes > PART_BYTES_MAX && !reply.elements.is_empty() {
+        if bytes > PART_BYTES_MAX && !is_one_part && !reply.elements.is_empty() {
             break;
         }
         reply.elements.push(proto::CollectionElement { name, value, score });

@@ -2,14 +2,14 @@
 
 use crate::{
     error::Error,
-    frontend::convert::from_proto,
+    frontend::{GetRequest, RequestHeader, convert::from_proto},
     services::{
         pages::{self, PageRequest},
         txn::{Step, TxnCall, TxnOperation, TxnRequest},
     },
 };
 use bytes::Bytes;
-use kvorum_api::{ReadAt, Stamp, Version, collection::PageId, proto};
+use kvorum_api::{Mode, ReadAt, Stamp, Version, collection::PageId, proto};
 use kvorum_collections::{Collection, Pages};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,6 +54,29 @@ impl Pages for FetchedPages {
 impl Location<'_> {
     /// Reads the row; `None` if it is no collection. Later reads are at the snapshot in the scope.
     pub(super) async fn open(&mut self) -> Result<(Option<StoredRow>, Option<proto::Scope>), Error> {
+        let (entry, scope) = self.read_entry().await?;
+        let Some(entry) = entry else { return Ok((None, scope)) };
+        let Some(descriptor) = entry.descriptor() else { return Ok((None, scope)) };
+        let row = StoredRow {
+            collection: Collection::open(&entry.value, &descriptor).map_err(damaged)?,
+            version: from_proto::version(&entry.version.unwrap_or_default()),
+            expires_ms: entry.expires_ms,
+            pages: FetchedPages::default(),
+        };
+        Ok((Some(row), scope))
+    }
+
+    pub(super) fn is_ap(&self) -> bool {
+        self.call.frontend.router.table().keyspace(self.keyspace).is_ok_and(|keyspace| keyspace.row.mode == Mode::Ap)
+    }
+
+    async fn read_entry(&mut self) -> Result<(Option<proto::Entry>, Option<proto::Scope>), Error> {
+        let frontend = self.call.frontend;
+        if self.at.is_none() && self.is_ap() {
+            let header = RequestHeader { stamp: self.stamp, ..RequestHeader::of(self.keyspace) };
+            let get = GetRequest { header, key: self.key.clone(), level: None };
+            return Ok((Box::pin(frontend.get(self.call.caller, get)).await?.entry, None));
+        }
         let get = TxnOperation { keyspace: self.keyspace.to_owned(), step: Step::Get(self.key.clone()) };
         let request = TxnRequest { operations: vec![get], stamp: self.stamp, ..TxnRequest::default() };
         let mut reply = match &self.at {
@@ -64,15 +87,7 @@ impl Location<'_> {
         if let Some(scope) = &scope {
             self.at = Some(ReadAt::Snapshot(scope.snapshot.parse().map_err(Error::internal)?));
         }
-        let Some(entry) = reply.results.pop().and_then(|result| result.entry) else { return Ok((None, scope)) };
-        let Some(descriptor) = entry.descriptor() else { return Ok((None, scope)) };
-        let row = StoredRow {
-            collection: Collection::open(&entry.value, &descriptor).map_err(damaged)?,
-            version: from_proto::version(&entry.version.unwrap_or_default()),
-            expires_ms: entry.expires_ms,
-            pages: FetchedPages::default(),
-        };
-        Ok((Some(row), scope))
+        Ok((reply.results.pop().and_then(|result| result.entry), scope))
     }
 
     /// Fetches the first few MiB of the wanted pages, and forgets the rest. Returns `false` if the row has changed.

@@ -14,7 +14,7 @@ use super::{
     budget::{Budget, Reservation},
     metrics,
     overlay::ChangedKeys,
-    shard::{PAGE_BYTES, PAGE_ROWS, is_lock_row, row_kind, shown_value, user_key},
+    shard::{PAGE_BYTES, PAGE_ROWS, is_lock_row, shown_value, user_key},
 };
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -285,7 +285,8 @@ fn put(table: &mut Table, key: &[u8], entry: &Entry) {
     if is_lock_row(entry) {
         table.delete(key);
     } else {
-        table.put_as(key, &shown_value(entry), row_kind(entry.collection.as_deref()), entry.own_expires_ms());
+        let (value, kind) = shown_value(entry);
+        table.put_as(key, &value, kind, entry.own_expires_ms());
     }
 }
 

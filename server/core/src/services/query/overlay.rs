@@ -6,7 +6,7 @@
 //! **Invariant.** For a stamp at or above `complete_from`, the mirror's row of a key that is not tracked above that
 //! stamp is its row at the stamp. Tracking too many keys only costs lookups.
 
-use super::shard::{PAGE_BYTES, PAGE_ROWS, is_lock_row, row_kind, shown_value};
+use super::shard::{PAGE_BYTES, PAGE_ROWS, is_lock_row, shown_value};
 use bytes::Bytes;
 use kvorum_analytics::keyspace::{Batch, Plan, View};
 use kvorum_api::{ReadError, Sharding, Stamp};
@@ -110,9 +110,9 @@ impl Overlay {
             if let Some(entry) = self.reader.get(&self.sharding.placement_key(&key))?
                 && !is_lock_row(&entry)
             {
-                let value = shown_value(&entry);
+                let (value, kind) = shown_value(&entry);
                 bytes += key.len() + value.len();
-                batch.push_as(&key, &value, row_kind(entry.collection.as_deref()));
+                batch.push_as(&key, &value, kind);
             }
         }
         Ok(Some(batch.take()).filter(|view| view.rows() > 0))

@@ -13,7 +13,7 @@ use super::{
     overlay::Overlay,
     sink::{Fold, LARGE_PARTIAL_BYTES, Page, Sink},
 };
-use crate::config::QueryConfig;
+use crate::{config::QueryConfig, frontend::convert::response};
 use bytes::Bytes;
 use kvorum_analytics::{
     aggregate::{Partial, limits_for_memory},
@@ -524,12 +524,14 @@ pub(super) fn is_lock_row(entry: &Entry) -> bool {
     entry.expires_ms == Some(Expiry::LOCK_ROW_MS)
 }
 
-/// The value that a get would return. For a counter that is its sum in decimal.
-pub(super) fn shown_value(entry: &Entry) -> Cow<'_, [u8]> {
-    match entry.crdt() {
-        Some(state) => state.visible_values(entry.rule).pop().unwrap_or_default().to_vec().into(),
-        None => entry.value.as_deref().unwrap_or_default().into(),
+/// The value that a get would return, and how it is read. For a counter that is its sum in decimal.
+#[inline]
+pub(super) fn shown_value(entry: &Entry) -> (Cow<'_, [u8]>, RowKind) {
+    if entry.rule == MergeRule::Lww {
+        return (entry.value.as_deref().unwrap_or_default().into(), row_kind(entry.collection.as_deref()));
     }
+    let shown = response::entry(entry.clone());
+    (shown.value.to_vec().into(), row_kind(shown.descriptor().as_ref()))
 }
 
 /// How the value of a row with this descriptor is read.
@@ -558,10 +560,10 @@ pub(super) fn user_key(sharding: Sharding, placement: &[u8]) -> &[u8] {
 /// It merges by set or siblings.
 pub fn check_merge_rule(rule: MergeRule) -> Result<(), QueryFailure> {
     match rule {
-        MergeRule::Lww | MergeRule::Counter => Ok(()),
+        MergeRule::Lww | MergeRule::Counter | MergeRule::Typed => Ok(()),
         MergeRule::Siblings | MergeRule::Set => Err(QueryFailure::Invalid(format!(
             "a keyspace that merges by {rule} has several values for each key, so it cannot be queried: use `scan`, or \
-             a keyspace that merges by lww or counter"
+             a keyspace that merges by lww, typed or counter"
         ))),
     }
 }

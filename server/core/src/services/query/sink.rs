@@ -7,7 +7,7 @@ use super::{
     overlay::Overlay,
     shard::{
         Job, KeyFilter, LocalShard, PAGE_ROWS, Payload, ShardOutput, ShardRunner, ShardStats, Task, entry_kind,
-        is_lock_row, row_kind, shown_value, user_key,
+        is_lock_row, shown_value, user_key,
     },
 };
 use crate::frontend::convert::to_proto;
@@ -229,8 +229,8 @@ impl Sink for Fold {
             }
             let is_within_bounds = self.keys.as_ref().is_none_or(|is_wanted| is_wanted(&self.sharding.key(&row.key)));
             if is_within_bounds && !is_lock_row(&row.entry) {
-                let kind = row_kind(row.entry.collection.as_deref());
-                batch.push_as(user_key(self.sharding, &row.key), &shown_value(&row.entry), kind);
+                let (value, kind) = shown_value(&row.entry);
+                batch.push_as(user_key(self.sharding, &row.key), &value, kind);
                 self.stats.rows += 1;
             }
         }

@@ -4,7 +4,7 @@
 
 use super::{
     access_path::Pager,
-    shard::{LocalShard, PAGE_BYTES, PAGE_ROWS, is_lock_row, row_kind, shown_value, user_key},
+    shard::{LocalShard, PAGE_BYTES, PAGE_ROWS, is_lock_row, shown_value, user_key},
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -69,7 +69,8 @@ impl SpanCursor {
             let key = user_key(self.sharding, &row.key);
             excluded = limit.excluded_range(key);
             if excluded.is_none() && !is_lock_row(&row.entry) {
-                limit.count(key, &shown_value(&row.entry), row_kind(row.entry.collection.as_deref()));
+                let (value, kind) = shown_value(&row.entry);
+                limit.count(key, &value, kind);
             }
             excluded.is_none()
         });

@@ -86,8 +86,8 @@ fn operation_to_proto(TxnOperation { keyspace, step }: TxnOperation) -> proto::T
             Some(operation::Kind::Delete(delete)) => Some(Kind::Delete(delete)),
             Some(operation::Kind::Increment(increment)) => Some(Kind::Increment(increment)),
             Some(operation::Kind::Touch(touch)) => Some(Kind::Touch(touch)),
-            // Sets exist only in AP keyspaces, which have no transactions.
-            Some(operation::Kind::Add(_) | operation::Kind::Remove(_)) | None => None,
+            // These exist only in AP keyspaces, which have no transactions.
+            Some(operation::Kind::Add(_) | operation::Kind::Remove(_) | operation::Kind::Edit(_)) | None => None,
         },
         Step::Update(update) => Some(Kind::Update(*update)),
         // Only the Redis protocol has them.

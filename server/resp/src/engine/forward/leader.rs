@@ -96,7 +96,8 @@ async fn run(server: &Arc<Server>, request: &ForwardedBatch) -> std::result::Res
             Answer::Declined(why.copied().unwrap_or(Decline::Other))
         }
         Err(error) => {
-            if error.code == Code::TryAgain {
+            // After a conversion to AP, the sender may be able to run what a forwarded batch cannot.
+            if matches!(error.code, Code::TryAgain | Code::Err) {
                 check_serves(server, request, db)?;
             }
             Answer::Failed(error)

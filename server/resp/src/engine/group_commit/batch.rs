@@ -28,6 +28,8 @@ pub struct Batch {
     pub commands: Vec<Command>,
     /// Whether it shares its transaction with no other batch.
     pub is_exclusive: bool,
+    /// Whether it is a `MULTI` that shares a transaction.
+    pub is_multi: bool,
     /// Set for an exclusive `MULTI`.
     pub watches: Option<Watches>,
     pub pops: Vec<PendingPop>,

@@ -94,7 +94,7 @@ pub async fn run_alone(client: &mut Client, command: &Command) -> Result {
 pub async fn exec(client: &mut Client, commands: Vec<Command>, watches: Watches) -> Result {
     // The commands of a group run one after the other, so each batch is atomic.
     if watches.is_empty() && can_share(&client.store, client.db, &commands) {
-        let batch = Arc::new(Batch::new(client, commands.clone()));
+        let batch = Arc::new(Batch { is_multi: true, ..Batch::new(client, commands.clone()) });
         if let Outcome::Replies { replies, .. } = run(client, &batch).await? {
             return Ok(Reply::Array(replies));
         }

@@ -22,7 +22,7 @@ use crate::{
     },
     glob,
     reply::{Code, ELEMENT_BYTES, Error, OK, REPLY_BYTES_MAX, REPLY_TOO_LARGE, Reply, Result},
-    view::{Entries, Fetch, Fetched, Key, MissingPages, View},
+    view::{EditLog, Entries, Fetch, Fetched, Key, MissingPages, View},
 };
 use bytes::Bytes;
 use kvorum_lua::{Abort, Call, Digest, Host, LogLevel, Outcome, Sandbox, Script, Value, digest};
@@ -60,6 +60,8 @@ pub struct Job {
     /// The refusal of a command that needs the time, if the node does not know it.
     pub time_doubt: Option<Error>,
     pub is_tracking: bool,
+    /// Whether the view needs an [`EditLog`].
+    pub logs_edits: bool,
     /// The caller's id space.
     pub user: u128,
     pub seed: u64,
@@ -81,6 +83,7 @@ impl Job {
         let numbering = self.numbering.clone();
         let mut view = View::new(self.db, &numbering, self.now_ms, &nothing);
         view.seed = self.seed;
+        view.edit_log = self.logs_edits.then(EditLog::default);
         let mut interpreter = Interpreter { job: self, has_expiry: false, tracked: BTreeSet::new() };
         interpreter.add(&mut view, fetched);
         let result = interpreter.evaluate(sandbox, view, &commands);

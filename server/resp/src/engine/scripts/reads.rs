@@ -4,11 +4,12 @@ use crate::{
     Server,
     engine::{
         evaluation::{Evaluation, run_pure, version_of},
+        leaderless::ONE_DATABASE,
         table::{Command, Handler},
         transaction::{fetch_each, needs_cp},
     },
     reply::{ELEMENT_BYTES, Error, REPLY_BYTES_MAX, Result},
-    store::Store,
+    store::{Store, level_of_deletes},
     view::{Entries, Fetch, Fetched, Key, Listing, View, can_exist},
 };
 use bytes::Bytes;
@@ -25,8 +26,9 @@ use tokio::runtime::Handle;
 /// What a script's thread reads before it leaves a fetch to its supervisor, which checks the limits.
 const LOCAL_BYTES_MAX: usize = 1 << 20;
 
-#[derive(Default)]
 pub struct Reads {
+    /// The mode that the script was planned for. It may use no keyspace of another.
+    pub mode: Mode,
     pub fetched: Fetched,
     /// What was asked for. `fetched` also has the entries that came with a listing.
     wanted: BTreeSet<Fetch>,
@@ -72,7 +74,7 @@ impl LocalReader {
 }
 
 /// The keys that commands are likely to read: the `KEYS` of scripts, and what the others read first.
-pub async fn likely_keys(store: &Store, db: usize, commands: &[Command]) -> Result<BTreeSet<Key>> {
+pub async fn likely_keys(store: &Store, db: usize, commands: &[Command], mode: Mode) -> Result<BTreeSet<Key>> {
     let nothing = Entries::new();
     let mut view = View::new(db, &store.numbering, store.now_ms(), &nothing);
     let mut databases = BTreeSet::new();
@@ -86,7 +88,7 @@ pub async fn likely_keys(store: &Store, db: usize, commands: &[Command]) -> Resu
         }
     }
     for db in databases {
-        require_cp(store, db).await?;
+        read_level(store, db, mode).await?;
     }
     // Keys that the caller may not read are not prefetched. A script may only write such a key, or use it as a pattern,
     // and must not be denied for a read that it never makes.
@@ -96,14 +98,28 @@ pub async fn likely_keys(store: &Store, db: usize, commands: &[Command]) -> Resu
     Ok(keys)
 }
 
-async fn require_cp(store: &Store, db: usize) -> Result<()> {
+/// The level at which a script reads a database; `None` for the keyspace's own.
+async fn read_level(store: &Store, db: usize, mode: Mode) -> Result<Option<ReadLevel>> {
     let keyspace = store.keyspace(db).await?;
-    if keyspace.row.mode == Mode::Ap { Err(needs_cp("a script", &keyspace.row.name)) } else { Ok(()) }
+    match (mode, keyspace.row.mode) {
+        (Mode::Cp, Mode::Cp) => Ok(Some(ReadLevel::Linearizable)),
+        (Mode::Ap, Mode::Ap) => Ok(level_of_deletes(&keyspace)),
+        (Mode::Cp, Mode::Ap) => Err(needs_cp("a script", &keyspace.row.name)),
+        (Mode::Ap, Mode::Cp) => Err(ONE_DATABASE),
+    }
 }
 
 impl Reads {
-    pub fn new(may_be_local: bool) -> Reads {
-        Reads { may_be_local, ..Reads::default() }
+    pub fn new(mode: Mode, may_be_local: bool) -> Reads {
+        Reads {
+            mode,
+            fetched: Fetched::default(),
+            wanted: BTreeSet::new(),
+            is_snapshot: false,
+            may_be_local: may_be_local && mode == Mode::Cp,
+            has_local: false,
+            bytes: 0,
+        }
     }
 
     pub fn local_reader(&self, store: &Store) -> Option<Arc<LocalReader>> {
@@ -153,12 +169,20 @@ impl Reads {
                 prefix @ Fetch::Prefix(_) => prefixes.push(prefix),
             }
         }
+        let mut level = None;
         for db in databases {
-            require_cp(store, db).await?;
+            level = read_level(store, db, self.mode).await?;
+        }
+        if self.mode == Mode::Ap && !prefixes.is_empty() {
+            return Err(Error::fixed(
+                "KEYS in a script needs consensus: call it outside, or select a database that is CP",
+            ));
         }
         let is_local = self.may_be_local && store.server.can_read_locally(&keys);
-        let level = if is_local { ReadLevel::Local } else { ReadLevel::Linearizable };
-        let entries = fetch_each(store, keys, Some(level)).await.map_err(Error::without_effect)?;
+        if is_local {
+            level = Some(ReadLevel::Local);
+        }
+        let entries = fetch_each(store, keys, level).await.map_err(Error::without_effect)?;
         let mut more = Fetched { entries, ..Fetched::default() };
         if !prefixes.is_empty() {
             more.extend(read_together(store, prefixes, reservation.as_ref()).await?);

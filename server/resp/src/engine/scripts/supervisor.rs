@@ -16,6 +16,7 @@ use crate::{
     view::{Fetch, Fetched},
 };
 use bytes::Bytes;
+use kvorum_api::Mode;
 use kvorum_consensus::txn::yield_if_large;
 use kvorum_server_core::{
     frontend::Cost,
@@ -91,17 +92,18 @@ impl Drop for StopOnDrop {
 /// Keys that were fetched one by one need not come from one state. A result with writes is valid all the same, because
 /// its commit checks every read. Any other result of several reads, an error too, is confirmed: everything is read
 /// again at a snapshot, and if a version differs the scripts run again on that snapshot. The same holds for any row
-/// that the leader has read without a read round.
+/// that the leader has read without a read round. In the `mode` AP nothing is confirmed, and writes are logged as edits.
 pub async fn read_and_evaluate(
     transaction: &mut Transaction<'_>,
     pages: &mut PageReads,
     reservation: &mut Option<Bytes>,
+    mode: Mode,
 ) -> Result<(Evaluation, Fetched)> {
     if !transaction.store.server.scripts.is_enabled {
         return Err(Error::fixed("scripts are switched off on this node: set redis.scripts = true to run them"));
     }
     let deadline = Instant::now() + transaction.store.timeout();
-    let mut keys = likely_keys(transaction.store, transaction.db, transaction.commands).await?;
+    let mut keys = likely_keys(transaction.store, transaction.db, transaction.commands, mode).await?;
     keys.extend(transaction.watched_keys());
     if keys.is_empty() {
         // A script without keys to fetch is counted against the user's rate here. For any other script, the fetch is
@@ -113,14 +115,15 @@ pub async fn read_and_evaluate(
     let changes = transaction.store.server.scripts.replication.prepare(user, transaction.commands).await;
     yield_if_large(transaction.commands.len()).await;
     // With watched keys, rows are not read locally, because a stale row would wrongly break a watch.
-    let mut reads = Reads::new(transaction.may_read_locally() && transaction.watched_keys().next().is_none());
+    let mut reads = Reads::new(mode, transaction.may_read_locally() && transaction.watched_keys().next().is_none());
     reads.fetch(transaction.store, keys.into_iter().map(Fetch::Key).collect(), None).await?;
     loop {
         let result = run(transaction, &mut reads, pages, reservation.clone(), deadline).await;
         if let Some(result) = result.transpose() {
             let mut is_valid = match &result {
+                _ if mode == Mode::Ap => true,
                 Ok(evaluation) => evaluation.has_writes() || reads.is_consistent(Some(evaluation)),
-                Err(error) if error.code == Code::TryAgain || *error == KILLED || is_combined(transaction) => true,
+                Err(error) if error.code == Code::TryAgain || *error == KILLED || transaction.is_combined() => true,
                 Err(_) => {
                     reads.drop_unanswered();
                     reads.is_consistent(None)
@@ -139,11 +142,6 @@ pub async fn read_and_evaluate(
             return Err(Error::coded(Code::TryAgain, "its keys were slow to read, or kept changing: send it again"));
         }
     }
-}
-
-/// Whether the commands are independent of each other, and so run one by one after an error.
-fn is_combined(transaction: &Transaction<'_>) -> bool {
-    transaction.watches.is_none() && transaction.commands.len() > 1
 }
 
 async fn fetch(
@@ -186,6 +184,7 @@ async fn run(
         now_ms: store.now_ms(),
         time_doubt: store.check_time(|| true).err(),
         is_tracking: store.is_tracking,
+        logs_edits: reads.mode == Mode::Ap,
         user,
         seed: server.random(),
         fetched: Fetched { pages: pages.fetched.clone(), ..reads.fetched.clone() },
@@ -229,7 +228,7 @@ async fn run(
             None if has_started.load(Ordering::Relaxed) => {
                 running += TICK;
                 pages.note_progress();
-                if is_combined(transaction) && running >= SLOW.min(scripts.time_max) {
+                if transaction.is_combined() && running >= SLOW.min(scripts.time_max) {
                     return Err(Error::fixed("slow scripts run one by one"));
                 }
                 if running > scripts.time_max {
