@@ -15,7 +15,7 @@
 use crate::{
     bounds::IMPLIED_TTL_MS,
     codec::{Reader, Writer, field::Field, flag},
-    crdt::{self, CrdtState, Outline},
+    crdt::{self, CrdtState, StateReader},
     error::StorageError,
     planted,
 };
@@ -134,8 +134,11 @@ impl Entry {
     }
 
     /// The encoded merge of two CRDT states, and its expiry. A state from before a collection adds nothing to one from
-    /// after it.
+    /// after it. `None` if they are equal.
     fn merge_crdt(&self, other: &Entry) -> Option<(Bytes, Option<u64>)> {
+        if self.value == other.value {
+            return None;
+        }
         let (ours, theirs) = self.crdt().zip(other.crdt())?;
         if ours.succeeds(other.version) {
             return Some((self.value.clone()?, self.expires_ms));
@@ -157,13 +160,17 @@ impl Entry {
         Some(CrdtState::decode(self.rule, stored).expect("CRDT state is validated when the entry is decoded"))
     }
 
-    /// `None` under LWW.
-    pub(crate) fn outline(&self) -> Option<Outline> {
+    /// What `read` finds in the CRDT state, which is not built; `None` under LWW.
+    pub(crate) fn inspect_state<T>(&self, read: impl FnOnce(StateReader) -> Result<T, StorageError>) -> Option<T> {
         if self.rule == MergeRule::Lww {
             return None;
         }
         let stored = self.value.clone().unwrap_or_default();
-        Some(Outline::of(self.rule, stored).expect("CRDT state is validated when the entry is decoded"))
+        Some(
+            StateReader::open(self.rule, stored)
+                .and_then(read)
+                .expect("CRDT state is validated when the entry is decoded"),
+        )
     }
 
     #[must_use]
@@ -178,7 +185,7 @@ impl Entry {
     /// Whether this is a tombstone or a CRDT with no visible value.
     #[must_use]
     pub fn is_deleted(&self) -> bool {
-        self.value.is_none() || self.outline().is_some_and(|outline| !outline.has_values)
+        self.value.is_none() || self.inspect_state(StateReader::has_values) == Some(false)
     }
 
     /// The dot of the write that produced this entry (AP only).
@@ -193,11 +200,12 @@ impl Entry {
         if let Some(dot) = self.dot() {
             vector.add(dot);
         }
-        if let Some(state) = self.crdt() {
+        self.inspect_state(|state| {
             for dot in state.latest_dots() {
                 vector.add(dot);
             }
-        }
+            Ok(())
+        });
     }
 
     /// Whether the entry has expired at the shard's logged time `time_ms`.
@@ -323,7 +331,7 @@ impl Entry {
         let touch = if traits & HAS_TOUCH != 0 { Some(Arc::new(reader.version()?)) } else { None };
         let value = if flags & HAS_VALUE != 0 { Some(reader.rest()) } else { None };
         if rule != MergeRule::Lww {
-            Outline::of(rule, value.clone().unwrap_or_default())?;
+            StateReader::open(rule, value.clone().unwrap_or_default())?.validate()?;
         }
         reader.end()?;
         let is_protected = traits & IS_PROTECTED != 0;

@@ -11,7 +11,7 @@ use kvorum_api::{MergeRule, ReadLevel, Refused, WriteAck, prefix_end};
 pub const DELETE_PAGE_KEYS: u64 = 4_096;
 const CONCURRENT_DELETES_MAX: usize = 256;
 
-/// Checks the bounds of a range delete. An empty range is more likely an unset variable than a request to delete all keys.
+/// Checks the bounds of a range delete. No bound is more likely an unset variable than a request for all keys.
 #[doc(hidden)]
 pub fn check_deleted_range(start: &[u8], end: &[u8]) -> Result<(), Refused> {
     let problem = match (start, end) {
@@ -35,7 +35,7 @@ impl<M> Keyspace<M> {
 
     /// Deletes the keys from `start` up to, but not including, `end`, and returns their number. An empty bound is open.
     ///
-    /// The keys are listed at the handle's read level and deleted one by one, so one that is written meanwhile may stay.
+    /// The keys are listed at the handle's read level and deleted one by one, so one written meanwhile may stay.
     /// A keyspace that is sharded by hash is read whole, unless the range is within one partition.
     ///
     /// # Errors

@@ -537,9 +537,9 @@ async fn obstacles_are_named_by_the_check_and_cancel_a_conversion() {
     let source = fixture.row().id;
     assert!(fixture.put_stream(source, 7, page_edits(0..1, Vec::new())).await);
     assert_eq!(fixture.refusal(Mode::Cp).await, None);
-    assert!(fixture.refusal(Mode::Ap).await.unwrap().contains("collections"));
+    assert!(fixture.refusal(Mode::Ap).await.unwrap().contains("it has a stream"));
     fixture.begin(hashed(Mode::Ap, 1), UNLIMITED).await;
-    assert!(fixture.end().await.unwrap().contains("collections"));
+    assert!(fixture.end().await.unwrap().contains("it has a stream"));
 
     fixture.begin(hashed(Mode::Cp, 1), SLOW).await;
     fixture.cluster.nodes[&2].set_disk_full(Some("a test".to_owned()));

@@ -162,7 +162,8 @@ pub struct ConvertKeyspace {
     pub write_ack: Option<WriteAck>,
     /// The merge rule afterwards (ap): `typed` also takes increments, hashes, sets and sorted sets; `counter` makes a
     /// counter of each integer of a cp keyspace [default: as it is, or lww]
-    #[arg(long, value_name = "lww|typed|counter", value_parser = ["lww", "typed", "counter"], hide_possible_values = true)]
+    #[arg(long, value_name = "lww|typed|counter", hide_possible_values = true)]
+    #[arg(value_parser = ["lww", "typed", "counter"])]
     pub merge: Option<String>,
     /// Copy at most this much a second: 32MiB [default: unlimited]
     #[arg(long, value_name = "SIZE", value_parser = parse::size)]

@@ -154,8 +154,8 @@ async fn each_merge_rule_rejects_operations_of_the_others() {
         ("counter", &["cas", "k", "1", "2"], &["merges by counter"]),
         ("counter", &["incr", "k", "--prev"], &["return_previous", "read the key first"]),
         ("set", &["put", "k", "5"], &["merges by set", "add and remove elements"]),
-        ("set", &["incr", "k"], &["merges by set", "counter, or a cp keyspace"]),
-        ("siblings", &["incr", "k"], &["merges by siblings", "counter, or a cp keyspace"]),
+        ("set", &["incr", "k"], &["merges by set", "counter or typed, or a cp keyspace"]),
+        ("siblings", &["incr", "k"], &["merges by siblings", "counter or typed, or a cp keyspace"]),
         ("default", &["set", "add", "k", "a"], &["merges by set"]),
         ("set", &["import", SAMPLE, "--key", "{carrier}"], &["merges by set"]),
     ];
@@ -215,13 +215,24 @@ async fn export_and_import_round_trip_and_a_repeated_import_counts_once() {
 
     let misfits = [
         ("counter", "{\"key\":\"k\",\"value\":\"1.5\"}", "not a whole number"),
-        ("set", "{\"key\":\"k\",\"value\":\"a\",\"expires_ms\":9000000000000}", "nothing expires"),
         ("default", "{\"key\":\"k\",\"values\":[\"a\",\"b\"]}", "merges by set or siblings"),
     ];
     for (keyspace, line, problem) in misfits {
         fs::write(path("misfit.jsonl"), line).unwrap();
         let run = kvctl(&cluster, &["-k", keyspace, "import", &path("misfit.jsonl")]).await;
         assert!(run.code == 1 && run.err.contains(problem), "{run:?}");
+    }
+
+    // Each import gives the key the expiry of its line.
+    for (keyspace, value) in [("set", "\"values\":[\"a\"]"), ("counter", "\"value\":\"7\"")] {
+        for expiry in [",\"expires_ms\":9000000000000", ",\"expires_ms\":8000000000000", ""] {
+            fs::write(path("line.jsonl"), format!("{{\"key\":\"timed\",{value}{expiry}}}")).unwrap();
+            kvctl(&cluster, &["-k", keyspace, "import", &path("line.jsonl")]).await.ok();
+            let exported = kvctl(&cluster, &["-k", keyspace, "export", "--level", "all"]).await.ok().out;
+            let line = exported.lines().find(|line| line.contains("timed")).unwrap();
+            assert!(line.contains(value) && line.contains(expiry), "{line}");
+            assert_eq!(line.contains("expires_ms"), !expiry.is_empty(), "{line}");
+        }
     }
 }
 

@@ -27,7 +27,7 @@ async fn json(cluster: &Cluster, line: &str) -> Value {
 }
 
 /// Waits until no leader transfer or starting replica is in the way, and returns the plan.
-async fn planned(cluster: &Cluster, arguments: &str) -> Value {
+pub(crate) async fn planned(cluster: &Cluster, arguments: &str) -> Value {
     wait_until("a dry run to pass", || async {
         let tried = run(cluster, &format!("keyspace convert {arguments} --dry-run -o json")).await;
         if tried.code == 0 {

@@ -16,6 +16,7 @@
 
 use super::{ApShard, DurableMarks};
 use crate::{
+    crdt::StateReader,
     engine::{Batch, ColumnFamily, Direction},
     entry::{Entry, EntryDigest},
     error::StorageError,
@@ -63,7 +64,7 @@ impl Entry {
 
     /// The stamp that the CRDT watermark must pass, in a GC round, before a write drops this key's reset records.
     pub(super) fn resets_due(&self) -> Option<Stamp> {
-        let has_resets = self.rule == MergeRule::Typed && self.outline().is_some_and(|outline| outline.has_resets);
+        let has_resets = self.rule == MergeRule::Typed && self.inspect_state(StateReader::has_resets) == Some(true);
         if has_resets { Some(self.version.stamp) } else { None }
     }
 }

@@ -193,34 +193,77 @@ fn untagged_item(reader: &mut Reader, dot: Dot, rule: MergeRule) -> Result<Item,
     }
 }
 
-/// Passes on each item, and returns the context and `collected_to`. Items share the memory of `bytes`.
-pub(super) fn decode(
+/// Reads an encoded state from its start, and no further than its caller asks. Items share the memory of the state.
+pub(crate) struct StateReader {
+    reader: Reader,
     rule: MergeRule,
-    bytes: Bytes,
-    mut on_item: impl FnMut(Item),
-) -> Result<(VersionVector, Stamp), StorageError> {
-    let (mut reader, format) = Reader::open_up_to("CRDT state", bytes, FORMAT_TAGGED)?;
-    let length = reader.count(1)?;
-    let context = reader.vector()?;
-    if length != context.encoded_bytes() {
-        return Err(reader.format_error("a context length mismatch"));
-    }
-    for _ in 0..reader.count(ITEM_OVERHEAD_BYTES)? {
-        let dot = Dot { actor: reader.actor()?, number: reader.u64()? };
-        if !context.has(dot) {
-            return Err(reader.format_error("an item that is not in the context"));
+    format: u8,
+    context: VersionVector,
+    item_count: usize,
+}
+
+impl StateReader {
+    pub(crate) fn open(rule: MergeRule, bytes: Bytes) -> Result<StateReader, StorageError> {
+        let (mut reader, format) = Reader::open_up_to("CRDT state", bytes, FORMAT_TAGGED)?;
+        let length = reader.count(1)?;
+        let context = reader.vector()?;
+        if length != context.encoded_bytes() {
+            return Err(reader.format_error("a context length mismatch"));
         }
-        on_item(match format {
-            FORMAT_TAGGED => tagged_item(&mut reader, dot)?,
-            _ => untagged_item(&mut reader, dot, rule)?,
-        });
+        let item_count = reader.count(ITEM_OVERHEAD_BYTES)?;
+        Ok(StateReader { reader, rule, format, context, item_count })
     }
-    let collected_to = if format == FORMAT { Stamp(0) } else { reader.stamp()? };
-    if format == FORMAT_COLLECTED && collected_to < FIRST_CRDT_WATERMARK {
-        return Err(reader.format_error("a watermark of 0"));
+
+    /// The newest write of each actor in the context.
+    pub(crate) fn latest_dots(&self) -> impl Iterator<Item = Dot> + '_ {
+        self.context.actors().map(|actor| Dot { actor, number: self.context.last_of(actor) })
     }
-    reader.end()?;
-    Ok((context, collected_to))
+
+    pub(crate) fn has_values(self) -> Result<bool, StorageError> {
+        self.has_item(Item::is_value)
+    }
+
+    pub(crate) fn has_resets(self) -> Result<bool, StorageError> {
+        self.has_item(Item::is_reset)
+    }
+
+    pub(crate) fn validate(self) -> Result<(), StorageError> {
+        self.read_all(drop).map(drop)
+    }
+
+    /// Passes on each item, and returns the context and `collected_to`.
+    pub(super) fn read_all(mut self, mut on_item: impl FnMut(Item)) -> Result<(VersionVector, Stamp), StorageError> {
+        for _ in 0..self.item_count {
+            on_item(self.item()?);
+        }
+        let StateReader { mut reader, format, context, .. } = self;
+        let collected_to = if format == FORMAT { Stamp(0) } else { reader.stamp()? };
+        if format == FORMAT_COLLECTED && collected_to < FIRST_CRDT_WATERMARK {
+            return Err(reader.format_error("a watermark of 0"));
+        }
+        reader.end()?;
+        Ok((context, collected_to))
+    }
+
+    fn has_item(mut self, is_wanted: fn(&Item) -> bool) -> Result<bool, StorageError> {
+        for _ in 0..self.item_count {
+            if is_wanted(&self.item()?) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn item(&mut self) -> Result<Item, StorageError> {
+        let dot = Dot { actor: self.reader.actor()?, number: self.reader.u64()? };
+        if !self.context.has(dot) {
+            return Err(self.reader.format_error("an item that is not in the context"));
+        }
+        match self.format {
+            FORMAT_TAGGED => tagged_item(&mut self.reader, dot),
+            _ => untagged_item(&mut self.reader, dot, self.rule),
+        }
+    }
 }
 
 /// Hashes the causal context of an encoded state, which identifies the state among those of its key.

@@ -34,7 +34,7 @@ mod typed;
 #[cfg(test)]
 mod typed_tests;
 
-pub(crate) use codec::context_hash;
+pub(crate) use codec::{StateReader, context_hash};
 pub use items::{ITEM_OVERHEAD_BYTES, Size};
 pub use rows::UnfitRow;
 pub use typed::TypedValue;
@@ -137,25 +137,6 @@ pub enum CrdtFailure {
     Absent,
 }
 
-/// What an encoded state has, as far as that is known without building it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Outline {
-    pub(crate) has_values: bool,
-    pub(crate) has_resets: bool,
-}
-
-impl Outline {
-    /// Validates the state.
-    pub(crate) fn of(rule: MergeRule, bytes: Bytes) -> Result<Outline, StorageError> {
-        let mut outline = Outline::default();
-        codec::decode(rule, bytes, |item| {
-            outline.has_values |= item.is_value();
-            outline.has_resets |= item.is_reset();
-        })?;
-        Ok(outline)
-    }
-}
-
 impl CrdtState {
     /// The state that a write builds on: `stored`, or an empty one. Read the replica's `crdt_watermark` after the row,
     /// so that it covers a row that was just collected.
@@ -181,11 +162,6 @@ impl CrdtState {
     #[must_use]
     pub fn context(&self) -> &VersionVector {
         &self.context
-    }
-
-    /// The newest write of each actor in it.
-    pub fn latest_dots(&self) -> impl Iterator<Item = Dot> + '_ {
-        self.context.actors().map(|actor| Dot { actor, number: self.context.last_of(actor) })
     }
 
     /// Applies an operation. Returns the new value for an increment.
@@ -380,7 +356,7 @@ impl CrdtState {
     /// Unknown format or malformed bytes.
     pub fn decode(rule: MergeRule, bytes: Bytes) -> Result<Self, StorageError> {
         let mut items = Vec::new();
-        let (context, collected_to) = codec::decode(rule, bytes, |item| items.push(item))?;
+        let (context, collected_to) = StateReader::open(rule, bytes)?.read_all(|item| items.push(item))?;
         Ok(CrdtState { context, items: items.into_iter().collect(), collected_to })
     }
 }

@@ -55,8 +55,8 @@ impl Entry {
         Entry { collection: descriptor.flatten().map(Arc::new), ..Entry::plain(self.version, value, self.expires_ms) }
     }
 
-    /// A paged collection as a [whole](Stored::whole) row. It stays as it is if `pages` are incomplete or damaged, which
-    /// [`Entry::to_state`] then reports.
+    /// A paged collection as a [whole](Stored::whole) row. It stays as it is if `pages` are incomplete or damaged,
+    /// which [`Entry::to_state`] then reports.
     #[must_use]
     pub fn into_whole(self, pages: &BTreeMap<PageId, Bytes>) -> Entry {
         let Some(descriptor) = self.collection.as_deref() else { return self };

@@ -359,7 +359,10 @@ fn read(entry: Option<&Entry>, now_ms: u64) -> Option<(Option<Kind>, BTreeMap<u8
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(3_000))]
     #[test]
-    fn reads_match_the_model_and_replicas_converge(kind in 0..KINDS.len(), steps in proptest::collection::vec(step(), 0..80)) {
+    fn reads_match_the_model_and_replicas_converge(
+        kind in 0..KINDS.len(),
+        steps in proptest::collection::vec(step(), 0..80),
+    ) {
         let mut model = Model { kind, now_ms: 10, ..Model::default() };
         for step in &steps {
             model.apply(step);

@@ -5,7 +5,7 @@
 
 use super::{Coverage, PAGE_BYTES, Record, is_leased};
 use bytes::Bytes;
-use kvorum_api::{Mode, collection::PageId};
+use kvorum_api::{Mode, VersionVector, collection::PageId};
 use kvorum_storage::{
     Entry, StorageError,
     changelog::RowSnapshot,
@@ -101,10 +101,11 @@ impl Scan {
 
     fn is_covered(&self, entry: &Entry) -> bool {
         let Coverage { stamp, vector } = &self.covered;
-        match (self.mode, entry.crdt()) {
-            (Mode::Cp, _) => entry.version.stamp <= *stamp,
-            (Mode::Ap, None) => entry.dot().is_some_and(|dot| vector.has(dot)),
-            (Mode::Ap, Some(state)) => state.latest_dots().all(|dot| vector.has(dot)),
+        if self.mode == Mode::Cp {
+            return entry.version.stamp <= *stamp;
         }
+        let mut dots = VersionVector::new();
+        entry.add_dots_to(&mut dots);
+        !dots.is_empty() && vector.covers(&dots)
     }
 }

@@ -128,7 +128,7 @@ async fn bad_collections_are_named_and_leave_nothing_behind() {
 
     let path = write_file(&cluster, "good.jsonl", &lines("good", "set", &numbers(2), 2));
     let run = kvctl(&cluster, &["-k", "ap", "import", &path]).await;
-    assert!(run.code == 1 && run.err.contains("good is a set, and an ap keyspace"), "{run:?}");
+    assert!(run.code == 1 && run.err.contains("good is a set, which an ap keyspace"), "{run:?}");
 }
 
 #[tokio::test]

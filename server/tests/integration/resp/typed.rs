@@ -13,7 +13,9 @@ use crate::{
         demo::Demo,
         http, prerequisite,
         program::{kvctl, kvctl_at},
+        wait_until_settled,
     },
+    conversion::{convert_now, planned},
 };
 use std::{
     fs,
@@ -133,6 +135,7 @@ async fn conversions_carry_the_types_both_ways_and_refuse_lists_by_name() {
     let mut redis = Redis::connect(&cluster.nodes[0], 1);
     fill(&mut redis);
     let to_typed = "keyspace convert sharded --mode ap --merge typed --yes";
+    planned(&cluster, "sharded --mode ap --merge typed").await;
     redis.expect("RPUSH jobs a", ":1");
     run(&cluster, to_typed).await.refused(&["it has a list", "SCAN 0 TYPE list"]);
     redis.expect("DEL jobs", ":1");
@@ -140,8 +143,8 @@ async fn conversions_carry_the_types_both_ways_and_refuse_lists_by_name() {
     run(&cluster, "keyspace alter sharded --value-bytes-max 40KiB").await.ok();
     run(&cluster, to_typed).await.refused(&["zset of 1000 elements", "--value-bytes-max"]);
     run(&cluster, "keyspace alter sharded --value-bytes-max 1MiB").await.ok();
-    for conversion in [to_typed, "keyspace convert sharded --mode cp --yes"] {
-        run(&cluster, conversion).await.ok();
+    for conversion in ["sharded --mode ap --merge typed", "sharded --mode cp"] {
+        convert_now(&cluster, conversion).await;
         assert_filled(&mut redis);
         assert_eq!(
             redis.pipeline(&["INCR visits", "DECR visits", "ZADD large 5 x", "ZREM large x"]),
@@ -153,7 +156,7 @@ async fn conversions_carry_the_types_both_ways_and_refuse_lists_by_name() {
     for (keyspace, db, write) in [("ap", 2, "SET k 5 EX 3600"), ("counters", 3, "INCRBY k 5")] {
         let mut redis = Redis::connect(&cluster.nodes[0], db);
         redis.call(write);
-        run(&cluster, &format!("keyspace convert {keyspace} --merge typed --yes")).await.ok();
+        convert_now(&cluster, &format!("{keyspace} --merge typed")).await;
         assert_eq!(redis.pipeline(&["INCR k", "HSET h f v"]), [":6", ":1"]);
         assert_eq!(hours(&mut redis, "k").is_some(), db == 2);
     }
@@ -182,7 +185,7 @@ async fn commands_on_both_sides_of_a_partition_are_merged() {
     let theirs =
         ["SADD s a", "HINCRBY h n 2", "ZINCRBY z 4 a", "INCRBYFLOAT price 0.2", "EXPIRE dead 60", "SET kept w KEEPTTL"];
     assert_eq!(right.pipeline(&theirs), [":0", ":7", "$1 5", "$4 10.7", ":1", "+OK"]);
-    demo.command("heal").await;
+    demo.command("restore 3").await;
     kvctl_at(&demo.endpoints(), &alter("all")).await.ok();
     let reads = ["SMEMBERS s", "HGETALL h", "ZSCORE z a", "GET price", "EXISTS dead", "GET kept"];
     for (read, expected) in reads.into_iter().zip(["*1 $1 a", "*2 $1 n $1 2", "$1 7", "$4 10.8", ":0", "$1 w"]) {
@@ -197,18 +200,21 @@ async fn commands_on_both_sides_of_a_partition_are_merged() {
 async fn shop_serves_across_both_conversions_and_a_partition_and_has_every_item() {
     let mut demo = Demo::start(Stdio::piped()).await;
     let endpoints = demo.endpoints();
-    let kvctl = async |line: &str| drop(kvctl_at(&endpoints, &line.split(' ').collect::<Vec<_>>()).await.ok());
-    kvctl("keyspace create shop --conditions relaxed --redis-db 2").await;
+    let kvctl = async |line: &str| kvctl_at(&endpoints, &line.split(' ').collect::<Vec<_>>()).await;
+    let convert = async |arguments: &str| {
+        let plan = format!("keyspace convert shop {arguments} --dry-run");
+        wait_until_settled("every replica to be up", || async { (kvctl(&plan).await.code == 0).then_some(()) }).await;
+        kvctl(&format!("keyspace convert shop {arguments} --pause-max 10s --yes")).await.ok();
+    };
+    kvctl("keyspace create shop --conditions relaxed --redis-db 2").await.ok();
     let mut shop = script(&prerequisite("KVORUM_TEST_PYTHON"), "libraries/shop_in_either_mode.py");
     shop.args((1..=3).map(|node| format!("redis://127.0.0.1:{}/2", demo.base_port + 400 + node)));
     let mut shop = shop.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut answers = shop.stdin.take().unwrap();
     for line in BufReader::new(shop.stdout.take().unwrap()).lines() {
         match line.unwrap().as_str() {
-            "to ap" => {
-                kvctl("keyspace convert shop --mode ap --merge typed --write-ack one --read-level one --yes").await
-            }
-            "to cp" => kvctl("keyspace convert shop --mode cp --yes").await,
+            "to ap" => convert("--mode ap --merge typed --write-ack one --read-level one").await,
+            "to cp" => convert("--mode cp").await,
             command => drop(demo.command(command).await),
         }
         answers.write_all(b"done\n").unwrap();

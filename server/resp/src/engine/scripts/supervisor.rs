@@ -92,7 +92,7 @@ impl Drop for StopOnDrop {
 /// Keys that were fetched one by one need not come from one state. A result with writes is valid all the same, because
 /// its commit checks every read. Any other result of several reads, an error too, is confirmed: everything is read
 /// again at a snapshot, and if a version differs the scripts run again on that snapshot. The same holds for any row
-/// that the leader has read without a read round. In the `mode` AP nothing is confirmed, and writes are logged as edits.
+/// that the leader has read without a read round. In AP nothing is confirmed, and writes are logged as edits.
 pub async fn read_and_evaluate(
     transaction: &mut Transaction<'_>,
     pages: &mut PageReads,

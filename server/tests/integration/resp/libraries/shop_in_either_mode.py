@@ -99,7 +99,7 @@ for customer in customers:
 take_orders()
 operate("to ap")
 coupons += [shopper.post("/coupon").status_code for _ in range(3)]
-for action in ("cut 3", "heal", "to cp"):
+for action in ("cut 3", "restore 3", "to cp"):
     operate(action)
 coupons.append(shopper.post("/coupon").status_code)
 assert coupons == [200, 200, 200, 429, 429], coupons
