@@ -56,6 +56,7 @@ features! {
     DepartedReplicas = 7, "replaced AP replicas that hand over their writes";
     EncryptedFiles = 7, "the encryption of whole files";
     FlightSessions = 7, "the tokens of a password sign-in to Arrow Flight";
+    IngestedRuns = 7, "the ingestion of sorted runs";
     Inspections = 7, "reads that do not count as a use of their rows";
     FullProfiles = 7, "the keys of bad values in the errors of queries, and a LIMIT over all shards";
     LockQueues = 7, "locks that keep their queue and their tokens in the lease table";

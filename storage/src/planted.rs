@@ -150,6 +150,8 @@ const CATALOGUE: &[Bug] = &[
     Bug { name: "index-keeps-old-term", what: "a write that changes a row's term leaves its index row as it was" },
     Bug { name: "index-misses-write-in-build", what: "a write behind the backfill's cursor is not indexed" },
     Bug { name: "index-ready-after-install", what: "an index counts as built after a snapshot has replaced the rows" },
+    Bug { name: "ingest-without-flush", what: "earlier entries are replayed against the rows of an ingested run" },
+    Bug { name: "replay-skips-ingested-rows", what: "a replayed run skips the rows of its own table file" },
     Bug { name: "late-copy-applied", what: "a delayed batch of a conversion overwrites a newer one" },
     Bug { name: "closed-shard-serves-reads", what: "a CP replica that a conversion has closed still answers reads" },
     Bug { name: "copy-skips-deletes", what: "a conversion does not copy the deletes that follow its scan" },

@@ -34,6 +34,10 @@ pub enum RareState {
     SnapshotInstall,
     /// The power failed while a snapshot was being installed.
     PowerLossInInstall,
+    /// A replica ingested a run of rows as a table file.
+    IngestedRun,
+    /// The power failed while such rows were durable, and the position of their run was not.
+    PowerLossAfterIngestion,
     /// A node returned with a shard that had split meanwhile.
     MissedSplit,
     /// A cross-shard batch waited for the CPU.

@@ -197,6 +197,7 @@ impl World {
         let unknown = history.iter().filter(|record| record.result == Completion::Unknown).count();
         let mut reached = self.trace.reached();
         reached.add(RareState::ChangelogResync, resyncs as u64);
+        reached.add(RareState::IngestedRun, self.machines.values().map(|machine| machine.disk.engine().runs()).sum());
         reached.add(RareState::CrossShardBatch, self.observer.idle_waits.load(Ordering::Relaxed) as u64);
         Report {
             reached,
@@ -550,6 +551,9 @@ impl World {
         let Some(Running { node, boot, journal, .. }) = running else { return };
         if node.status().replicas.iter().any(|replica| replica.state.is_installing) {
             self.trace.reach(RareState::PowerLossInInstall);
+        }
+        if self.machine(id).disk.engine().has_run_ahead() {
+            self.trace.reach(RareState::PowerLossAfterIngestion);
         }
         let machine = self.machine(id);
         machine.cache_map(&node.map());

@@ -7,6 +7,7 @@ pub(crate) mod dry_run;
 pub(crate) mod node_status;
 pub(crate) mod sample;
 pub(crate) mod table;
+pub(crate) mod time_left;
 
 use crate::{
     args::{Cli, OutputFormat, parse::LOCAL_QUORUM},

@@ -24,7 +24,7 @@ use std::{
 const MARKER: &str = "Qz7#marker~vX4!pL9";
 
 /// Writes a key file with one key per digit, and returns the section that names it.
-fn key_file(node: &Kvd, digits: &str) -> String {
+pub(crate) fn key_file(node: &Kvd, digits: &str) -> String {
     let file = node.directory.join("storage.key");
     fs::write(&file, digits.chars().map(|digit| digit.to_string().repeat(64) + "\n").collect::<String>()).unwrap();
     fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();

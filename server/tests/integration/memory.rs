@@ -56,7 +56,7 @@ async fn connect(cluster: &Cluster) -> Keyspace<Cp> {
     Client::connect(cluster.endpoints(), options).await.unwrap().keyspace("default")
 }
 
-fn metric(node: &Kvd, name: &str) -> u64 {
+pub(crate) fn metric(node: &Kvd, name: &str) -> u64 {
     let page = http(node.ports.admin, "/metrics").unwrap().1;
     page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap_or(0)
 }

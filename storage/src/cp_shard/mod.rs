@@ -29,7 +29,8 @@
 //!
 //! **Crash recovery.** The engine has no log of its own and returns to its last flush, where position, rows, changelog
 //! and hash agree because they are written in one batch. The group replays the log from that position,
-//! [`CpShard::flushed`], and reaches a byte-identical state.
+//! [`CpShard::flushed`], and reaches a byte-identical state. Only the rows of a bulk load can be ahead of the position:
+//! see `ingest`.
 //!
 //! **Concurrency.** One writer (`apply`, `install`, trimming, backfill) holds a lock; readers do not. They read
 //! the published state, read the engine, and validate as with a seqlock. If a batch came between twice, they read rows
@@ -54,6 +55,7 @@ pub mod fill;
 #[cfg(test)]
 mod history_proptests;
 mod indexes;
+mod ingest;
 #[cfg(test)]
 mod isolation_tests;
 pub mod kept_rows;
@@ -100,6 +102,7 @@ pub use changelog_retention::TrimResult;
 use consumers::Consumers;
 pub use indexes::IndexScan;
 use indexes::IndexTable;
+use ingest::UnflushedReads;
 use kvorum_api::{KeyspaceId, LogPosition, ShardId, collection::PageEdits};
 use parking_lot::{Mutex, RwLock};
 use past::HistorySweeper;
@@ -154,6 +157,7 @@ pub struct CpShard {
     indexes: IndexTable,
     consumers: Consumers,
     uses: UseSummary,
+    unflushed_reads: UnflushedReads,
     /// The state as of the last written batch.
     state: RwLock<ShardState>,
     /// The fence of `state`, which every read asks for.
@@ -194,6 +198,7 @@ impl CpShard {
             indexes: IndexTable::default(),
             consumers: Consumers::default(),
             uses: UseSummary::default(),
+            unflushed_reads: UnflushedReads::default(),
             state: RwLock::new(ShardState::default()),
             fence: AtomicU64::new(0),
             installs: SeqLock::default(),
@@ -348,16 +353,27 @@ impl CpShard {
     ) -> Result<Vec<Vec<Outcome>>, StorageError> {
         let mut outcomes = Vec::with_capacity(entries.len());
         loop {
+            let first = outcomes.len();
+            let is_ingesting = match entries.get(first).and_then(LoggedEntry::run) {
+                Some(run) => self.prepare_ingestion(&state, run)?,
+                None => false,
+            };
             let mut context = ApplyContext::new(self, state, dedup);
+            context.is_ingesting = is_ingesting;
             if self.ring.get().is_some() {
                 context.collect_changes();
             }
             while let Some(entry) = entries.get(outcomes.len())
                 && !context.is_full()
             {
+                // A run begins a batch, and one that is ingested also ends it.
+                if outcomes.len() > first && (is_ingesting || entry.run().is_some()) {
+                    break;
+                }
                 let applied = context.entry(entry)?;
                 outcomes.push(if outcomes.len() < first_awaited { Vec::new() } else { applied });
             }
+            self.unflushed_reads.add(&entries[first..outcomes.len()]);
             self.write_batch(context)?;
             if outcomes.len() == entries.len() {
                 return Ok(outcomes);
@@ -371,9 +387,14 @@ impl CpShard {
         let oldest_undo = context.oldest_undo_index();
         let indexes = context.finish_indexes();
         let consumers = context.take_consumers();
+        let is_ingesting = context.is_ingesting;
         let (batch, state, changes) = context.finish(self)?;
         self.batches.write(|count| {
-            self.engine.write_consuming(batch)?;
+            if is_ingesting {
+                ingest::write_run(&*self.engine, batch)?;
+            } else {
+                self.engine.write_consuming(batch)?;
+            }
             if let Some(changes) = changes {
                 self.push_to_ring(changes, &state);
             }

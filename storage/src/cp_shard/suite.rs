@@ -11,6 +11,7 @@
 //!   eviction       the policies, the checks of `Evict`, the walk
 //!   consumers      their table, trimming, full backlogs, batches
 //!   conversions    the fence, copied batches, recall
+//!   runs           ingestion, and the replay against its rows
 //! ```
 //!
 //! A case can only restart the engine on its disk. Performance is not tested, and the engine has its own suite.
@@ -32,6 +33,7 @@ mod holds;
 mod orphans;
 mod ranges;
 mod requests;
+mod runs;
 mod snapshots;
 pub(super) mod splits;
 mod transactions;
@@ -69,6 +71,7 @@ pub fn cases() -> Vec<Case> {
         eviction::CASES,
         consumers::CASES,
         conversions::CASES,
+        runs::CASES,
     ]
     .concat()
 }

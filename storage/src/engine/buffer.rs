@@ -362,6 +362,25 @@ impl Engine for Buffer {
         ingested
     }
 
+    fn is_worth_ingesting(&self, bytes: usize) -> bool {
+        self.shared.engine.is_worth_ingesting(bytes)
+    }
+
+    fn ingest_run(&self, rows: &[(&Bytes, &Bytes)]) -> Result<bool, StorageError> {
+        {
+            // A buffered delete of one of the keys would hide its row. The lock is not held while the file is written,
+            // because every view waits for it.
+            let _guard = self.shared.writeback_lock.lock();
+            self.shared.write_back_locked()?;
+            self.shared.release_frozen();
+        }
+        let ingested = self.shared.engine.ingest_run(rows);
+        // Advance the generation so that reads that overlapped the ingest do not fill the cache.
+        self.shared.memtables.write().generation += 1;
+        self.shared.rows.evict(rows.iter().map(|(key, _)| *key));
+        ingested
+    }
+
     fn stages(&self) -> Result<Vec<u64>, StorageError> {
         self.shared.engine.stages()
     }

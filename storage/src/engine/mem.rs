@@ -202,6 +202,24 @@ impl Engine for MemEngine {
         })
     }
 
+    fn is_worth_ingesting(&self, _bytes: usize) -> bool {
+        true
+    }
+
+    fn ingest_run(&self, rows: &[(&Bytes, &Bytes)]) -> Result<bool, StorageError> {
+        self.disk.with_state(self.boot, |state| {
+            state.admit_flush()?;
+            let mut live = self.live.write();
+            for &(key, value) in rows {
+                live.put(ColumnFamily::Data, key.clone(), value.clone());
+                state.flushed.put(ColumnFamily::Data, key.clone(), value.clone());
+            }
+            state.runs += 1;
+            state.flushes_before_run = Some(state.flushes);
+            Ok(true)
+        })
+    }
+
     fn stages(&self) -> Result<Vec<u64>, StorageError> {
         self.disk.with_state(self.boot, |state| Ok(state.stages.keys().copied().collect()))
     }
@@ -228,6 +246,7 @@ impl Engine for MemEngine {
             memory_bytes: self.unflushed_bytes.load(Ordering::Relaxed),
             disk_bytes,
             cache_bytes: 0,
+            ingested_bytes: 0,
             is_stalled: false,
         }
     }

@@ -9,7 +9,8 @@
 //! ```
 //!
 //! **Invariant.** A batch becomes visible atomically and durable atomically. A flush covers all column families, so a
-//! durable position key proves that everything applied up to it is durable.
+//! durable position key proves that everything applied up to it is durable. An ingested run is durable before earlier
+//! batches are.
 
 pub mod batch;
 pub mod buffer;
@@ -268,6 +269,18 @@ pub trait Engine: Send + Sync + 'static {
     /// stage's files remain until [`Engine::discard_stage`].
     fn ingest(&self, manifest: &StageManifest) -> Result<(), StorageError>;
 
+    /// Whether a run of this many bytes should go to [`Engine::ingest_run`]. No I/O.
+    fn is_worth_ingesting(&self, _bytes: usize) -> bool {
+        false
+    }
+
+    /// Durably adds keys and values to `data` as a table file, without making earlier writes durable. The keys must
+    /// ascend, and nothing else may write them meanwhile. Returns `false`, and changes nothing, if it cannot do that
+    /// now; the rows can then be written as usual.
+    fn ingest_run(&self, _rows: &[(&Bytes, &Bytes)]) -> Result<bool, StorageError> {
+        Ok(false)
+    }
+
     /// The ids of the stages on disk.
     fn stages(&self) -> Result<Vec<u64>, StorageError>;
 
@@ -339,6 +352,8 @@ pub struct EngineStats {
     pub disk_bytes: u64,
     /// Bytes of the block cache in use.
     pub cache_bytes: u64,
+    /// Bytes of the rows that [`Engine::ingest_run`] has taken since the engine was opened. For metrics only.
+    pub ingested_bytes: u64,
     /// Whether writes are throttled or stopped.
     pub is_stalled: bool,
 }

@@ -4,6 +4,7 @@
 //!   <dir>/db        RocksDB: all column families are flushed atomically
 //!   <dir>/db.1      its copy during and after a salvage, until the next start
 //!   <dir>/stage/7   files of stage 7: sorted, synced, with checksums; `ingest` hard-links them into db
+//!   <dir>/runs/7    the same while a run is ingested; a start deletes what is left
 //! ```
 //!
 //! **Invariant.** Only a flush makes data durable; closing does not flush. After the first failure of a write, flush or
@@ -40,7 +41,16 @@ use options::Tuning;
 use rocksdb::{ErrorKind, ReadOptions, ReadTier, WriteBatch, properties};
 use salvage::Databases;
 use snapshot::RocksView;
-use std::{path::Path, sync::Arc};
+use std::{
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+/// A smaller run is not worth a file of its own, which nothing may ever merge with another.
+const RUN_BYTES_MIN: usize = 512 << 10;
 
 /// Per-row overhead in a write batch: kind, column family, lengths.
 const ROW_OVERHEAD_BYTES: usize = 12;
@@ -53,6 +63,9 @@ const COUNTED_BYTES_MAX: u64 = 64 << 10;
 pub struct RocksEngine {
     databases: Arc<Databases>,
     stages: StageDirectory,
+    runs: StageDirectory,
+    next_run: AtomicU64,
+    ingested_bytes: AtomicU64,
     read_all: ReadOptions,
     read_cached: ReadOptions,
     read_persisted: ReadOptions,
@@ -74,9 +87,19 @@ impl RocksEngine {
     pub fn open_with(directory: &Path, options: &RocksOptions, cipher: Option<&Cipher>) -> Result<Self, StorageError> {
         ffi::return_freed_memory();
         let env = cipher.map(FileCipher::new).map(encrypted_env::create);
+        let stages = StageDirectory::open(directory, "stage")?;
+        let runs = StageDirectory::open(directory, "runs")?;
+        // The database is opened first, because its lock shows that no other process uses the runs.
+        let databases = Arc::new(Databases::open(directory, Tuning::new(options, env))?);
+        for id in runs.list()? {
+            runs.discard(id)?;
+        }
         Ok(RocksEngine {
-            stages: StageDirectory::open(directory)?,
-            databases: Arc::new(Databases::open(directory, Tuning::new(options, env))?),
+            databases,
+            stages,
+            runs,
+            next_run: AtomicU64::new(0),
+            ingested_bytes: AtomicU64::new(0),
             read_all: ReadOptions::default(),
             read_cached: read_options(ReadTier::BlockCache),
             read_persisted: read_options(ReadTier::Persisted),
@@ -96,6 +119,27 @@ impl RocksEngine {
     /// RocksDB consumes a batch, so `build` is called again for each attempt. `edits` must have its range deletes.
     fn write_batch(&self, edits: &[Edit], build: impl Fn(&Database) -> WriteBatch) -> Result<(), StorageError> {
         self.databases.health.run(|| self.databases.change(edits, |database| database.write(build(database))))
+    }
+
+    /// Adds the files of a stage in `directory` to the database, one column family at a time.
+    fn ingest_files(&self, directory: &StageDirectory, manifest: &StageManifest) -> Result<(), StorageError> {
+        for files in manifest.files.chunk_by(|file, next| file.column == next.column) {
+            let part = StageManifest { id: manifest.id, files: files.to_vec() };
+            let ingest = |database: &Database| {
+                let links = directory.links(&part)?;
+                database.ingest(files[0].column, links.into_iter().map(|(_, link)| link).collect())
+            };
+            self.databases.health.run(|| self.databases.change(&[], ingest))?;
+        }
+        Ok(())
+    }
+
+    fn stage_run(&self, id: u64, rows: &[(&Bytes, &Bytes)]) -> Result<StageManifest, StorageError> {
+        let mut writer = Box::new(RocksIngestWriter::begin(&self.runs, &self.databases.tuning, id)?);
+        for (key, value) in rows {
+            writer.put(ColumnFamily::Data, key, value)?;
+        }
+        writer.finish()
     }
 
     /// The bytes of the keys and values in a range. Stops once it has counted `bytes_max`.
@@ -230,15 +274,27 @@ impl Engine for RocksEngine {
         self.stages.paths(manifest)?;
         // Ingested rows are durable immediately, so earlier writes must be flushed first.
         self.flush()?;
-        for files in manifest.files.chunk_by(|file, next| file.column == next.column) {
-            let part = StageManifest { id: manifest.id, files: files.to_vec() };
-            let ingest = |database: &Database| {
-                let links = self.stages.links(&part)?;
-                database.ingest(files[0].column, links.into_iter().map(|(_, link)| link).collect())
-            };
-            self.databases.health.run(|| self.databases.change(&[], ingest))?;
+        self.ingest_files(&self.stages, manifest)
+    }
+
+    fn is_worth_ingesting(&self, bytes: usize) -> bool {
+        bytes >= RUN_BYTES_MIN && !self.is_out_of_space()
+    }
+
+    fn ingest_run(&self, rows: &[(&Bytes, &Bytes)]) -> Result<bool, StorageError> {
+        let id = self.next_run.fetch_add(1, Ordering::Relaxed);
+        let ingested = self.stage_run(id, rows).and_then(|manifest| self.ingest_files(&self.runs, &manifest));
+        self.runs.discard(id)?;
+        match ingested {
+            Ok(()) => {
+                let bytes: usize = rows.iter().map(|(key, value)| key.len() + value.len()).sum();
+                self.ingested_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+                Ok(true)
+            }
+            // An ordinary write needs no space at once, and reads no file.
+            Err(StorageError::DiskFull(_) | StorageError::Damaged(_)) => Ok(false),
+            Err(error) => Err(error),
         }
-        Ok(())
     }
 
     fn stages(&self) -> Result<Vec<u64>, StorageError> {
@@ -287,6 +343,7 @@ impl Engine for RocksEngine {
             memory_bytes: database.sum_over_columns(properties::CUR_SIZE_ALL_MEM_TABLES),
             disk_bytes: database.sum_over_columns(properties::TOTAL_SST_FILES_SIZE),
             cache_bytes: self.databases.tuning.cache().get_usage() as u64,
+            ingested_bytes: self.ingested_bytes.load(Ordering::Relaxed),
             is_stalled: database.is_stalled(),
         }
     }

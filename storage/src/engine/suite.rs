@@ -70,6 +70,7 @@ pub const CASES: &[Case] = &[
     ("ingest makes earlier writes durable", ingest::ingest_makes_earlier_writes_durable),
     ("rows of a stage win over older rows", ingest::rows_of_a_stage_win_over_older_rows),
     ("a stage replaces a removed range", ingest::a_stage_replaces_a_removed_range),
+    ("a run is durable, and hidden by no earlier delete", ingest::run_is_durable_and_hidden_by_no_earlier_delete),
     ("ingest is idempotent", ingest::ingest_is_idempotent),
     ("ingest can be repeated after a crash", ingest::ingest_can_be_repeated_after_a_crash),
     ("views ignore later ingests", ingest::views_ignore_later_ingests),

@@ -24,6 +24,9 @@ use tokio::{
 const SCAN_STEPS_MAX: usize = 4;
 const CHANGE_STEPS_MAX: usize = 16;
 
+/// A step of the first pass has a larger piece, and counts as this many scan steps.
+pub(super) const COPY_STEP_PERMITS: u32 = 2;
+
 pub(super) struct Attempt {
     /// The first cluster map on this node that listed the attempt. It stays valid for routing, because neither keyspace
     /// moves or splits during a conversion.

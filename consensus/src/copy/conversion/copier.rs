@@ -1,8 +1,11 @@
 //! The copier of one source shard: scans the local replica into the target, compares the two, and follows its changes.
 //!
-//! A change only names a key. The copier sends that key's *current* row, or its absence, wherever the scan is. It takes
-//! one step at a time, so the last batch with a key has the row that was read last, and the target needs no versions or
-//! tombstones. Replaying changes is harmless, which lets a checkpoint lag.
+//! A change only names a key. The copier sends that key's *current* row, or its absence. It takes one step at a time,
+//! so the last batch with a key has the row that was read last, and the target needs no versions or tombstones.
+//! Replaying changes is harmless, which lets a checkpoint lag.
+//!
+//! The changes of keys that the scan has yet to reach are skipped, which keeps their range empty in the target, so that
+//! it can ingest them. A copier that has resumed skips none: it may have sent rows beyond its checkpoint.
 //!
 //! The row of a paged collection goes before its pages. If the target has that generation, a change sends only the
 //! pages that it names; otherwise all. A crash can leave a row without some pages, so the second pass, which follows
@@ -12,9 +15,10 @@
 //! still to be read. After a drain, or a start on a closed replica, nothing is sent until the replica reopens.
 
 use super::{
-    attempt::{CopierState, Stage},
+    attempt::{COPY_STEP_PERMITS, CopierState, Stage},
     checkpoint::{Checkpoint, claim_target},
     local::LocalReplica,
+    piece_size::PieceSize,
     rows::{self, ChangedKeys, PIECE_BYTES, PageTask, WantedPages},
     sender::Sender,
     wire::{Capacity, Failure},
@@ -49,7 +53,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// Runs the copier until its task is aborted, or until a failure that makes the driver restart or cancel the
 /// conversion.
 pub(super) async fn run(sender: Sender) {
-    let estimated_bytes = sender.node.estimate_bytes(&sender.attempt.map, sender.shard).await;
+    let estimated_bytes = sender.node.estimate_bytes(&sender.attempt.map, sender.shard, Bytes::new()).await;
     sender.handle.state.lock().estimated_bytes = estimated_bytes;
     let mut resumed = None;
     let mut failures = 0;
@@ -84,6 +88,9 @@ struct Copier<'a> {
     feed: Subscription,
     /// The progress of the copy, as far as the target has acknowledged it.
     checkpoint: Checkpoint,
+    /// Whether the target may have rows beyond `checkpoint.scan_from`.
+    has_resumed: bool,
+    piece_size: PieceSize,
     /// Where the second pass continues; `None` after its end.
     compare_from: Option<Bytes>,
     /// The keys whose rows differ in the target. A key is removed when a change of that key explains the difference.
@@ -125,6 +132,7 @@ impl<'a> Copier<'a> {
         if resumed.is_none() && attempt.source.interval_ms == 0 {
             resumed = node.checkpoints.load(*shard, attempt.target.id).await?;
         }
+        let has_resumed = resumed.is_some();
         let checkpoint = match resumed {
             Some(checkpoint) => {
                 // An AP source needs both the seq and the vector to resume, so the earlier position is used. Its
@@ -153,6 +161,8 @@ impl<'a> Copier<'a> {
             install_count,
             feed,
             checkpoint,
+            has_resumed,
+            piece_size: PieceSize::new(attempt.target.mode),
             compare_from: Some(Bytes::new()),
             suspects: BTreeSet::new(),
         })
@@ -214,7 +224,21 @@ impl<'a> Copier<'a> {
                 saved.clone_from(&self.checkpoint);
                 sender.node.checkpoints.save(sender.shard, saved.clone()).await?;
                 saved_at = Instant::now();
+                self.estimate_total().await;
             }
+        }
+    }
+
+    /// Scales what is copied by the share of the disk space that it takes. The disk has the rows compressed, so its
+    /// sizes alone would promise an early end.
+    async fn estimate_total(&self) {
+        let Sender { node, attempt, shard, .. } = self.sender;
+        let Some(unscanned) = self.checkpoint.scan_from.clone() else { return };
+        let whole_bytes = node.estimate_bytes(&attempt.map, *shard, Bytes::new()).await;
+        let scanned_bytes = whole_bytes.saturating_sub(node.estimate_bytes(&attempt.map, *shard, unscanned).await);
+        if scanned_bytes > 0 {
+            let total = self.checkpoint.copied_bytes as f64 * whole_bytes as f64 / scanned_bytes as f64;
+            self.state().estimated_bytes = total as u64;
         }
     }
 
@@ -246,7 +270,9 @@ impl<'a> Copier<'a> {
         let changes = self.feed.read(CHANGES_BYTES_MAX, u64::MAX).await?;
         self.check_not_replaced()?;
         let changed = rows::changed_keys(&changes);
-        let mut keys: VecDeque<Bytes> = changed.keys().cloned().collect();
+        let unscanned = self.checkpoint.scan_from.as_ref().filter(|_| !self.has_resumed);
+        let is_scanned = |key: &&Bytes| unscanned.is_none_or(|unscanned| *key < unscanned);
+        let mut keys: VecDeque<Bytes> = changed.keys().filter(is_scanned).cloned().collect();
         let to = Capacity::of(&sender.attempt.target);
         while !keys.is_empty() {
             let read = self.feed.blocking(move |source| Ok((rows::read_rows(source, &mut keys, to)?, keys)));
@@ -344,12 +370,13 @@ impl<'a> Copier<'a> {
     /// Copies or compares the next rows.
     async fn advance_pass(&mut self) -> Result<(), Failure> {
         let sender = self.sender;
-        let _permit = sender.attempt.scan_permits.acquire().await;
         let is_copying = self.stage() == Stage::Copying;
+        let _permit = sender.attempt.scan_permits.acquire_many(if is_copying { COPY_STEP_PERMITS } else { 1 }).await;
         let start = self.checkpoint.scan_from.as_ref().or(self.compare_from.as_ref()).cloned().unwrap_or_default();
         let bytes_max = match sender.attempt.rate_share() {
-            Some(rate) if is_copying => PIECE_BYTES.min(rate as usize),
-            _ => PIECE_BYTES,
+            _ if !is_copying => PIECE_BYTES,
+            Some(rate) => self.piece_size.bytes().min(rate as usize),
+            None => self.piece_size.bytes(),
         };
         let to = Capacity::of(&sender.attempt.target);
         let scan = self.feed.background(move |source| Ok(rows::scan_for(source, start, bytes_max, to)?));
@@ -362,7 +389,9 @@ impl<'a> Copier<'a> {
         }
         if is_copying {
             self.charge(bytes);
-            sender.send(&piece, Vec::new()).await?;
+            let sent_at = Instant::now();
+            sender.send_scanned(&piece).await?;
+            self.piece_size.record(sent_at.elapsed());
         } else {
             self.suspects = sender.differing(&piece).await?;
             if !self.suspects.is_empty() {

@@ -1,6 +1,7 @@
 //! Online conversion: copies a keyspace into a hidden one of another mode or sharding, which then takes its name.
 //!
-//! - `copier`, with `rows`, `sender` and `checkpoint`: one task for each source shard, on a node with a replica of it.
+//! - `copier`, with `rows`, `piece_size`, `sender` and `checkpoint`: one task for each source shard, on a node with a
+//!   replica of it.
 //! - `driver`: on the metadata leader, pauses the keyspace and swaps it.
 //! - `participant`, `calls`, `wire`: the calls that the copiers and the driver send to other nodes.
 //!
@@ -16,6 +17,7 @@ mod copier;
 mod driver;
 mod local;
 mod participant;
+mod piece_size;
 mod rows;
 mod sender;
 mod wire;

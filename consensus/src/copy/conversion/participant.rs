@@ -22,7 +22,7 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt as _, join, try_join_all};
 use kvorum_api::{KeyspaceId, Mode, ShardId, Stamp};
 use kvorum_storage::{
-    ColumnFamily, CpShard, StorageError,
+    ColumnFamily, CpShard,
     backup::CopyBatch,
     fence::{Fence, FenceLevel},
     keys, planted,
@@ -133,9 +133,10 @@ impl Participant {
         Ok(highest_ms)
     }
 
-    /// The size of the local replica's rows and pages.
-    pub(super) async fn estimate_bytes(&self, map: &ClusterMap, shard: ShardId) -> u64 {
-        let Some(row) = map.shards.get(&shard).cloned() else { return 0 };
+    /// The size on disk of the local replica's rows and pages, from the placement key `start` on.
+    pub(super) async fn estimate_bytes(&self, map: &ClusterMap, shard: ShardId, start: Bytes) -> u64 {
+        let Some(mut row) = map.shards.get(&shard).cloned() else { return 0 };
+        row.range.start = row.range.start.max(start);
         let engine = self.context.env.engine.clone();
         let estimate = move || {
             let rows = engine.estimate(ColumnFamily::Data, &[keys::data_range(row.keyspace, &row.range)]);
@@ -357,11 +358,8 @@ impl Participant {
             // The call goes to the shard's loader, which has every copied write and so need not catch up.
             LocalReplica::Ap(_) => Mode::Ap,
         };
-        let source = replica.rows();
-        let read = move || -> Result<Vec<u64>, StorageError> {
-            keys.iter().map(|key| source.current_row(key).map(|entry| rows::digest(entry.as_ref(), mode))).collect()
-        };
-        let digests = self.context.env.blocking.run(read).await?;
+        let target = replica.rows();
+        let digests = self.context.env.blocking.run(move || rows::digests(&*target, &keys, mode)).await?;
         let now_ms = self.context.hlc.physical_ms().max(replica.replicator().status().state.logged_time_ms);
         Ok(Answer::Digests { digests, time_ms: now_ms + self.context.timing.clock_offset_max.as_millis() as u64 })
     }
@@ -381,7 +379,7 @@ impl Participant {
         shards.retain(|shard| self.is_worker(*shard));
         let mut bytes = 0;
         for shard in &shards {
-            bytes += self.estimate_bytes(&map, *shard).await;
+            bytes += self.estimate_bytes(&map, *shard, Bytes::new()).await;
         }
         shards.retain(|shard| map.mode_of(*shard) == Mode::Cp);
         self.catch_up(&shards, deadline).await?;

@@ -22,6 +22,9 @@ use xxhash_rust::xxh3::xxh3_64;
 pub(super) const PIECE_BYTES: usize = 256 << 10;
 const PIECE_ROWS_MAX: usize = 2_048;
 
+/// Reading a row by its key costs more than this many steps of a scan.
+const SCANNED_PER_KEY: usize = 2;
+
 /// What a page takes in a batch besides its key and bytes.
 const PAGE_OVERHEAD_BYTES: usize = 24;
 
@@ -55,7 +58,26 @@ pub(super) fn changed_keys(changes: &Changes) -> ChangedKeys {
 /// Reads one piece of rows from `start` on; the result is empty at the end of the shard. AP rows are returned even if
 /// expired, so that a wrong clock cannot drop a live row from the copy.
 pub(super) fn scan(source: &dyn ChangeSource, start: Bytes, bytes_max: usize) -> Result<Vec<Row>, StorageError> {
-    source.row_snapshot(&ScanRange { start, ..ScanRange::default() }, 0)?.next(bytes_max, PIECE_ROWS_MAX)
+    let rows_max = PIECE_ROWS_MAX * bytes_max.div_ceil(PIECE_BYTES);
+    source.row_snapshot(&ScanRange { start, ..ScanRange::default() }, 0)?.next(bytes_max, rows_max)
+}
+
+/// The [`digest`] of each key's row in a target. If the conversion keeps the order of keys, those of a piece are
+/// neighbours there too, and one scan reads them. The keys that it does not find are looked up.
+pub(super) fn digests(target: &dyn ChangeSource, keys: &[Bytes], mode: Mode) -> Result<Vec<u64>, StorageError> {
+    let mut scanned = Vec::new();
+    if let [first, .., last] = keys
+        && keys.is_sorted()
+    {
+        let end = Some([&last[..], &[0]].concat().into());
+        let mut view = target.row_snapshot(&ScanRange { start: first.clone(), end, ..ScanRange::default() }, 0)?;
+        scanned = view.next(SCANNED_PER_KEY * PIECE_BYTES, SCANNED_PER_KEY * keys.len())?;
+    }
+    let digest_of = |key: &Bytes| match scanned.binary_search_by(|row| row.key.cmp(key)) {
+        Ok(at) => Ok(digest(Some(&scanned[at].entry), mode)),
+        Err(_) => target.current_row(key).map(|entry| digest(entry.as_ref(), mode)),
+    };
+    keys.iter().map(digest_of).collect()
 }
 
 /// Where a scan continues after `rows`.

@@ -172,14 +172,16 @@ impl StateMachine {
             commit_timer.restart_for(&store.shard, entries);
             store.shard.apply_awaited_from(entries, first_awaited)
         };
-        if !is_small {
-            return self.store.blocking.run(move || apply(&read()?)).await;
-        }
-        let entries = read()?;
-        if self.store.shard.can_apply_inline(&entries) {
+        let blocking = &self.store.blocking;
+        let entries = if is_small { read()? } else { blocking.run(read).await? };
+        if is_small && self.store.shard.can_apply_inline(&entries) {
             return apply(&entries);
         }
-        self.store.blocking.run(move || apply(&entries)).await
+        // Writing a table file takes long, and may wait for a flush. Reads must not queue behind that.
+        if entries.iter().any(|entry| entry.run().is_some()) {
+            return blocking.background().run(move || apply(&entries)).await;
+        }
+        blocking.run(move || apply(&entries)).await
     }
 
     /// Pins a view and reads the snapshot metadata from inside it. Runs on the blocking pool, because pinning first

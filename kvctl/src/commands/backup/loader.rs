@@ -33,29 +33,50 @@ const BATCHES_AT_ONCE: usize = 8;
 /// Clients' requests queue behind the batches in flight, so a cluster that has clients gets smaller ones.
 const SHARED_BATCH_BYTES: usize = 128 << 10;
 
+/// A CP shard ingests a batch of neighbouring rows as one table file, which is cheap only if the batch is large.
+const RUN_BYTES_MIN: usize = 1 << 20;
+const RUN_BYTES_MAX: usize = 4 << 20;
+const SHARED_RUN_BYTES_MAX: usize = 2 << 20;
+
 /// Under a rate limit a batch is at most this part of a second's bytes, so that the checkpoint keeps up.
 const BATCHES_PER_SECOND_MIN: u64 = 4;
 
-/// How much is sent at once.
+/// What a pace depends on.
+#[derive(Clone, Copy)]
+pub struct Conditions {
+    /// Whether the cluster has keyspaces besides those that are restored.
+    pub is_shared: bool,
+    pub nodes: u32,
+    pub bytes_per_second: Option<u64>,
+}
+
+/// How much is sent at once. Within its bounds, the size of a batch follows the send window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pace {
-    batch_bytes: usize,
+    batch_bytes_min: usize,
+    batch_bytes_max: usize,
     batches: usize,
 }
 
 impl Pace {
-    /// `is_shared` says that the cluster has keyspaces besides those that are restored.
-    pub fn new(is_shared: bool, nodes: u32, bytes_per_second: Option<u64>) -> Self {
-        let mut pace = Pace { batch_bytes: BATCH_BYTES, batches: BATCHES_AT_ONCE };
-        if is_shared {
-            // With three replicas, each node then works on about two.
-            pace =
-                Pace { batch_bytes: SHARED_BATCH_BYTES, batches: (nodes as usize * 2 / 3).clamp(2, BATCHES_AT_ONCE) };
-        }
-        if let Some(rate) = bytes_per_second {
-            pace.batch_bytes = (rate / BATCHES_PER_SECOND_MIN).min(pace.batch_bytes as u64) as usize;
-        }
-        pace
+    /// `is_ingested` says that the keyspace is CP, and has its keys in the order of the backup.
+    pub fn new(Conditions { is_shared, nodes, bytes_per_second }: Conditions, is_ingested: bool) -> Self {
+        // With three replicas, each node then works on about `count` batches.
+        let for_each_node = |count: usize| (nodes as usize * count / 3).clamp(2, BATCHES_AT_ONCE);
+        let (bytes_min, bytes_max, batches) = match (is_ingested, is_shared) {
+            (true, false) => (RUN_BYTES_MIN, RUN_BYTES_MAX, for_each_node(4)),
+            (true, true) => (RUN_BYTES_MIN, SHARED_RUN_BYTES_MAX, for_each_node(2)),
+            (false, false) => (BATCH_BYTES, BATCH_BYTES, BATCHES_AT_ONCE),
+            (false, true) => (SHARED_BATCH_BYTES, SHARED_BATCH_BYTES, for_each_node(2)),
+        };
+        let allowed_bytes = bytes_per_second.map_or(usize::MAX, |rate| (rate / BATCHES_PER_SECOND_MIN).max(1) as usize);
+        Pace { batch_bytes_min: bytes_min.min(allowed_bytes), batch_bytes_max: bytes_max.min(allowed_bytes), batches }
+    }
+
+    /// The size of the batches of `total_bytes`. They are equal, so that the last is not too small for a table file.
+    fn batch_bytes(self, total_bytes: usize, pacer: &Pacer) -> usize {
+        let bytes_max = pacer.request_bytes().clamp(self.batch_bytes_min, self.batch_bytes_max);
+        total_bytes.div_ceil(total_bytes.div_ceil(bytes_max).max(1))
     }
 }
 
@@ -218,6 +239,8 @@ impl<'a> Loader<'a> {
     async fn pass_on(&self, records: Vec<BackupRecord>, sender: &mpsc::Sender<Batch>) -> anyhow::Result<()> {
         let mut batch = Batch::default();
         let count = records.len();
+        let total_bytes = records.iter().map(|record| bytes_of(record) + ROW_OVERHEAD_BYTES).sum();
+        let batch_bytes = self.pace.batch_bytes(total_bytes, &self.pacer);
         for (at, mut record) in records.into_iter().enumerate() {
             if self.has_counters
                 && let Some(problem) = clamp_counter(&mut record)
@@ -227,7 +250,7 @@ impl<'a> Loader<'a> {
             }
             batch.add(record);
             // A record keeps its whole file in memory, so no batch waits for the next file.
-            if batch.bytes >= self.pace.batch_bytes || at + 1 == count {
+            if batch.bytes >= batch_bytes || at + 1 == count {
                 Box::pin(self.send_all(std::mem::take(&mut batch.roots))).await?;
                 sender.send(std::mem::take(&mut batch)).await?;
             }
@@ -312,10 +335,21 @@ mod tests {
 
     #[test]
     fn cluster_with_clients_or_a_rate_limit_gets_less_at_once() {
-        let in_flight_kib = |pace: Pace| pace.batch_bytes * pace.batches / 1_024;
-        assert_eq!(in_flight_kib(Pace::new(false, 3, None)), 4_096);
-        assert_eq!(in_flight_kib(Pace::new(true, 3, None)), 256);
-        assert_eq!(in_flight_kib(Pace::new(true, 30, None)), 1_024);
-        assert_eq!(Pace::new(false, 3, Some(4_000)).batch_bytes, 1_000);
+        let in_flight_kib = |is_shared, nodes, is_ingested| {
+            let pace = Pace::new(Conditions { is_shared, nodes, bytes_per_second: None }, is_ingested);
+            pace.batch_bytes_max * pace.batches / 1_024
+        };
+        assert_eq!([false, true].map(|is_shared| in_flight_kib(is_shared, 3, false)), [4_096, 256]);
+        assert_eq!([false, true].map(|is_shared| in_flight_kib(is_shared, 3, true)), [16_384, 4_096]);
+        assert_eq!(in_flight_kib(true, 30, false), 1_024);
+        let limited = Pace::new(Conditions { is_shared: false, nodes: 3, bytes_per_second: Some(4_000) }, true);
+        assert_eq!(limited.batch_bytes(10_000, &Pacer::default()), 1_000);
+    }
+
+    #[test]
+    fn file_is_cut_into_equal_batches() {
+        let pace = Pace::new(Conditions { is_shared: false, nodes: 3, bytes_per_second: None }, true);
+        assert_eq!(pace.batch_bytes(2_100_000, &Pacer::default()), 700_000);
+        assert_eq!(pace.batch_bytes(0, &Pacer::default()), 0);
     }
 }

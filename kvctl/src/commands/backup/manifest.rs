@@ -263,7 +263,15 @@ impl KeyRange {
     }
 }
 
-impl ShardFiles<'_> {
+impl<'a> ShardFiles<'a> {
+    /// The files of the last scan that began before `time_ms`. They name each key that the shard had then.
+    pub fn newest_scan(&self, time_ms: u64) -> impl Iterator<Item = &'a DataFile> + use<'a> {
+        let mut files = self.files.clone();
+        files.retain(|file| file.after_ms < time_ms && file.kind != FileKind::Changes);
+        let start = files.iter().position(|file| file.kind == FileKind::ScanStart);
+        files.into_iter().take(start.map_or(0, |start| start + 1))
+    }
+
     /// Whether a key in the files is the shard's.
     pub fn holds(&self, key: &Bytes) -> bool {
         self.part.as_ref().is_none_or(|(sharding, range)| range.contains(&sharding.placement_key(key)))

@@ -1,6 +1,10 @@
 //! Counts the rows that a backup or restore has copied, shows that, and limits their rate.
 
-use crate::{args::parse, exit::print_stderr, output::Output};
+use crate::{
+    args::parse,
+    exit::print_stderr,
+    output::{Output, time_left::time_left},
+};
 use indicatif::{HumanCount, ProgressBar, ProgressDrawTarget};
 use parking_lot::Mutex;
 use std::{
@@ -16,12 +20,15 @@ pub struct Progress {
     bar: ProgressBar,
     verb: &'static str,
     bytes_per_second: Option<u64>,
+    began: Instant,
     counts: Mutex<Counts>,
 }
 
 struct Counts {
     rows: u64,
     bytes: u64,
+    /// 0 if the number is not known.
+    expected_rows: u64,
     /// When the rate allows more.
     next_bytes: Instant,
     /// `None` if no lines are printed.
@@ -35,8 +42,14 @@ impl Progress {
         bar.set_draw_target(target);
         let prints_lines = !output.quiet && !io::stderr().is_terminal();
         let next_line = if prints_lines { Some(Instant::now() + LINE_INTERVAL) } else { None };
-        let counts = Mutex::new(Counts { rows: 0, bytes: 0, next_bytes: Instant::now(), next_line });
-        Progress { bar, verb, bytes_per_second, counts }
+        let began = Instant::now();
+        let counts = Mutex::new(Counts { rows: 0, bytes: 0, expected_rows: 0, next_bytes: began, next_line });
+        Progress { bar, verb, bytes_per_second, began, counts }
+    }
+
+    /// Shows the time left until about this many rows are counted.
+    pub fn expect(&self, rows: u64) {
+        self.counts.lock().expected_rows = rows;
     }
 
     /// Counts rows, and waits until the rate allows them.
@@ -46,8 +59,9 @@ impl Progress {
             let mut counts = self.counts.lock();
             counts.rows += rows;
             counts.bytes += bytes as u64;
-            let text = format!("{} {} rows, {}", self.verb, HumanCount(counts.rows), parse::bytes(counts.bytes));
             now = Instant::now();
+            let mut text = format!("{} {} rows, {}", self.verb, HumanCount(counts.rows), parse::bytes(counts.bytes));
+            text += &time_left(counts.rows, counts.expected_rows.saturating_sub(counts.rows), now - self.began);
             if let Some(next_line) = counts.next_line.as_mut().filter(|next_line| now >= **next_line) {
                 *next_line = now + LINE_INTERVAL;
                 print_stderr(&text);

@@ -8,7 +8,7 @@ use crate::{
     args::{ConvertKeyspace, Globals, OutputFormat, parse},
     client,
     exit::{INTERRUPTED, Incomplete, RolledBack, Usage, print_stderr},
-    output::{Output, escaped},
+    output::{Output, escaped, time_left::time_left},
 };
 use indicatif::{ProgressBar, ProgressDrawTarget};
 use kvorum_api::text::plural;
@@ -123,6 +123,7 @@ async fn follow(admin: &Admin, output: &Output, args: &ConvertKeyspace, id: u32)
     }
     let mut shown_stage = String::new();
     let mut shown_at = Instant::now();
+    let mut first_seen = None;
     loop {
         let status = admin.conversion(name, Some(id)).await;
         let status = status.map_err(|error| Incomplete(format!("{error}; {}", continuation_hint(name))))?;
@@ -130,10 +131,14 @@ async fn follow(admin: &Admin, output: &Output, args: &ConvertKeyspace, id: u32)
             spinner.finish_and_clear();
             return Ok(status);
         }
+        let (first_bytes, first_at) = *first_seen.get_or_insert((status.copied_bytes, Instant::now()));
+        let copied_bytes = status.copied_bytes.saturating_sub(first_bytes);
+        let bytes_left = status.total_bytes.saturating_sub(status.copied_bytes);
+        let text = status_text(&status) + &time_left(copied_bytes, bytes_left, first_at.elapsed());
         if !spinner.is_hidden() {
-            spinner.set_message(status_text(&status));
+            spinner.set_message(text);
         } else if !output.quiet && (status.stage != shown_stage || shown_at.elapsed() >= LINE_INTERVAL) {
-            print_stderr(&status_text(&status));
+            print_stderr(&text);
             shown_stage = status.stage;
             shown_at = Instant::now();
         }

@@ -59,6 +59,7 @@ fn collect(context: &ServerContext) {
     gauge!("kv_storage_engine_memory_bytes").set(engine.memory_bytes as f64);
     gauge!("kv_storage_engine_disk_bytes").set(engine.disk_bytes as f64);
     gauge!("kv_storage_engine_cache_bytes").set(engine.cache_bytes as f64);
+    counter!("kv_storage_engine_ingested_bytes_total").absolute(engine.ingested_bytes);
     gauge!("kv_storage_engine_stalled_state").set(f64::from(engine.is_stalled));
 
     query::metrics::take_readings(&context.queries);

@@ -4,6 +4,7 @@ mod bank;
 mod checks;
 mod converting;
 mod failures;
+mod ingestion;
 mod mock_s3;
 mod moments;
 mod restoring;

@@ -1,6 +1,7 @@
 //! A decoded Raft log entry, ready to be applied.
 
 use crate::{
+    backup::{BackupCommand, Run},
     command::{Command, Proposal},
     journal::BatchNumber,
     txn::TxnCommand,
@@ -27,6 +28,17 @@ impl LoggedEntry {
             Command::Write(_) | Command::Split(_) | Command::Evict(_) => true,
             Command::Maintain { .. } | Command::Configure(_) | Command::History(_) | Command::Consumer(_) => false,
         })
+    }
+
+    /// The run of a bulk load, if that is the entry's only command.
+    #[inline]
+    #[must_use]
+    pub fn run(&self) -> Option<&Run> {
+        let LogPayload::Commands(proposal) = &self.payload else { return None };
+        match &proposal.commands[..] {
+            [Command::Backup(command)] if let BackupCommand::Ingest { run } = &**command => Some(run),
+            _ => None,
+        }
     }
 
     /// Whether the entry may make visible this shard's part of a transaction that also uses other shards.

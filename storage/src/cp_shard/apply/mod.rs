@@ -105,6 +105,8 @@ pub(super) struct ApplyContext<'a> {
     consumers: Option<Box<ConsumerWriter>>,
     /// The changes with full images, if the shard has subscribers.
     collected: Option<Vec<Change>>,
+    /// Whether the batch is one run, in whose range the shard has no row, and which is to become a table file.
+    pub(super) is_ingesting: bool,
 }
 
 impl<'a> ApplyContext<'a> {
@@ -137,6 +139,7 @@ impl<'a> ApplyContext<'a> {
             indexes: shard.indexes.writer(spec.shard),
             consumers: shard.consumers.writer(),
             collected: None,
+            is_ingesting: false,
         }
     }
 
@@ -676,6 +679,7 @@ fn expected_edits(proposal: &Proposal) -> usize {
             Command::Write(write) => write.operations.len() + 2,
             Command::Backup(command) if let BackupCommand::Load { rows } = &**command => rows.len(),
             Command::Backup(command) if let BackupCommand::Copy { batch } = &**command => batch.rows.len(),
+            Command::Backup(command) if let BackupCommand::Ingest { run } = &**command => run.rows.len(),
             _ => 3,
         };
     }

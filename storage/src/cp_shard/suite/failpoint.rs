@@ -133,6 +133,16 @@ impl Engine for FaultyEngine {
         self.engine.ingest(manifest)
     }
 
+    fn is_worth_ingesting(&self, bytes: usize) -> bool {
+        self.engine.is_worth_ingesting(bytes)
+    }
+
+    fn ingest_run(&self, rows: &[(&Bytes, &Bytes)]) -> Result<bool, StorageError> {
+        self.step()?;
+        Self::run_hook(&self.while_ingesting);
+        self.engine.ingest_run(rows)
+    }
+
     fn stages(&self) -> Result<Vec<u64>, StorageError> {
         self.engine.stages()
     }

@@ -39,6 +39,10 @@ pub(super) struct DiskState {
     live: Weak<RwLock<Columns>>,
     pub(super) stages: BTreeMap<u64, MemFiles>,
     pub(super) flushes: u64,
+    /// How many runs were ingested.
+    pub(super) runs: u64,
+    /// The value of `flushes` when the last run was ingested.
+    pub(super) flushes_before_run: Option<u64>,
     pub(super) background_error: Option<StorageError>,
     next_write_error: Option<StorageError>,
     next_flush_error: Option<StorageError>,
@@ -190,6 +194,19 @@ impl MemDisk {
     /// Injects a background error: every write and flush fails with `error` until the disk is reopened.
     pub fn fail_in_background(&self, error: StorageError) {
         self.shared.state.lock().background_error = Some(error);
+    }
+
+    /// The number of ingested runs over all boots.
+    #[must_use]
+    pub fn runs(&self) -> u64 {
+        self.shared.state.lock().runs
+    }
+
+    /// Whether a run was ingested after the last flush, so that a power loss leaves its rows ahead of their position.
+    #[must_use]
+    pub fn has_run_ahead(&self) -> bool {
+        let state = self.shared.state.lock();
+        state.flushes_before_run == Some(state.flushes)
     }
 
     /// The number of flushes over all boots.

@@ -2,9 +2,10 @@
 
 use super::{Damage, Fixture, get, keys, puts, stage};
 use crate::{
-    engine::{Batch, ColumnFamily, Direction, KeyRange, StageManifest},
+    engine::{Batch, ColumnFamily, Direction, KeyRange, KeyspaceCache, StageManifest},
     error::StorageError,
 };
+use bytes::Bytes;
 
 const ROWS: &[(ColumnFamily, &str, &str)] =
     &[(ColumnFamily::Data, "a", "staged"), (ColumnFamily::Data, "c", "staged"), (ColumnFamily::Meta, "m", "staged")];
@@ -27,6 +28,27 @@ pub(super) fn ingest_is_durable(fixture: &mut dyn Fixture) {
         fixture.engine().verify_stage(&manifest).unwrap();
         if boot == 0 { fixture.lose_power() } else { fixture.reopen() }
     }
+}
+
+pub(super) fn run_is_durable_and_hidden_by_no_earlier_delete(fixture: &mut dyn Fixture) {
+    let engine = fixture.engine();
+    let cache = KeyspaceCache::default();
+    let mut batch = Batch::new();
+    batch.delete(ColumnFamily::Data, "a");
+    engine.write(&batch).unwrap();
+    let before = engine.view();
+    assert_eq!(engine.read_row(b"b", &cache).unwrap(), None);
+    let names = ["a", "b"].map(Bytes::from);
+    let value = Bytes::from("run");
+    let is_ingested = engine.ingest_run(&[(&names[0], &value), (&names[1], &value)]).unwrap();
+    assert_eq!(is_ingested, engine.is_worth_ingesting(4 << 20));
+    for name in &names {
+        assert_eq!(engine.read_row(name, &cache).unwrap().is_some(), is_ingested);
+    }
+    assert_eq!(keys(&before, KeyRange::all(), Direction::Forward), "");
+    drop(before);
+    fixture.lose_power();
+    assert_eq!(data(fixture), if is_ingested { "a b" } else { "" });
 }
 
 pub(super) fn ingest_makes_earlier_writes_durable(fixture: &mut dyn Fixture) {

@@ -23,7 +23,7 @@ use super::{
     destination::{Damage, Destination},
     interruption,
     inventory::Inventory,
-    loader::{Loader, Pace, ShardPosition},
+    loader::{Conditions, Loader, Pace, ShardPosition},
     manifest::KeyspaceBackup,
     note,
     progress::Progress,
@@ -39,6 +39,7 @@ use checkpoint::{Checkpoint, RestoreState, SavedKeyspace};
 use choice::{Choice, Request};
 use indicatif::HumanCount;
 use kvorum_api::{
+    Sharding,
     proto::{self, KeyspaceDescription},
     text::plural,
 };
@@ -47,6 +48,7 @@ use kvorum_client::{
     admin::{KeyspaceOptions, KeyspaceSpec, WriteOrder},
     snapshot::HistoryOptions,
 };
+use prost::Message as _;
 use serde_json::json;
 use std::{collections::BTreeMap, process::ExitCode, time::Duration};
 use target::Target;
@@ -207,17 +209,29 @@ impl<'a> Restore<'a> {
         let names = self.names();
         let is_other = |name: &str| !names.contains_key(name) && !name.starts_with(temporary::PREFIX);
         let is_shared = existing.iter().any(|keyspace| is_other(&keyspace.name));
-        let pace = Pace::new(is_shared, self.active_nodes, self.request.args.rate);
+        let conditions = Conditions { is_shared, nodes: self.active_nodes, bytes_per_second: self.request.args.rate };
+        progress.expect(unloaded.iter().map(|(backup, name, _)| self.rows_left(backup, name)).sum());
         let loaded = Notify::new();
         let load_all = async {
             for (backup, name, keyspace) in &unloaded {
-                self.load(backup, name, keyspace, &progress, pace).await?;
+                self.load(backup, name, keyspace, &progress, conditions).await?;
             }
             loaded.notify_one();
             anyhow::Ok(())
         };
         tokio::try_join!(load_all, self.save_until(&loaded))?;
         Ok(())
+    }
+
+    /// About how many rows of a keyspace are still to be loaded.
+    fn rows_left(&self, backup: &KeyspaceBackup, name: &str) -> u64 {
+        // The children of a split share the files of their parent.
+        let mut scanned = BTreeMap::new();
+        for shard in backup.files_in(&self.choice.chain) {
+            scanned.extend(shard.newest_scan(self.choice.time_ms).map(|file| (&file.path, file.rows)));
+        }
+        let loaded: u64 = self.checkpoint.saved.lock().keyspaces[name].shards.iter().map(|shard| shard.rows).sum();
+        scanned.into_values().sum::<u64>().saturating_sub(loaded)
     }
 
     async fn save_until(&self, loaded: &Notify) -> anyhow::Result<()> {
@@ -287,8 +301,11 @@ impl<'a> Restore<'a> {
         name: &str,
         keyspace: &KeyspaceDescription,
         progress: &Progress,
-        pace: Pace,
+        conditions: Conditions,
     ) -> anyhow::Result<()> {
+        let stored = proto::BackupSettings::decode(backup.settings.0.clone())?.spec.unwrap_or_default();
+        let spec = keyspace.spec.clone().unwrap_or_default();
+        let pace = Pace::new(conditions, spec.mode == "cp" && Sharding::of_spec(&spec) == Sharding::of_spec(&stored));
         let routes = temporary::routes(self.cluster, keyspace).await?;
         let mut loader = Loader::new(self.cluster, self.request.destination, progress, pace, keyspace, routes);
         loader.allows_partial = self.request.args.allow_partial;
