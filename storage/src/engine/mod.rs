@@ -269,7 +269,7 @@ pub trait Engine: Send + Sync + 'static {
     /// stage's files remain until [`Engine::discard_stage`].
     fn ingest(&self, manifest: &StageManifest) -> Result<(), StorageError>;
 
-    /// Whether a run of this many bytes should go to [`Engine::ingest_run`]. No I/O.
+    /// Whether a run of this many bytes should go to [`Engine::ingest_run`] now.
     fn is_worth_ingesting(&self, _bytes: usize) -> bool {
         false
     }

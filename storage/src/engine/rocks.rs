@@ -52,6 +52,12 @@ use std::{
 /// A smaller run is not worth a file of its own, which nothing may ever merge with another.
 const RUN_BYTES_MIN: usize = 512 << 10;
 
+/// A run stays in level 0 if a compaction spans its keys, and too many files there stall the writes of all shards.
+const RUN_LEVEL_ZERO_FILES_MAX: u64 = 8;
+
+/// RocksDB recovers from a flush that finds the disk full, but not from every ingest that does.
+const RUN_FREE_BYTES_MIN: u64 = 256 << 20;
+
 /// Per-row overhead in a write batch: kind, column family, lengths.
 const ROW_OVERHEAD_BYTES: usize = 12;
 
@@ -129,7 +135,7 @@ impl RocksEngine {
                 let links = directory.links(&part)?;
                 database.ingest(files[0].column, links.into_iter().map(|(_, link)| link).collect())
             };
-            self.databases.health.run(|| self.databases.change(&[], ingest))?;
+            self.databases.health.run(|| self.databases.ingest(ingest))?;
         }
         Ok(())
     }
@@ -278,7 +284,15 @@ impl Engine for RocksEngine {
     }
 
     fn is_worth_ingesting(&self, bytes: usize) -> bool {
-        bytes >= RUN_BYTES_MIN && !self.is_out_of_space()
+        if bytes < RUN_BYTES_MIN {
+            return false;
+        }
+        let database = self.databases.current.load();
+        let level_zero = properties::num_files_at_level(0);
+        let files = database.db().property_int_value_cf(database.handle(ColumnFamily::Data), level_zero);
+        files.is_ok_and(|files| files.unwrap_or(0) < RUN_LEVEL_ZERO_FILES_MAX)
+            && !database.is_stalled()
+            && self.databases.free_bytes().is_ok_and(|free_bytes| free_bytes >= RUN_FREE_BYTES_MIN)
     }
 
     fn ingest_run(&self, rows: &[(&Bytes, &Bytes)]) -> Result<bool, StorageError> {

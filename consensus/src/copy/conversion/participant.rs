@@ -359,7 +359,9 @@ impl Participant {
             LocalReplica::Ap(_) => Mode::Ap,
         };
         let target = replica.rows();
-        let digests = self.context.env.blocking.run(move || rows::digests(&*target, &keys, mode)).await?;
+        // The scan waits while the shard ingests a run, and must not keep a thread from requests meanwhile.
+        let pool = self.context.env.blocking.background();
+        let digests = pool.run(move || rows::digests(&*target, &keys, mode)).await?;
         let now_ms = self.context.hlc.physical_ms().max(replica.replicator().status().state.logged_time_ms);
         Ok(Answer::Digests { digests, time_ms: now_ms + self.context.timing.clock_offset_max.as_millis() as u64 })
     }

@@ -59,7 +59,7 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// `is_ingested` says that the keyspace is CP, and has its keys in the order of the backup.
+    /// `is_ingested` says that the cluster ingests runs, and that the keyspace is CP and keeps the order of its keys.
     pub fn new(Conditions { is_shared, nodes, bytes_per_second }: Conditions, is_ingested: bool) -> Self {
         // With three replicas, each node then works on about `count` batches.
         let for_each_node = |count: usize| (nodes as usize * count / 3).clamp(2, BATCHES_AT_ONCE);
@@ -267,6 +267,7 @@ impl<'a> Loader<'a> {
         let _permit = self.in_flight.acquire().await?;
         let bytes = records.iter().map(bytes_of).sum();
         self.progress.add(rows as u64, bytes).await;
+        let weight = bytes + ROW_OVERHEAD_BYTES * records.len();
         let mut by_shard: BTreeMap<usize, Vec<BackupRecord>> = BTreeMap::new();
         for record in records {
             let placement = self.sharding.placement_key(&record.key);
@@ -274,7 +275,7 @@ impl<'a> Loader<'a> {
             by_shard.entry(shard).or_default().push(record);
         }
         let sends = by_shard.into_iter().map(|(shard, records)| self.send(shard, records));
-        self.pacer.run(bytes, try_join_all(sends)).await?;
+        self.pacer.run(weight, try_join_all(sends)).await?;
         Ok(())
     }
 

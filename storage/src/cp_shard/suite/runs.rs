@@ -32,7 +32,7 @@ pub(super) const CASES: &[Case] = &[
 fn rows(prefix: &str) -> Vec<Row> {
     let row = |number: u64| {
         let version = Version { stamp: Stamp(1 + number), actor: Actor::default() };
-        let expires_ms = Some(BEGIN_MS + 100 * number).filter(|_| number % 2 == 1);
+        let expires_ms = (number % 2 == 1).then_some(BEGIN_MS + 100 * number);
         let entry = Entry::plain(version, Some(vec![b'v'; 64 << 10].into()), expires_ms);
         Row { key: format!("{prefix}{number}").into(), entry }
     };

@@ -29,7 +29,7 @@ use crate::{
 };
 use arc_swap::ArcSwap;
 use kvorum_api::text;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use rocksdb::{DBRawIterator, ReadOptions, WriteBatch, properties};
 use std::{
     path::{Path, PathBuf},
@@ -50,6 +50,8 @@ pub(super) struct Databases {
     pub(super) directory: PathBuf,
     /// Held by every write.
     state: Mutex<State>,
+    /// Shared by the ingests that run without `state`. A copy begins only between them.
+    ingests: RwLock<()>,
 }
 
 #[derive(Default)]
@@ -74,7 +76,8 @@ impl Databases {
         let health = Arc::new(Health::default());
         let current = ArcSwap::new(Database::open(&layout::settle(directory)?, &tuning, &health)?);
         layout::remove(&directory.join(verify::SCRATCH))?;
-        Ok(Databases { current, health, tuning, directory: directory.to_owned(), state: Mutex::default() })
+        let directory = directory.to_owned();
+        Ok(Databases { current, health, tuning, directory, state: Mutex::default(), ingests: RwLock::default() })
     }
 
     /// Runs `change` on the current database, and then on its copy. `edits` must have the change's range deletes.
@@ -101,12 +104,25 @@ impl Databases {
         Ok(())
     }
 
+    /// As [`Databases::change`] for an ingest. That takes several syncs, for which writes wait only during a copy.
+    pub(super) fn ingest(&self, ingest: impl Fn(&Database) -> Result<(), StorageError>) -> Result<(), StorageError> {
+        let _ingesting = self.ingests.read();
+        if self.state.lock().copy().is_some() {
+            return self.change(&[], ingest);
+        }
+        ingest(&self.current.load_full())
+    }
+
+    pub(super) fn free_bytes(&self) -> Result<u64, StorageError> {
+        let disk =
+            rustix::fs::statvfs(&self.directory).map_err(|why| io_error("stat", &self.directory, &why.into()))?;
+        Ok(disk.f_bavail * disk.f_frsize)
+    }
+
     /// A copy needs room for the rows, and for its compactions.
     fn check_space(&self) -> Result<(), StorageError> {
         let needed = self.current.load().sum_over_columns(properties::LIVE_SST_FILES_SIZE) / 2 * 3;
-        let disk =
-            rustix::fs::statvfs(&self.directory).map_err(|why| io_error("stat", &self.directory, &why.into()))?;
-        if disk.f_bavail * disk.f_frsize < needed {
+        if self.free_bytes()? < needed {
             return Err(StorageError::DiskFull(format!("a copy of the damaged engine needs {}", text::size(needed))));
         }
         Ok(())
@@ -125,6 +141,7 @@ impl Databases {
             drop(state);
             let copy =
                 Database::open(&path, &self.tuning, &self.health).inspect_err(|_| drop(layout::remove(&path)))?;
+            let _no_ingest = self.ingests.write();
             self.state.lock().salvage = Some(Salvage::new(Some(copy)));
         }
         Ok(())

@@ -39,7 +39,7 @@ use checkpoint::{Checkpoint, RestoreState, SavedKeyspace};
 use choice::{Choice, Request};
 use indicatif::HumanCount;
 use kvorum_api::{
-    Sharding,
+    Feature, Sharding,
     proto::{self, KeyspaceDescription},
     text::plural,
 };
@@ -305,7 +305,10 @@ impl<'a> Restore<'a> {
     ) -> anyhow::Result<()> {
         let stored = proto::BackupSettings::decode(backup.settings.0.clone())?.spec.unwrap_or_default();
         let spec = keyspace.spec.clone().unwrap_or_default();
-        let pace = Pace::new(conditions, spec.mode == "cp" && Sharding::of_spec(&spec) == Sharding::of_spec(&stored));
+        let is_ingested = spec.mode == "cp"
+            && Sharding::of_spec(&spec) == Sharding::of_spec(&stored)
+            && Box::pin(self.cluster.client.admin().require(Feature::IngestedRuns)).await.is_ok();
+        let pace = Pace::new(conditions, is_ingested);
         let routes = temporary::routes(self.cluster, keyspace).await?;
         let mut loader = Loader::new(self.cluster, self.request.destination, progress, pace, keyspace, routes);
         loader.allows_partial = self.request.args.allow_partial;
