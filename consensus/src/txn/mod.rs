@@ -27,6 +27,7 @@ pub(crate) mod router;
 mod run;
 pub(crate) mod snapshot_replica;
 pub(crate) mod snapshot_wire;
+mod waiters;
 pub(crate) mod wire;
 
 pub use keyspace_drop::{DropOutcome, DropRequest};
@@ -39,6 +40,7 @@ pub use kvorum_storage::txn::{
 pub use leases::{LeaseInfo, Leases};
 pub use locks::{Lock, LockKey, LockState, Turn};
 pub use recall::needs_recall;
+pub use waiters::{Contender, Finding, LockWaiter, WAITER_TTL};
 
 use crate::{
     metadata::{ClusterMap, MetadataService, ShardRow},
@@ -58,7 +60,7 @@ use kvorum_api::{
 };
 use kvorum_storage::{
     Condition, Entry, Operation, RequestId, StorageError, WriteCommand,
-    backup::{BackupCommand, CopyBatch, Run},
+    backup::{self, BackupCommand, CopyBatch},
     command::Previous,
     cp_shard::Row,
     fence::Fence,
@@ -255,6 +257,7 @@ pub struct Transactions {
     pub(crate) coordinator: Arc<Coordinator>,
     scripts: Arc<Admission>,
     reaper: reaper::Reaper,
+    waiters: Arc<waiters::Waiters>,
 }
 
 impl Transactions {
@@ -262,7 +265,7 @@ impl Transactions {
         let router = Router::new(context.clone(), replicas.clone(), map.clone());
         let coordinator = Arc::new(Coordinator::new(router));
         let scripts = Arc::new(Admission::with_minimum(SCRIPTS_MIN));
-        Transactions { coordinator, scripts, reaper: reaper::Reaper::default() }
+        Transactions { coordinator, scripts, reaper: reaper::Reaper::default(), waiters: Arc::default() }
     }
 
     fn router(&self) -> &Router {
@@ -440,7 +443,7 @@ impl Transactions {
     pub(crate) async fn load(&self, shard: ShardId, mut rows: Vec<Row>, time_limit: Duration) -> Result<(), TxnError> {
         let command = if self.router().map().has(Feature::IngestedRuns) {
             rows.sort_by(|row, other| row.key.cmp(&other.key));
-            BackupCommand::Ingest { run: Run { order: None, rows } }
+            BackupCommand::Ingest { run: backup::Run { order: None, rows } }
         } else {
             BackupCommand::Load { rows }
         };
@@ -523,16 +526,23 @@ impl Transactions {
         Leases::new(self.coordinator.clone(), keyspace, Instant::now() + time_limit)
     }
 
+    /// Takes over `lease`, which was just granted for [`WAITER_TTL`], to wait under it for a lock.
+    #[must_use]
+    pub fn lock_waiter(&self, keyspace: KeyspaceId, lease: LeaseId, contender: Contender) -> LockWaiter {
+        LockWaiter::new(self.coordinator.clone(), self.waiters.clone(), keyspace, lease, contender)
+    }
+
     /// Serves a call from another node.
     pub(crate) async fn handle(&self, payload: Bytes) -> Result<Bytes, StorageError> {
         let (shard, timeout, call) = wire::decode_call(payload)?;
         Ok(wire::encode_answer(self.router().participant.serve(shard, &call, timeout).await))
     }
 
-    /// Renews this node's transactions. Resolves abandoned ones and ends expired leases in the shards led here. Called
-    /// every 250 ms.
+    /// Renews this node's transactions and lock waiters. Resolves abandoned transactions and ends expired leases in the
+    /// shards led here. Called every 250 ms.
     pub(crate) fn maintain(&self) -> StepResult {
         renewals::run_round(&self.coordinator);
+        self.waiters.run_round(&self.coordinator);
         let mut led = self.router().participant.led_shards();
         resolver::run_round(&self.coordinator, &led);
         let map = self.router().map();

@@ -5,14 +5,17 @@ use crate::{
     cluster::{Cluster, calls::refusal, wait_until},
     txn_library::start,
 };
-use kvorum_api::proto::{LockRequest, UnlockRequest, leases_client::LeasesClient};
+use kvorum_api::{
+    Version,
+    proto::{LockRequest, UnlockRequest, leases_client::LeasesClient},
+};
 use kvorum_client::{
     Client,
     txn::{LeaseId, TxnError},
 };
 use parking_lot::Mutex;
 use serde_json::json;
-use std::time::Duration;
+use std::{cell::Cell, time::Duration};
 use tokio::{
     task::spawn_blocking,
     time::{sleep, timeout},
@@ -144,6 +147,60 @@ async fn waiter_leaves_the_queue_with_its_connection_its_lease_or_its_node() {
     assert_eq!(retry.unwrap(), token);
     wait_until("the end of the nodes' leases", async || (data.leases().await.unwrap().len() == 1).then_some(())).await;
     assert!(unlock(node, lease, token).await.unwrap());
+}
+
+/// The calls of leases and the gets that a node has answered.
+fn requests(node: &Kvd) -> u64 {
+    let (_, page) = crate::cluster::http(node.ports.admin, "/metrics").unwrap();
+    let series = ["kv_server_requests_total{op=\"lease\"", "kv_server_requests_total{op=\"get\""];
+    let lines = page.lines().filter(|line| series.iter().any(|name| line.starts_with(name)));
+    lines.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
+}
+
+#[tokio::test]
+async fn idle_waiters_share_their_renewals_and_send_no_requests() {
+    const WAITERS: usize = 30;
+    let (cluster, client) = start(1).await;
+    let data = client.keyspace("data");
+    let node = &cluster.nodes[0];
+    let holder = grant(&client).await;
+    let token = lock(node.channel(), holder).await.unwrap();
+    let mut waiters = Vec::new();
+    for count in 1..=WAITERS {
+        let lease = grant(&client).await;
+        waiters.push((lease, wait_over_http(node, lease)));
+        until_queued(&client, 1 + count).await;
+    }
+    let lists = Cell::new(0);
+    let next_renewal = async |last: Option<Version>| {
+        wait_until("one write that renews every waiter", async || {
+            lists.set(lists.get() + 1);
+            let leases = data.leases().await.unwrap();
+            let mut renewals: Vec<_> = leases.iter().filter(|it| it.ttl < HOUR).map(|it| it.renewed).collect();
+            let count = renewals.len();
+            renewals.dedup();
+            (count == WAITERS && renewals.len() == 1 && Some(renewals[0]) != last).then(|| renewals[0])
+        })
+        .await
+    };
+    let mut renewal = next_renewal(None).await;
+    let before = requests(node) - lists.get();
+    // Together these outlast the time to live of a waiter's lease.
+    for _ in 0..4 {
+        renewal = next_renewal(Some(renewal)).await;
+    }
+    let sent = (requests(node) - lists.get()).saturating_sub(before);
+    assert!(sent < WAITERS as u64, "{sent} requests");
+
+    // A waiter whose lease ends leaves, and the others keep their order.
+    let (ended, connection) = waiters.remove(WAITERS / 2);
+    data.revoke_lease(ended).await.unwrap();
+    last_reply(connection).fails(404, "LEASE_NOT_FOUND");
+    assert!(unlock(node.channel(), holder, token).await.unwrap());
+    for (lease, connection) in waiters {
+        let token = last_reply(connection).json()["token"].as_u64().unwrap();
+        assert!(unlock(node.channel(), lease, token).await.unwrap());
+    }
 }
 
 #[tokio::test]

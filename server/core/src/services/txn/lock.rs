@@ -1,9 +1,11 @@
 //! The calls of locks and elections.
 //!
 //! A library repeats `Lock` with `keeps_place`, which is one attempt, and watches a key in between. For any other
-//! client the node does that with its embedded library, under a short lease of its own. One transaction then hands the
-//! lock over to the caller's lease. However the call ends, the node's lease is revoked or expires, which gives up its
-//! place in the queue. A repeated call finds that the caller's lease holds the lock, and returns the same token.
+//! client the node does that, under a short lease of its own. One transaction then hands the lock over to the caller's
+//! lease. However the call ends, the node's lease is revoked or expires, which gives up its place in the queue. A
+//! repeated call finds that the caller's lease holds the lock, and returns the same token.
+//!
+//! A call that only waits sends no request. The node renews and checks all of a keyspace's [`LockWaiter`]s together.
 //!
 //! A call can be delayed until its retry has acquired the lock and unlocked it. No client waits for its token then, and
 //! the lock would stay held for as long as the lease lives. So a lease remembers the token that it last released, and
@@ -23,25 +25,26 @@ use crate::{
     observability::metrics::Op,
 };
 use bytes::Bytes;
-use futures::{FutureExt as _, future::BoxFuture};
+use futures::{FutureExt as _, TryStreamExt as _, future::BoxFuture};
 use kvorum_api::{
-    Effect, Permission, Refused, Retry, Version,
+    Effect, Permission, ReadLevel, Refused, Retry, Version,
+    backoff::Backoff,
     frame::{Condition, Operation},
     lock_keys::{Place, holder_key},
     proto,
 };
-use kvorum_client::{ClientError, Cp, Keyspace, txn::TxnError as LibraryError};
-use kvorum_consensus::txn::{LeaseId, Lock, LockState, Turn, TxnError};
+use kvorum_client::{ClientError, Cp, Keyspace, watch::Event};
+use kvorum_consensus::txn::{
+    Contender, Finding, LeaseId, Lock, LockKey, LockState, LockWaiter, Turn, TxnError, WAITER_TTL,
+};
 use std::{slice, time::Duration};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 const WAIT_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// Left of a call's timeout after the wait, to leave the queue and answer.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
-/// How long the waiter of a node that died stays in the queue.
-const WAITER_TTL: Duration = Duration::from_secs(5);
-/// How often a waiting call checks its caller's grants and lease.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The pauses between attempts that no change of a key has prompted.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 /// Every waiting call keeps its value in memory.
 const VALUE_BYTES_MAX: usize = 4 << 10;
 
@@ -115,21 +118,41 @@ fn check_token(token: u64) -> Result<(), Error> {
     Ok(())
 }
 
-fn library_error(error: LibraryError) -> Error {
+fn busy() -> Error {
+    Error::new(Reason::LockBusy, "the lock is held by another lease: try again, or wait longer", RETRY_SOON)
+}
+
+fn place_lost() -> Error {
+    let why = "the node lost its place in the lock's queue: repeat the call with the same lease".to_owned();
+    TxnError::Unavailable { why, effect: Effect::None }.into()
+}
+
+/// The error of a step under the node's lease. Whatever the step did ends with that lease.
+fn without_effect(error: Error) -> Error {
+    match error.effect() {
+        Effect::None => error,
+        Effect::Unknown => TxnError::Unavailable { why: error.message().to_owned(), effect: Effect::None }.into(),
+    }
+}
+
+fn grant_error(error: ClientError) -> Error {
     if let Some(failure) = error.failure() {
-        return Error::forwarded(failure);
+        return without_effect(Error::forwarded(failure));
     }
     match error {
-        LibraryError::Client(ClientError::Refused(refused)) => refused.into(),
-        LibraryError::LockBusy => {
-            Error::new(Reason::LockBusy, "the lock is held by another lease: try again, or wait longer", RETRY_SOON)
-        }
-        LibraryError::LockLost => {
-            let why = "the node lost its place in the lock's queue: repeat the call with the same lease".to_owned();
-            TxnError::Unavailable { why, effect: Effect::None }.into()
-        }
+        ClientError::Refused(refused) => refused.into(),
         error => TxnError::Unavailable { why: error.to_string(), effect: Effect::None }.into(),
     }
+}
+
+/// How a wait in the queue ends, unless it fails.
+enum WaitEnd {
+    /// The node's lease holds the lock with this token.
+    Acquired(u64),
+    /// An earlier call has acquired the lock for the caller's lease, with this token.
+    HeldAlready(u64),
+    Busy,
+    PlaceLost,
 }
 
 /// An admitted request for a lock.
@@ -155,45 +178,129 @@ impl<'a> Waiter<'a> {
     }
 
     /// Returns the token.
-    async fn run(&self, wait_ends: Instant, stop: BoxFuture<'_, ()>) -> Result<u64, Error> {
+    async fn run(&self, wait_ends: Instant, mut stop: BoxFuture<'_, ()>) -> Result<u64, Error> {
         let seen = match self.state().boxed().await? {
             LockState::Held(token) => return Ok(token),
             LockState::Free(version) => version,
         };
-        let mut interruption = Err(Error::from(Refused::Draining));
-        let cancel = async {
-            tokio::select! {
-                biased;
-                () = stop => {}
-                outcome = self.until_settled() => interruption = outcome,
-            }
+        let place = tokio::select! {
+            biased;
+            () = &mut stop => return Err(Refused::Draining.into()),
+            place = self.enter(seen, wait_ends).boxed() => place?,
         };
-        let request = self.target.library(&self.call)?.elect(self.target.name.clone(), self.value.clone());
-        let wait = wait_ends.saturating_duration_since(Instant::now());
-        let acquired = request.ttl(WAITER_TTL).wait(wait).unless(cancel.boxed()).boxed().await;
-        let error = match acquired {
-            // Dropping the lock revokes the node's lease.
-            Ok(Some(lock)) => {
-                if self.take_from(lock.lease().get(), lock.token(), seen).boxed().await? {
-                    return Ok(lock.token());
-                }
-                LibraryError::LockLost
-            }
-            Ok(None) => return interruption,
-            Err(error @ (LibraryError::LockBusy | LibraryError::LockLost)) => error,
-            Err(error) => return Err(library_error(error)),
+        let Some(place) = place else { return self.held_token().boxed().await?.ok_or_else(busy) };
+        let end = tokio::select! {
+            biased;
+            () = stop => Err(Refused::Draining.into()),
+            end = self.until_settled(&place).boxed() => end,
+            end = self.wait_for_turn(&place, wait_ends).boxed() => end,
+        };
+        if let Ok(WaitEnd::Acquired(token)) = end
+            && self.take_from(place.lease(), token, seen).boxed().await?
+        {
+            // Dropping the place revokes the node's lease.
+            return Ok(token);
+        }
+        place.leave(ANSWER_TIME_MAX).boxed().await;
+        let error = match end? {
+            WaitEnd::HeldAlready(token) => return Ok(token),
+            WaitEnd::Busy => busy(),
+            WaitEnd::Acquired(_) | WaitEnd::PlaceLost => place_lost(),
         };
         // Meanwhile the caller's lease may have ended, or got the lock from an earlier call.
-        self.held_token().boxed().await?.ok_or_else(|| library_error(error))
+        self.held_token().boxed().await?.ok_or(error)
     }
 
-    /// Returns once waiting is pointless: an earlier call has acquired the lock for the lease, the lease has ended, or
-    /// the caller has lost a grant.
-    async fn until_settled(&self) -> Result<u64, Error> {
+    /// Grants the node's lease. `None` if the call does not wait and the lock is held, so that polling costs no write.
+    async fn enter(&self, seen: Option<Version>, wait_ends: Instant) -> Result<Option<LockWaiter>, Error> {
+        let Target { keyspace, name, .. } = &self.target;
+        if wait_ends <= Instant::now() {
+            let leases = self.call.leases(keyspace).await?;
+            if Lock::new(&leases, name).holder().await?.is_some() {
+                return Ok(None);
+            }
+        }
+        let keyspace = self.call.cp_keyspace(keyspace).await?.row.id;
+        // The library has the node's credential, so the lease belongs to no user.
+        let granted = self.target.library(&self.call)?.grant_lease(WAITER_TTL).await.map_err(grant_error)?;
+        let contender = Contender { name: name.clone(), lease: self.lease, seen };
+        Ok(Some(self.call.transactions().lock_waiter(keyspace, LeaseId(granted.id.get()), contender)))
+    }
+
+    /// Repeats the attempt whenever the waiter or holder before this one has changed.
+    async fn wait_for_turn(&self, place: &LockWaiter, wait_ends: Instant) -> Result<WaitEnd, Error> {
+        let mut backoff = BACKOFF;
+        let mut last_obstacle = None;
         loop {
-            sleep(CHECK_INTERVAL).await;
-            match self.held_token().boxed().await {
-                Ok(Some(token)) => return Ok(token),
+            let obstacle = match self.attempt(place.lease()).boxed().await {
+                Ok(Turn::Held { token, .. }) => return Ok(WaitEnd::Acquired(token)),
+                Ok(Turn::Waiting(obstacle)) => obstacle,
+                Err(error) if error.is(&Reason::LeaseNotFound) => return Ok(WaitEnd::PlaceLost),
+                Err(error) if error.retry() == Retry::Never || wait_ends <= Instant::now() => return Err(error),
+                Err(_) => None,
+            };
+            if wait_ends <= Instant::now() {
+                return Ok(WaitEnd::Busy);
+            }
+            // An obstacle comes back if its watch has failed or a user has deleted its key. The waiter then polls.
+            let pause = if obstacle.is_some() && obstacle != last_obstacle {
+                backoff = BACKOFF;
+                None
+            } else {
+                Some(backoff.next_delay())
+            };
+            let waiting = async {
+                if let Some(pause) = pause {
+                    sleep(pause).await;
+                }
+                if let Some(key) = &obstacle {
+                    self.until_changed(place, key).boxed().await;
+                }
+            };
+            if timeout_at(wait_ends, waiting).await.is_err() {
+                return Ok(WaitEnd::Busy);
+            }
+            last_obstacle = obstacle;
+        }
+    }
+
+    async fn attempt(&self, node_lease: LeaseId) -> Result<Turn, Error> {
+        let leases = self.call.leases(&self.target.keyspace).await?.written_by(self.call.authorizer.author());
+        let turn = Lock::new(&leases, &self.target.name).attempt(node_lease, 0, &self.value).await;
+        turn.map_err(|error| without_effect(error.into()))
+    }
+
+    /// Returns once another attempt is worthwhile. The shared checks cover for a watch that stalls.
+    async fn until_changed(&self, place: &LockWaiter, key: &LockKey) {
+        place.follow(key);
+        tokio::select! {
+            biased;
+            _ = self.watch(key).boxed() => {}
+            () = async { while place.next_finding().await == Finding::Unchanged {} } => {}
+        }
+    }
+
+    /// Returns once the key no longer has its version. `None` if it cannot be watched or read.
+    async fn watch(&self, key: &LockKey) -> Option<()> {
+        let keyspace = self.target.library(&self.call).ok()?.with_level(ReadLevel::Linearizable);
+        let mut changes = keyspace.watch(key.key.clone()).keys_only().await.ok()?;
+        while keyspace.get(key.key.clone()).await.ok()?.entry.is_some_and(|entry| entry.version == key.version) {
+            while !matches!(changes.try_next().await.ok()??, Event::Change(_)) {}
+        }
+        Some(())
+    }
+
+    /// Returns once waiting is pointless: an earlier call has acquired the lock for the lease, either lease has ended,
+    /// or the caller has lost a grant.
+    async fn until_settled(&self, place: &LockWaiter) -> Result<WaitEnd, Error> {
+        loop {
+            let held = match place.next_finding().await {
+                Finding::Unchanged => self.check_grants().map(|()| None),
+                Finding::Changed => self.held_token().boxed().await,
+                Finding::Lost => return Ok(WaitEnd::PlaceLost),
+            };
+            match held {
+                Ok(Some(token)) => return Ok(WaitEnd::HeldAlready(token)),
                 Err(error) if error.retry() == Retry::Never => return Err(error),
                 Ok(None) | Err(_) => {}
             }
@@ -216,11 +323,11 @@ impl<'a> Waiter<'a> {
 
     /// Moves the lock from the node's lease to the caller's. `false` if either has ended, its key is gone, or the
     /// caller's lease has held the lock since its state had the version `seen`.
-    async fn take_from(&self, node_lease: u64, token: u64, seen: Option<Version>) -> Result<bool, Error> {
+    async fn take_from(&self, node_lease: LeaseId, token: u64, seen: Option<Version>) -> Result<bool, Error> {
         self.check_grants()?;
         let leases = self.call.leases(&self.target.keyspace).await?.written_by(self.call.authorizer.author());
         let lock = Lock::new(&leases, &self.target.name);
-        Ok(lock.hand_over(token, LeaseId(node_lease), self.lease, seen, self.value.clone()).await?)
+        Ok(lock.hand_over(token, node_lease, self.lease, seen, self.value.clone()).await?)
     }
 
     /// By the present policy, not the one that admitted the call.
