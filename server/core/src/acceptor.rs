@@ -2,7 +2,8 @@
 //!
 //! **Invariant.** A slow handshake delays no other. It ends at its deadline, or earlier if newer ones need its place.
 
-use crate::connection::{Connection, Slot};
+use crate::connection::Connection;
+use bytes::Bytes;
 use futures::{
     Stream,
     future::{self, OptionFuture},
@@ -13,8 +14,9 @@ use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
-    sync::Semaphore,
+    sync::{OwnedSemaphorePermit, Semaphore},
     task::{AbortHandle, JoinSet},
     time::{Instant, sleep, timeout},
 };
@@ -24,6 +26,10 @@ const ERROR_DELAY: Duration = Duration::from_millis(100);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Unfinished handshakes of one port.
 const HANDSHAKES_MAX: usize = 4_096;
+/// How long a connection past the cap may take for its handshake and its refusal together.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a refusal waits for the request that it answers.
+const REQUEST_WAIT_MAX: Duration = Duration::from_millis(500);
 /// The shortest time between two warnings about refused connections.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// Frees the slot of an idle connection whose other end vanished, after two minutes.
@@ -59,7 +65,7 @@ pub struct Acceptor {
     connections_max: usize,
     slots: Arc<Semaphore>,
     shared_slots: Option<Arc<Semaphore>>,
-    refusal: Option<&'static str>,
+    refusal: Option<Bytes>,
     watched_bytes: usize,
     warnings: Throttle,
 }
@@ -72,22 +78,23 @@ impl Acceptor {
         Acceptor { listener, port, connections_max, slots, shared_slots: None, refusal: None, watched_bytes, warnings }
     }
 
-    /// Each connection also takes one of `slots`, which another port draws on too.
+    /// Replaces `count` of the port's slots with `slots`, which other ports draw on too. The rest stay reserved.
     #[must_use]
-    pub fn sharing(self, slots: Arc<Semaphore>) -> Self {
+    pub fn sharing(self, slots: Arc<Semaphore>, count: usize) -> Self {
+        self.slots.forget_permits(count);
         Acceptor { shared_slots: Some(slots), ..self }
     }
 
-    /// Sends `text` to a connection past the cap before closing it.
+    /// Sends `text` to a connection past the cap, after its handshake and before closing it.
     #[must_use]
-    pub fn refusing_with(self, text: &'static str) -> Self {
-        Acceptor { refusal: Some(text), ..self }
+    pub fn refusing_with(self, text: impl Into<Bytes>) -> Self {
+        Acceptor { refusal: Some(text.into()), ..self }
     }
 
     /// The connections for which `handshake` succeeds.
     pub fn handshakes<I, F>(self, handshake: impl Fn(TcpStream) -> F) -> impl Stream<Item = Connection<I>>
     where
-        I: Send + 'static,
+        I: Send + Unpin + 'static,
         F: Future<Output = io::Result<Connection<I>>> + Send + 'static,
     {
         self.handshakes_until(future::pending(), handshake)
@@ -101,16 +108,19 @@ impl Acceptor {
         handshake: impl Fn(TcpStream) -> F,
     ) -> impl Stream<Item = Connection<I>>
     where
-        I: Send + 'static,
+        I: Send + Unpin + 'static,
         F: Future<Output = io::Result<Connection<I>>> + Send + 'static,
     {
         // Below the cap of the port, so that unfinished handshakes leave room for a new connection.
         let limit = (self.connections_max * 3 / 4).clamp(1, HANDSHAKES_MAX);
         let pending = Handshakes { port: self.port, limit, last: 0, tasks: JoinSet::new(), by_age: BTreeMap::new() };
+        let refusals = Refusals::new(self.refusal.clone(), self.connections_max);
         let watched_bytes = self.watched_bytes;
-        let state = (Some(self), Box::pin(stop), pending, handshake, Throttle::default());
-        stream::unfold(state, move |(mut acceptor, mut stop, mut pending, handshake, warnings)| async move {
+        let state = (Some(self), Box::pin(stop), pending, refusals, handshake, Throttle::default());
+        stream::unfold(state, move |state| async move {
+            let (mut acceptor, mut stop, mut pending, mut refusals, handshake, warnings) = state;
             let connection = loop {
+                let accepting = OptionFuture::from(acceptor.as_ref().map(Acceptor::next));
                 tokio::select! {
                     biased;
                     Some(joined) = pending.tasks.join_next() => {
@@ -121,8 +131,13 @@ impl Acceptor {
                             Err(why) => report_failure(pending.port, remote, &why, &warnings),
                         }
                     }
-                    Some((socket, remote, slot)) = OptionFuture::from(acceptor.as_ref().map(Acceptor::next)) => {
+                    Some(_) = refusals.tasks.join_next() => {}
+                    Some((socket, remote, slot)) = accepting, if refusals.has_room() => {
                         let shaking = Box::pin(handshake(socket));
+                        let Some(slot) = slot else {
+                            refusals.add(shaking);
+                            continue;
+                        };
                         pending.add(remote, async move {
                             Ok(timeout(HANDSHAKE_TIMEOUT, shaking).await??.accepted(slot, watched_bytes))
                         });
@@ -131,12 +146,12 @@ impl Acceptor {
                     else => return None,
                 }
             };
-            Some((connection, (acceptor, stop, pending, handshake, warnings)))
+            Some((connection, (acceptor, stop, pending, refusals, handshake, warnings)))
         })
     }
 
-    /// The next connection within the cap. Cancel-safe.
-    async fn next(&self) -> (TcpStream, SocketAddr, Slot) {
+    /// The next connection, with its slot if it is within the cap. Cancel-safe.
+    async fn next(&self) -> (TcpStream, SocketAddr, Option<OwnedSemaphorePermit>) {
         loop {
             let (socket, remote) = match self.listener.accept().await {
                 Ok(accepted) => accepted,
@@ -151,26 +166,19 @@ impl Acceptor {
                 // These fail only for a connection that has ended, which its first read reports.
                 let _ = socket.set_nodelay(true);
                 let _ = SockRef::from(&socket).set_tcp_keepalive(&KEEPALIVE);
-                return (socket, remote, slot);
-            }
-            if let Some(text) = self.refusal {
-                // The send buffer of a new socket has room, so this fails only if the client has left.
-                let _ = SockRef::from(&socket).send(text.as_bytes());
+                return (socket, remote, Some(slot));
             }
             count_refusal(self.port);
             if self.warnings.is_due() {
                 tracing::warn!(port = self.port, "too many connections: raise the limit of open files (ulimit -Hn)");
             }
+            return (socket, remote, None);
         }
     }
 
-    fn take_slot(&self) -> Option<Slot> {
-        let port = self.slots.clone().try_acquire_owned().ok()?;
-        let shared = match &self.shared_slots {
-            Some(slots) => Some(slots.clone().try_acquire_owned().ok()?),
-            None => None,
-        };
-        Some(Slot { _port: port, _shared: shared })
+    fn take_slot(&self) -> Option<OwnedSemaphorePermit> {
+        let own = self.slots.clone().try_acquire_owned().ok();
+        own.or_else(|| self.shared_slots.clone()?.try_acquire_owned().ok())
     }
 }
 
@@ -179,13 +187,54 @@ impl axum::serve::Listener for Acceptor {
     type Addr = SocketAddr;
 
     async fn accept(&mut self) -> (Connection<()>, SocketAddr) {
-        let (socket, remote, slot) = self.next().await;
-        (Connection::new(socket, ()).accepted(slot, self.watched_bytes), remote)
+        loop {
+            if let (socket, remote, Some(slot)) = self.next().await {
+                return (Connection::new(socket, ()).accepted(slot, self.watched_bytes), remote);
+            }
+        }
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
     }
+}
+
+/// The connections past the cap that are being refused. Each holds a descriptor, so their number is limited. At that
+/// limit further connections wait in the listener's backlog.
+struct Refusals {
+    /// `None` closes such connections at once.
+    text: Option<Bytes>,
+    limit: usize,
+    tasks: JoinSet<()>,
+}
+
+impl Refusals {
+    fn new(text: Option<Bytes>, connections_max: usize) -> Self {
+        Refusals { text, limit: (connections_max / 64).clamp(2, HANDSHAKES_MAX), tasks: JoinSet::new() }
+    }
+
+    fn has_room(&self) -> bool {
+        self.tasks.len() < self.limit
+    }
+
+    fn add<I: Send + Unpin + 'static>(
+        &mut self,
+        handshake: impl Future<Output = io::Result<Connection<I>>> + Send + 'static,
+    ) {
+        let Some(text) = self.text.clone() else { return };
+        let refusal = async move { refuse(handshake.await?, &text).await };
+        // The connection is closed whatever the outcome.
+        self.tasks.spawn(async move { drop(timeout(REFUSAL_TIMEOUT, refusal).await) });
+    }
+}
+
+async fn refuse<I: Unpin>(mut connection: Connection<I>, text: &[u8]) -> io::Result<()> {
+    // HTTP clients discard a response that arrives before they have begun their request.
+    drop(timeout(REQUEST_WAIT_MAX, connection.read_u8()).await);
+    connection.write_all(text).await?;
+    connection.shutdown().await?;
+    // Closing with unread bytes would reset the connection, and the client would not see why.
+    tokio::io::copy(&mut connection, &mut tokio::io::sink()).await.map(drop)
 }
 
 /// The unfinished handshakes of one port.

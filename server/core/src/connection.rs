@@ -22,12 +22,6 @@ use tonic::transport::{Channel, Endpoint, server::Connected};
 
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// Counts a connection against the cap of its port, and against a cap that the port shares with another.
-pub(crate) struct Slot {
-    pub _port: OwnedSemaphorePermit,
-    pub _shared: Option<OwnedSemaphorePermit>,
-}
-
 trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
@@ -54,7 +48,7 @@ pub struct Connection<I> {
     /// The bytes that are still watched for, and when the next one is due.
     silence: Option<(usize, Pin<Box<Sleep>>)>,
     /// Counts towards the cap of the port that accepted it.
-    slot: Option<Slot>,
+    slot: Option<OwnedSemaphorePermit>,
     account: Option<Arc<Account>>,
 }
 
@@ -73,7 +67,7 @@ impl<I> Connection<I> {
     }
 
     /// Holds `slot` until it is dropped, and fails if the other end falls silent before it has sent `watched_bytes`.
-    pub(crate) fn accepted(self, slot: Slot, watched_bytes: usize) -> Self {
+    pub(crate) fn accepted(self, slot: OwnedSemaphorePermit, watched_bytes: usize) -> Self {
         let silence = (watched_bytes > 0).then(|| (watched_bytes, Box::pin(sleep(SILENCE_MAX))));
         Connection { slot: Some(slot), silence, ..self }
     }

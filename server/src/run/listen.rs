@@ -146,8 +146,19 @@ pub struct ListenerContext {
     pub context: Arc<ServerContext>,
     pub tls: NodeTls,
     pub stop: watch::Receiver<bool>,
-    /// The connections that the client port and the Redis port may have together.
+    /// The connections that the client, HTTP and Redis ports share.
     pub client_slots: Arc<Semaphore>,
+}
+
+/// The acceptor of the client, HTTP or Redis port.
+fn client_acceptor(
+    listener: TcpListener,
+    port: &'static str,
+    watched_bytes: usize,
+    shared: Arc<Semaphore>,
+) -> Acceptor {
+    let files = OpenFiles::of_process();
+    Acceptor::new(listener, port, files.clients, watched_bytes).sharing(shared, files.clients_shared)
 }
 
 /// Serves the client port until `stop` is set, then finishes the requests in flight.
@@ -168,8 +179,7 @@ pub async fn serve_clients(
             .register_encoded_file_descriptor_set(kvorum_api::proto::DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
-    let acceptor =
-        Acceptor::new(listener, "client", OpenFiles::of_process().clients, HTTP2_PREFACE_BYTES).sharing(client_slots);
+    let acceptor = client_acceptor(listener, "client", HTTP2_PREFACE_BYTES, client_slots);
     let memory = context.frontend.memory.clone();
     let incoming =
         acceptor.handshakes(move |socket| tls::accept_client(tls.clone(), memory.clone(), socket)).map(io::Result::Ok);
@@ -190,10 +200,10 @@ pub async fn serve_clients(
 
 /// Serves the HTTP port until `stop` is set.
 pub async fn serve_http(listener: TcpListener, with: ListenerContext) {
-    let ListenerContext { context, tls, stop, .. } = with;
+    let ListenerContext { context, tls, stop, client_slots } = with;
     const TLS_REQUIRED: &str = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n\
                                 this node requires TLS: use https:// and its CA certificate\n";
-    let acceptor = Acceptor::new(listener, "http", OpenFiles::of_process().http, 0);
+    let acceptor = client_acceptor(listener, "http", 0, client_slots).refusing_with(http::connection_refusal());
     let memory = context.frontend.memory.clone();
     let handshake = move |socket| tls::accept_adapter(tls.client.clone(), memory.clone(), socket, TLS_REQUIRED);
     let incoming = acceptor.handshakes_until(wait_for_stop(stop.clone()), handshake);
@@ -206,10 +216,8 @@ pub async fn serve_redis(listener: TcpListener, with: ListenerContext) {
     let ListenerContext { context, tls, stop, client_slots } = with;
     const TLS_REQUIRED: &str = "-ERR this node requires TLS: connect with its CA certificate\r\n";
     // Connection pools open connections that stay silent until they are needed.
-    let mut acceptor = Acceptor::new(listener, "redis", OpenFiles::of_process().clients, 0).sharing(client_slots);
-    if tls.client.is_none() {
-        acceptor = acceptor.refusing_with("-ERR max number of clients reached\r\n");
-    }
+    let acceptor =
+        client_acceptor(listener, "redis", 0, client_slots).refusing_with("-ERR max number of clients reached\r\n");
     let memory = context.frontend.memory.clone();
     let handshake = move |socket| tls::accept_adapter(tls.client.clone(), memory.clone(), socket, TLS_REQUIRED);
     let incoming = acceptor.handshakes_until(wait_for_stop(stop.clone()), handshake);

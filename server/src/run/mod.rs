@@ -106,7 +106,7 @@ pub async fn run(
         context: server.context(),
         tls: tls.clone(),
         stop: ports.stop.subscribe(),
-        client_slots: Arc::new(Semaphore::new(OpenFiles::of_process().clients_total)),
+        client_slots: Arc::new(Semaphore::new(OpenFiles::of_process().clients_shared)),
     };
     ports.tasks.spawn(listen::serve_clients(listeners.client, with.clone(), health.clone()));
     let (claim_sender, received_claims) = watch::channel(None);

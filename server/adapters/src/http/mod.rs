@@ -109,6 +109,21 @@ pub async fn serve(
     while connections.join_next().await.is_some() {}
 }
 
+/// The whole response to a connection for which the port has no room.
+#[must_use]
+pub fn connection_refusal() -> Vec<u8> {
+    let detail = "the node has too many connections: use fewer, or raise its limit of open files (ulimit -Hn)";
+    let problem = Problem::new(hyper::StatusCode::SERVICE_UNAVAILABLE, "OVERLOADED", detail);
+    let body = problem.with("limit", "open_files").with("retry", "later").with("retry_after_ms", 1_000).text();
+    let head = format!(
+        "HTTP/1.1 503 Service Unavailable\r\ncontent-type: {}\r\ncontent-length: {}\r\nretry-after: 1\r\n\
+         connection: close\r\n\r\n",
+        problem::MEDIA_TYPE,
+        body.len(),
+    );
+    [head.as_bytes(), &body[..]].concat()
+}
+
 /// A dropped sender also means shutdown.
 async fn stopped(stop: &mut Receiver<bool>) {
     drop(stop.wait_for(|stop| *stop).await);

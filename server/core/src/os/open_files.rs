@@ -10,12 +10,10 @@ const LIMIT_MAX: u64 = 1 << 20;
 pub struct OpenFiles {
     /// The limit of the process.
     pub limit: usize,
-    /// Connections to the client port, or to the Redis port.
+    /// Connections to one of the client, HTTP and Redis ports.
     pub clients: usize,
-    /// Connections to those two ports together. It exceeds `clients`, so that a full port does not close the other.
-    pub clients_total: usize,
-    /// Connections to the HTTP port.
-    pub http: usize,
+    /// The part of `clients` that those ports share. The rest is reserved, so that full ports do not close another.
+    pub clients_shared: usize,
     /// Connections to the peer port.
     pub peers: usize,
     /// Connections to the admin port.
@@ -33,8 +31,7 @@ impl OpenFiles {
         OpenFiles {
             limit,
             clients: limit * 3 / 8,
-            clients_total: limit * 7 / 16,
-            http: limit / 16,
+            clients_shared: limit * 5 / 16,
             peers: limit / 8,
             admins: limit / 32,
             tables,

@@ -4,6 +4,7 @@ mod bad_input;
 mod bounds;
 mod clients;
 mod collections;
+mod connections;
 mod console;
 mod consumers;
 mod conversions;
