@@ -17,8 +17,11 @@ use tokio::{
 /// How long after the start of a count `INFO` waits for it. The wait is short, because client libraries send `INFO`
 /// when they connect.
 const WAIT_MAX: Duration = Duration::from_millis(500);
-/// A count that takes less is repeated for every `INFO`.
+/// A count that takes less is repeated for every `INFO`, which waits for it.
 const SHORT_COUNT: Duration = Duration::from_millis(50);
+/// `INFO` replies at once with the result of a longer count while that is this recent. So a monitor that polls never
+/// waits for a scan, and a rare `INFO` still gets a new result.
+const RECENT: Duration = Duration::from_secs(90);
 /// The pause after a longer count, as a multiple of its duration.
 const PAUSE_FACTOR: u32 = 20;
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(5);
@@ -46,10 +49,27 @@ struct Progress {
     /// The last result. Before the first, the most that a count has found so far.
     count: KeyCount,
     started: Instant,
+    /// Until then, `INFO` waits for the running count.
+    awaited_until: Instant,
     /// How long the last count took.
     took: Duration,
     /// When the next count may start; `None` while one runs.
     next_start: Option<Instant>,
+}
+
+impl Progress {
+    fn first(now: Instant) -> Self {
+        let count = KeyCount::default();
+        Progress { count, started: now, awaited_until: now + WAIT_MAX, took: Duration::ZERO, next_start: None }
+    }
+
+    /// The start of the count after this one.
+    fn next(self, now: Instant) -> Self {
+        let is_recent = self.count.is_finished && now < self.started + RECENT;
+        let is_awaited = self.took < if is_recent { SHORT_COUNT } else { WAIT_MAX };
+        let awaited_until = if is_awaited { now + WAIT_MAX } else { now };
+        Progress { started: now, awaited_until, next_start: None, ..self }
+    }
 }
 
 /// The latest count of one database.
@@ -68,8 +88,7 @@ impl KeyCounts {
     /// may see the count.
     pub async fn get(&self, frontend: &Arc<Frontend>, keyspace: &str) -> KeyCount {
         let mut progress = self.start_if_due(frontend, keyspace);
-        let Progress { started, took, .. } = *progress.borrow();
-        let deadline = if took < WAIT_MAX { started + WAIT_MAX } else { started };
+        let deadline = progress.borrow().awaited_until;
         drop(timeout_at(deadline, progress.wait_for(|progress| progress.next_start.is_some())).await);
         progress.borrow().count
     }
@@ -77,13 +96,13 @@ impl KeyCounts {
     fn start_if_due(&self, frontend: &Arc<Frontend>, keyspace: &str) -> watch::Receiver<Progress> {
         let now = Instant::now();
         let mut counters = self.0.lock();
-        let mut next = Progress { count: KeyCount::default(), started: now, took: Duration::ZERO, next_start: None };
+        let mut next = Progress::first(now);
         if let Some(counter) = counters.get(keyspace) {
             let last = *counter.progress.borrow();
             if last.next_start.is_none_or(|next_start| now < next_start) {
                 return counter.progress.clone();
             }
-            next = Progress { count: last.count, took: last.took, ..next };
+            next = last.next(now);
         }
         let (sender, progress) = watch::channel(next);
         let mut task = JoinSet::new();
@@ -137,4 +156,26 @@ async fn count_keys(
         }
     }
     Ok(count)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn info_waits_only_for_a_short_count_or_to_replace_an_old_one() {
+        let started = Instant::now();
+        let wait = |took_ms, is_finished, age| {
+            let count = KeyCount { is_finished, ..KeyCount::default() };
+            let last = Progress { count, took: Duration::from_millis(took_ms), ..Progress::first(started) };
+            let now = started + age;
+            last.next(now).awaited_until - now
+        };
+        let scrape_interval = Duration::from_secs(60);
+        assert_eq!(wait(10, true, scrape_interval), WAIT_MAX);
+        assert_eq!(wait(100, true, scrape_interval), Duration::ZERO);
+        assert_eq!(wait(100, false, scrape_interval), WAIT_MAX);
+        assert_eq!(wait(100, true, RECENT), WAIT_MAX);
+        assert_eq!(wait(1_000, true, RECENT), Duration::ZERO);
+    }
 }
