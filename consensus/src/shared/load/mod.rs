@@ -1,7 +1,8 @@
 //! Request sampling: which shards and keys a node serves most, over the last one or two windows.
 //!
 //! Requests are numbered as they arrive. One of each 64 is sampled, at a position that a hash of the block's number
-//! selects, so a periodic workload cannot hide from the sample or dominate it.
+//! selects, so a periodic workload cannot hide from the sample or dominate it. Each operation of a batch or transaction
+//! is a request, so that the load does not depend on how clients and adapters group their work.
 //!
 //! **Invariant.** A request that is not sampled costs no lock, allocation or clock reading. A shard without a sample in
 //! the last two windows takes no memory.
@@ -90,8 +91,9 @@ impl LoadSampler {
     /// Counts writes. `is_served` is false on a replica that will redirect them, and is only called for a sample.
     #[inline]
     pub(crate) fn count_writes(&self, shard: ShardId, commands: &[WriteCommand], is_served: impl Fn() -> bool) {
-        self.pick(commands.len(), |index, random| {
-            if let Some(operation) = choose(&commands[index].operations, random)
+        let count = commands.iter().map(|command| command.operations.len()).sum();
+        self.pick(count, |index, random| {
+            if let Some(operation) = commands.iter().flat_map(|command| command.operations.iter()).nth(index)
                 && is_served()
             {
                 self.record(shard, operation.key(), RequestKind::Write, random);
@@ -109,14 +111,12 @@ impl LoadSampler {
         });
     }
 
-    /// Counts a shard's part of a transaction as one request.
+    /// Counts the steps of a shard's part of a transaction.
     pub(crate) fn count_part(&self, shard: ShardId, part: &Part, is_leading: impl Fn() -> bool) {
-        self.pick(1, |_, random| {
-            let keys: Vec<&Bytes> = part.steps.iter().filter_map(|(_, step)| data_key(step)).collect();
-            if let Some(key) = choose(&keys, random)
+        self.pick(part.steps.len(), |index, random| {
+            if let Some((key, kind)) = request_of(&part.steps[index].1)
                 && is_leading()
             {
-                let kind = if part.writes() { RequestKind::Write } else { RequestKind::LeaderRead };
                 self.record(shard, key, kind, random);
             }
         });
@@ -214,21 +214,17 @@ fn rate(samples: u64, span: Duration) -> u64 {
     ((samples * SAMPLE_INTERVAL) as f64 / span.as_secs_f64()).round() as u64
 }
 
-fn choose<T>(items: &[T], random: u64) -> Option<&T> {
-    items.get(random.checked_rem(items.len() as u64)? as usize)
-}
-
-/// The user's key that a step reads or writes.
-fn data_key(step: &Step) -> Option<&Bytes> {
+/// The user's key that a step reads or writes, and which of the two it does.
+fn request_of(step: &Step) -> Option<(&Bytes, RequestKind)> {
     match step {
-        Step::Write(Table::Data, operation) => Some(operation.key()),
+        Step::Write(Table::Data, operation) => Some((operation.key(), RequestKind::Write)),
+        Step::PutCollection(put) => Some((&put.key, RequestKind::Write)),
+        Step::SpliceCollection(splice) => Some((&splice.key, RequestKind::Write)),
         Step::Get(Key(Table::Data, key))
         | Step::Head(Key(Table::Data, key))
         | Step::Inspect(Key(Table::Data, key), _)
-        | Step::Check(Key(Table::Data, key), _) => Some(key),
-        Step::PutCollection(put) => Some(&put.key),
-        Step::SpliceCollection(splice) => Some(&splice.key),
-        Step::ReadPages(read) => Some(&read.key),
+        | Step::Check(Key(Table::Data, key), _) => Some((key, RequestKind::LeaderRead)),
+        Step::ReadPages(read) => Some((&read.key, RequestKind::LeaderRead)),
         _ => None,
     }
 }
