@@ -1,6 +1,6 @@
 //! Evaluates commands against a view, and turns the result into a commit that checks every read.
 
-use super::table::{Command, Flag, Handler};
+use super::table::{Command, Flag, Handler, Spec};
 use crate::{
     Server,
     publication::Publication,
@@ -65,12 +65,18 @@ pub fn run_pure(view: &mut View<'_>, Command { spec, args }: &Command) -> Reply 
         unreachable!("{} is not a function over the view", spec.name)
     };
     let lookups_before = view.lookups;
+    view.reads_only_heads = reads_only_heads(spec);
     view.argument_bytes = args.iter().skip(2).map(Bytes::len).max().unwrap_or(0);
     let reply = Reply::from(run(view, args));
     if spec.is_write() {
         view.lookups = lookups_before;
     }
     reply
+}
+
+/// Whether a command uses only the existence and the expiry of its keys.
+pub fn reads_only_heads(spec: &Spec) -> bool {
+    matches!(spec.name, "del" | "unlink" | "exists" | "touch" | "ttl" | "pttl" | "expiretime" | "pexpiretime")
 }
 
 /// Whether a command needs no fetch, and changes a buffered string in place unless a savepoint holds that too.

@@ -3,7 +3,11 @@
 //!
 //! A *head* is an entry without its value and type. It has the version and the expiry.
 
-use super::{evaluation::version_of, table::Command, transaction::fetch_each};
+use super::{
+    evaluation::{reads_only_heads, version_of},
+    table::Command,
+    transaction::fetch_each,
+};
 use crate::{
     reply::{Code, Error, REPLY_BYTES_MAX, REPLY_TOO_LARGE, Result},
     store::{GETS_MAX, Store, shard_of},
@@ -31,14 +35,26 @@ const CHANGING: Error =
 pub async fn fetch_apart(
     store: &mut Store,
     commands: &[Command],
-    keys: BTreeSet<Key>,
+    mut keys: BTreeSet<Key>,
     level: Option<ReadLevel>,
 ) -> Result<Entries> {
-    // For a few small values, gets cost less than transactions.
-    if needs_values(commands) || (keys.len() <= GETS_MAX && !keys.iter().any(|key| store.fills_batch(key.0, GETS_MAX)))
-    {
+    let heads = keys_without_values(commands, &keys);
+    if are_few_and_small(store, &heads) {
         return fetch_each(store, keys, level).await;
     }
+    keys.retain(|key| !heads.contains(key));
+    let mut entries = fetch_each(store, keys, level).await?;
+    entries.extend(fetch_heads(store, heads, level).await?);
+    Ok(entries)
+}
+
+/// Whether gets of these keys probably cost less than a read of their heads.
+pub fn are_few_and_small(store: &Store, keys: &BTreeSet<Key>) -> bool {
+    keys.len() <= GETS_MAX && !keys.iter().any(|key| store.fills_batch(key.0, GETS_MAX))
+}
+
+/// Reads the head of each key on its own.
+pub async fn fetch_heads(store: &mut Store, keys: BTreeSet<Key>, level: Option<ReadLevel>) -> Result<Entries> {
     let mut groups: BTreeMap<(usize, ShardId), Vec<Bytes>> = BTreeMap::new();
     for (db, name) in keys {
         let keyspace = store.keyspace(db).await?;
@@ -67,16 +83,15 @@ pub async fn fetch_together(
     keys: BTreeSet<Key>,
     reservation: Option<&Bytes>,
 ) -> Result<Entries> {
-    if !needs_values(commands) {
-        return read_snapshot(store, &keys, &BTreeSet::new(), reservation).await;
-    }
-    let found = store.read_together(keys.iter().cloned().collect(), reservation).await;
-    match found {
-        Ok(entries) => Ok(keys.into_iter().zip(entries).collect()),
+    let heads = keys_without_values(commands, &keys);
+    let with_values: BTreeSet<Key> = keys.difference(&heads).cloned().collect();
+    match read_snapshot(store, &keys, &with_values, reservation).await {
         // The values may be too large for one transaction, so they are read in parts. Any other refusal recurs there
         // and is reported.
-        Err(error) if error.code == Code::Err => Box::pin(read_and_validate(store, keys, reservation)).await,
-        Err(error) => Err(error),
+        Err(error) if error.code == Code::Err && !with_values.is_empty() => {
+            Box::pin(read_and_validate(store, keys, reservation)).await
+        }
+        found => found,
     }
 }
 
@@ -98,9 +113,16 @@ pub async fn heads_with_gets(
     Ok(heads)
 }
 
-fn needs_values(commands: &[Command]) -> bool {
-    const HEADS_ONLY: [&str; 8] = ["del", "unlink", "exists", "touch", "ttl", "pttl", "expiretime", "pexpiretime"];
-    commands.iter().any(|command| !HEADS_ONLY.contains(&command.spec.name))
+/// Those of `keys` whose heads are enough for `commands`.
+fn keys_without_values(commands: &[Command], keys: &BTreeSet<Key>) -> BTreeSet<Key> {
+    let others = || commands.iter().filter(|command| !reads_only_heads(command.spec));
+    let needs_every_value = !commands.is_empty() && others().count() == commands.len();
+    // `SORT` is the only command that reads keys which are not among its arguments.
+    if needs_every_value || others().any(|command| matches!(command.spec.name, "sort" | "sort_ro")) {
+        return BTreeSet::new();
+    }
+    let arguments: BTreeSet<&Bytes> = others().flat_map(|command| &command.args).collect();
+    keys.iter().filter(|(_, name)| !arguments.contains(name)).cloned().collect()
 }
 
 /// A snapshot of more bytes than one transaction returns.

@@ -291,7 +291,7 @@ impl Transaction<'_> {
     /// Which keys the commands read may depend on values, as in `SORT BY`, so the keys are found by running the
     /// commands. The first pass runs on no rows. Each pass notes the keys that it reads, and if one was not fetched,
     /// its result is discarded, all keys so far are fetched, and the next pass runs. The set of keys only grows and is
-    /// bounded, so the passes end.
+    /// bounded, so the passes end. A pipeline of writes to collections needs no first pass, since it names its keys.
     ///
     /// The rows of the last pass must come from one state. Commands that may write fetch each key on its own, which is
     /// cheap, because their commit checks every read. If they turn out to write nothing, no commit follows, so the keys
@@ -310,9 +310,13 @@ impl Transaction<'_> {
         let mut is_snapshot = true;
         let mut may_be_local = self.may_read_locally();
         let mut is_local = false;
+        let mut first_pass = self.predict_first_pass();
         loop {
             yield_if_large(self.commands.len().max(stored.len())).await;
-            let evaluation = self.evaluate(&stored, pages, None).await?;
+            let evaluation = match first_pass.take() {
+                Some(evaluation) => evaluation,
+                None => self.evaluate(&stored, pages, None).await?,
+            };
             yield_if_large(self.commands.len().max(evaluation.reads.len())).await;
             let mut level = self.check_keyspaces(&evaluation, may_write).await?;
             if reservation.is_some() {
@@ -351,6 +355,26 @@ impl Transaction<'_> {
                 is_snapshot = true;
             }
         }
+    }
+
+    /// An evaluation with only the reads of the first pass, if each command reads the one key that it names. A command
+    /// with bad arguments reads nothing. If the needless read of its key is refused, the commands run one by one.
+    fn predict_first_pass(&self) -> Option<Evaluation> {
+        if !self.is_combined() {
+            return None;
+        }
+        let nothing = Entries::new();
+        let mut view = View::new(self.db, &self.store.numbering, 0, &nothing);
+        for Command { spec, args } in self.commands {
+            let mut keys = spec.keys_in(args);
+            let key = keys.next()?;
+            let reads_key = (spec.is_collection() && spec.is_write()) || spec.shortcut == Shortcut::Expire;
+            if !reads_key || keys.next().is_some() || !can_exist(key) {
+                return None;
+            }
+            view.reads.insert((self.db, key.clone()));
+        }
+        Some(Evaluation::new(view, Replies::default()))
     }
 
     async fn fetch_snapshot(&mut self, keys: BTreeSet<Key>, reservation: &mut Option<Bytes>) -> Result<Entries> {

@@ -1,7 +1,7 @@
 //! The stored state that commands need, and what has been fetched of it.
 
 use bytes::Bytes;
-use kvorum_api::{collection::PageId, frame::Entry};
+use kvorum_api::{Version, collection::PageId, frame::Entry};
 use kvorum_collections::Pages;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,6 +18,8 @@ pub type MissingPages = BTreeMap<Key, BTreeSet<PageId>>;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fetch {
     Key(Key),
+    /// A key whose value is not needed.
+    Head(Key),
     /// The keys that start with this one.
     Prefix(Key),
 }
@@ -26,6 +28,8 @@ pub enum Fetch {
 #[derive(Clone, Debug, Default)]
 pub struct Fetched {
     pub entries: Entries,
+    /// Keys that exist and were read without their values and types. They are not in `entries`.
+    pub heads: Entries,
     /// By prefix.
     pub listings: BTreeMap<Key, Listing>,
     pub pages: PageMap,
@@ -39,11 +43,40 @@ pub struct Listing {
     pub fingerprint: Bytes,
 }
 
+impl Fetch {
+    pub fn key(&self) -> &Key {
+        let (Fetch::Key(key) | Fetch::Head(key) | Fetch::Prefix(key)) = self;
+        key
+    }
+}
+
 impl Fetched {
+    /// The version of a key's row or head; `None` if it is absent or was not fetched.
+    pub fn version_of(&self, key: &Key) -> Option<Version> {
+        let found = self.entries.get(key).or_else(|| self.heads.get(key))?;
+        Some(found.as_ref()?.version)
+    }
+
+    /// Adds the result of a read without the value. Of an absent key, that is all there is to know.
+    pub fn add_head(&mut self, key: Key, head: Option<Entry>) {
+        if head.is_some() {
+            self.heads.insert(key, head);
+        } else {
+            self.entries.insert(key, None);
+        }
+    }
+
     /// Adds newly fetched state. Rows that were fetched before are kept, because commands have already seen them.
+    /// A row replaces its head.
     pub fn extend(&mut self, more: Fetched) {
         for (key, entry) in more.entries {
+            self.heads.remove(&key);
             self.entries.entry(key).or_insert(entry);
+        }
+        for (key, head) in more.heads {
+            if !self.entries.contains_key(&key) {
+                self.heads.entry(key).or_insert(head);
+            }
         }
         for (prefix, listing) in more.listings {
             self.listings.entry(prefix).or_insert(listing);

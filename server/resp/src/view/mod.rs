@@ -82,6 +82,8 @@ pub struct View<'a> {
     pub bounds: BTreeMap<usize, (u64, &'static str)>,
     /// The size of the running command's longest argument, if it may become an element of a collection.
     pub argument_bytes: usize,
+    /// Whether the running command needs neither the values nor the types of its keys.
+    pub reads_only_heads: bool,
     /// The keys whose stored state was used.
     pub reads: BTreeSet<Key>,
     /// The keys that a test of their existence has found absent, as when a lock is taken.
@@ -102,6 +104,8 @@ pub struct View<'a> {
     pub publications: Vec<Publication>,
     pub lookups: Lookups,
     stored: Cow<'a, Entries>,
+    /// As [`Fetched::heads`].
+    heads: Entries,
     listings: BTreeMap<Key, Listing>,
     pub pages: PageMap,
     /// Collections as they are stored.
@@ -132,6 +136,7 @@ impl<'a> View<'a> {
             seed: 0,
             bounds: BTreeMap::new(),
             argument_bytes: 0,
+            reads_only_heads: false,
             reads: BTreeSet::new(),
             tested: BTreeSet::new(),
             writes: BTreeMap::new(),
@@ -144,6 +149,7 @@ impl<'a> View<'a> {
             publications: Vec::new(),
             lookups: Lookups::default(),
             stored: Cow::Borrowed(stored),
+            heads: Entries::new(),
             listings: BTreeMap::new(),
             pages: PageMap::new(),
             opened: BTreeMap::new(),
@@ -155,11 +161,18 @@ impl<'a> View<'a> {
     /// Adds stored state, for a script that goes on after a fetch.
     pub fn add(&mut self, more: Fetched) {
         let entries = std::mem::take(self.stored.to_mut());
-        let mut all = Fetched { entries, listings: std::mem::take(&mut self.listings), pages: PageMap::new() };
+        let heads = std::mem::take(&mut self.heads);
+        let mut all = Fetched { entries, heads, listings: std::mem::take(&mut self.listings), pages: PageMap::new() };
         all.extend(more);
         self.stored = Cow::Owned(all.entries);
+        self.heads = all.heads;
         self.listings = all.listings;
         self.add_pages(all.pages);
+    }
+
+    /// Whether a key was fetched without its value.
+    pub fn has_only_head(&self, key: &Key) -> bool {
+        self.heads.contains_key(key)
     }
 
     pub fn add_pages(&mut self, pages: PageMap) {
@@ -189,8 +202,10 @@ impl<'a> View<'a> {
             return None;
         }
         self.reads.insert(key.clone());
-        let Some(entry) = self.stored.get(key) else {
-            self.missing.push(Fetch::Key(key.clone()));
+        let head = if self.reads_only_heads { self.heads.get(key) } else { None };
+        let Some(entry) = self.stored.get(key).or(head) else {
+            let key = key.clone();
+            self.missing.push(if self.reads_only_heads { Fetch::Head(key) } else { Fetch::Key(key) });
             return None;
         };
         entry.as_ref().map(Found::Stored)

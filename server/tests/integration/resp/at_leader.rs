@@ -4,11 +4,11 @@ use super::{Redis, encode, metric, tcp};
 use crate::{
     cluster::{Cluster, Kvd, certificates::TestCa, first_data_replica, program::kvctl, wait_until},
     links,
-    splits::split_at,
+    splits::{client_of, split_at},
 };
 use futures::StreamExt as _;
 use kvorum_api::proto::Action;
-use kvorum_client::{Client, Options, Security, auth::grant, watch::Event};
+use kvorum_client::{Client, Options, Security, admin::hot::ListHotRequest, auth::grant, watch::Event};
 use rustix::process::Signal;
 use std::{
     net::Shutdown,
@@ -122,6 +122,80 @@ async fn writes_to_different_keys_share_a_transaction_and_keep_their_own_replies
         assert_eq!(redis.read(), "*1 $1 x");
     }
     assert_eq!(metric(node, "kv_server_redis_commands_combined_total"), combined);
+}
+
+/// The common keys come last, where they choose no queue of a key.
+#[tokio::test]
+async fn pipelines_with_common_keys_share_a_transaction_instead_of_conflicting() {
+    const CLIENTS: usize = 24;
+    const ROUNDS: usize = 5;
+    const COMMANDS: &str = "kv_consensus_commands_total";
+    let cluster = Cluster::start_with(1, |_| TIMEOUTS.to_owned()).await;
+    let node = &cluster.nodes[0];
+    let mut clients = Vec::from_iter((0..CLIENTS).map(|_| Redis::connect(node, 0)));
+    clients[0].wait_for("SET awake x", "+OK");
+    // The second command is a script that stands for a rate limiter.
+    let script = "EVAL return(redis.call('incr',KEYS[1])) 1";
+    for (name, command, argument) in [("list", "RPUSH", " x"), ("count", script, "")] {
+        let write = |key: String| encode(&format!("{command} {name}-{key}{argument}"));
+        let before = metric(node, COMMANDS);
+        let mut counts = Vec::new();
+        for round in 1..=ROUNDS {
+            pause(node).await;
+            for (index, redis) in clients.iter_mut().enumerate() {
+                let mut pipeline: String = (0..8).map(|key| write(format!("{index}-{key}"))).collect();
+                pipeline += &write("common".to_owned()).repeat(2);
+                redis.send(pipeline);
+            }
+            node.signal(Signal::CONT);
+            for redis in &mut clients {
+                for _ in 0..8 {
+                    assert_eq!(redis.read(), format!(":{round}"));
+                }
+                let count: usize = redis.read()[1..].parse().unwrap();
+                assert_eq!(redis.read(), format!(":{}", count + 1));
+                counts.push(count);
+            }
+        }
+        counts.sort_unstable();
+        assert_eq!(counts, Vec::from_iter((0..CLIENTS * ROUNDS).map(|number| 2 * number + 1)));
+        let logged = metric(node, COMMANDS) - before;
+        assert!(logged < (CLIENTS * ROUNDS * 3 / 4) as u64, "{name}: {logged} commands were logged");
+    }
+
+    // An empty key makes the shared transaction fail. Only its own command may get the error.
+    pause(node).await;
+    for (index, redis) in clients.iter_mut().enumerate() {
+        let key = if index == 5 { "\"\"" } else { "shared" };
+        let own = encode(&format!("RPUSH own-{index} x"));
+        redis.send([own.clone(), encode(&format!("RPUSH {key} x")), own].concat());
+    }
+    node.signal(Signal::CONT);
+    for (index, redis) in clients.iter_mut().enumerate() {
+        assert_eq!(redis.read(), ":1");
+        let reply = redis.read();
+        assert!(reply.starts_with(if index == 5 { "-ERR" } else { ":" }), "{reply}");
+        assert_eq!(redis.read(), ":2");
+    }
+    assert_eq!(clients[0].call("LLEN shared"), format!(":{}", CLIENTS - 1));
+}
+
+/// The window outlasts the test, so a rate is a count divided by 600 seconds: 16 for 9,600 commands.
+#[tokio::test]
+async fn each_command_of_a_pipeline_counts_as_load() {
+    let cluster = Cluster::start_with(1, |_| format!("[balance]\nload_window = \"10m\"\n{TIMEOUTS}")).await;
+    let client = client_of(&cluster);
+    let mut redis = Redis::connect(&cluster.nodes[0], 0);
+    redis.wait_for("SET awake x", "+OK");
+    for (name, argument, writes_min) in [("GET", "", 0), ("SET", " x", 14), ("RPUSH", " x", 28)] {
+        let commands = Vec::from_iter((0..64).map(|key| format!("{name} {name}-{key}{argument}")));
+        for _ in 0..150 {
+            assert!(redis.pipeline(&commands).iter().all(|reply| !reply.starts_with('-')));
+        }
+        let filter = ListHotRequest { keyspace: "default".to_owned(), limit: 0 };
+        let shard = client.admin().hot_shards(filter).await.unwrap().shards.remove(0);
+        assert!(shard.reads_per_second >= 14 && shard.writes_per_second >= writes_min, "{name}: {shard:?}");
+    }
 }
 
 #[tokio::test]

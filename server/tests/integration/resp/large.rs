@@ -1,6 +1,7 @@
 //! Transactions and commands of more than 1,000 keys, as cache libraries send them.
 
-use super::{Redis, start, strings};
+use super::{DATABASES, Redis, scripts::request, start, strings};
+use crate::cluster::Cluster;
 use std::fmt::Write as _;
 
 const KEYS_MAX: usize = 100_000;
@@ -48,6 +49,55 @@ async fn commands_of_many_large_values_work_and_stay_atomic() {
     let values = strings(&reply);
     assert!(values[0] == values[1] && values[2..] == [value.as_str(); 30], "{reply:.300}");
     assert_eq!(redis.exec(&for_each_key("UNLINK", 70, "")), format!("*70{}", " :1".repeat(70)));
+}
+
+/// Together the values exceed what a script or a `MULTI` may read.
+#[tokio::test]
+async fn scripts_and_multi_test_and_delete_large_values_without_reading_them() {
+    const COUNT: usize = 70;
+    let databases = DATABASES.replace("[redis]", "[redis]\nscript_time_max = \"60s\"");
+    let cluster = Cluster::start_with(1, |_| format!("[limits]\nrequest_timeout_default = \"30s\"\n{databases}")).await;
+    let value = "v".repeat(1_000_000);
+    let fill = |db: usize| {
+        let mut redis = Redis::connect(&cluster.nodes[0], db);
+        for number in 0..COUNT {
+            redis.expect(&format!("SET page:{number} {value} EXAT 4102444800"), "+OK");
+        }
+        redis.expect(&with_keys("SADD tag", COUNT, ""), ":");
+        redis
+    };
+    let eval = |redis: &mut Redis, script: &str, keys: &str| {
+        let script = format!("local pages = redis.call('smembers', 'tag') {script}");
+        redis.send(request(&[vec!["EVAL", script.as_str()], keys.split(' ').collect()].concat()));
+        redis.read()
+    };
+    let sum_of = |name: &str| {
+        format!("local sum = 0 for _, page in ipairs(pages) do sum = sum + redis.call('{name}', page) end return sum")
+    };
+
+    let mut redis = fill(0);
+    assert_eq!(eval(&mut redis, "return redis.call('exists', unpack(pages))", "0"), ":70");
+    assert_eq!(eval(&mut redis, &sum_of("exists"), "0"), ":70");
+    let value_after_head = "redis.call('exists', unpack(pages)) \
+                            return {redis.call('expiretime', 'page:1'), redis.call('strlen', 'page:1'), \
+                                    redis.pcall('rpush', 'page:2', 'x')}";
+    let reply = eval(&mut redis, value_after_head, "0");
+    assert!(reply.starts_with("*3 :4102444") && reply.contains(" :1000000 -WRONGTYPE"), "{reply}");
+    // These values exceed one transaction, so they are confirmed by their versions.
+    assert_eq!(eval(&mut redis, "return #redis.call('mget', unpack(pages, 1, 20))", "0"), ":20");
+    let reply = eval(&mut redis, &sum_of("strlen"), "0");
+    assert!(reply.starts_with("-ERR a script may read at most 64 MiB"), "{reply}");
+    assert_eq!(eval(&mut redis, &sum_of("unlink"), "0"), ":70");
+    redis.expect(&with_keys("EXISTS", COUNT, ""), ":0");
+
+    let replace = "return {redis.call('del', unpack(pages)), redis.call('rpush', 'page:0', 'x')}";
+    for keys in ["0".to_owned(), with_keys("70", COUNT, "")] {
+        let mut redis = fill(1);
+        assert_eq!(eval(&mut redis, replace, &keys), "*2 :70 :1");
+        assert_eq!(redis.pipeline(&[with_keys("EXISTS", COUNT, "").as_str(), "LLEN page:0"]), [":1", ":1"]);
+    }
+    let commands = ["STRLEN page:0".to_owned(), with_keys("DEL", COUNT, ""), "SCARD tag".to_owned()];
+    assert_eq!(fill(1).exec(&commands), "*3 :1000000 :70 :70");
 }
 
 /// A command with `count` keys, each followed by `suffix`.

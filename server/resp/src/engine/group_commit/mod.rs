@@ -1,12 +1,13 @@
 //! Group commit: runs batches of commands in shared transactions at their leader, and repeats them after outages.
 //!
 //! ```text
-//!   pipeline, MULTI or pops ─▶ batch ─▶ the leader, or else this node ─▶ queue of a key ─▶ one transaction for many
+//!   pipeline, MULTI or pops ─▶ batch ─▶ the leader, or else this node ─▶ queues of a key and a shard ─▶ one commit
 //! ```
 //!
 //! **Invariant.** Commands are repeated only after an attempt that certainly had no effect.
 
 mod batch;
+mod claims;
 mod pipelined;
 mod queue;
 

@@ -3,22 +3,27 @@
 //! They wait in turn. The batch whose turn it is runs the waiting batches of its user after its own, and commits
 //! them as one transaction. The queue only saves work: the commit still checks every read.
 //!
-//! Most of a small write's CPU time goes into its transaction. So lone writes to different keys of a shard share
-//! one too, if they get their turns at the same moment. They wait for no earlier commit of the shard.
+//! Most of a small write's CPU time goes into its transaction. So lone writes and pipelines to different keys of a
+//! shard share one too, if they get their turns at the same moment. Two pipelines of many keys often have one in
+//! common, and one of them would be evaluated in vain. So a batch waits for the running transactions that have claimed
+//! one of its keys, and for no other commit of the shard.
 //!
 //! **Invariant.** Commands are combined only if their callers have the same grants, and only before their reads.
 
-use super::{Batch, Outcome, WITHDRAWN};
+use super::{
+    Batch, Outcome, WITHDRAWN,
+    claims::{Claim, Claims},
+};
 use crate::{
     engine::{
         table::Command,
         transaction::{Execution, Transaction},
     },
     reply::{Code, Error, Result},
-    store::Store,
+    store::{Store, only_shard},
 };
 use bytes::Bytes;
-use kvorum_api::{SessionToken, ShardId, frame::Operation};
+use kvorum_api::{SessionToken, ShardId, frame::Operation, limits::TXN_OPERATIONS_MAX};
 use parking_lot::Mutex;
 use std::{
     borrow::Cow,
@@ -32,15 +37,16 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-/// The weight of the commands of several connections in one commit.
-const COMBINED_WEIGHT_MAX: usize = 1_024;
-/// How long a batch keeps its turn. A transaction that takes longer continues, but the next one starts beside it.
+/// The weight of the commands of several connections in one commit. A leader reads this many keys without a read round.
+const COMBINED_WEIGHT_MAX: usize = TXN_OPERATIONS_MAX;
+/// How long a batch keeps its turn and its claim. A transaction that takes longer continues, but the next one starts
+/// beside it.
 const TURN_TIME_MAX: Duration = Duration::from_secs(1);
 
 const NO_TURN: Error = Error::coded(Code::TryAgain, "other commands on its key took too long: send it again");
 
 /// Callers whose commands may run under the credential of any one of them.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Group {
     /// The user, with the scope of its token.
     id_space: u128,
@@ -73,19 +79,31 @@ struct Waiter {
     group: Group,
     batch: Arc<Batch>,
     weight: usize,
+    /// Whether it shares its transaction with no other batch.
+    is_exclusive: bool,
+    /// In the queue of a shard: the batches that it has taken along from the queue of its key. `weight` includes them.
+    followers: Vec<Waiter>,
+    /// In the queue of a shard: its keys and those of its followers.
+    keys: Vec<Bytes>,
     answer: oneshot::Sender<Answer>,
 }
 
-struct Answer {
-    result: Result<Outcome>,
-    /// The tokens of the session that has committed.
-    tokens: BTreeMap<String, Arc<SessionToken>>,
+enum Answer {
+    /// The result, and the tokens of the session that has committed.
+    Done(Result<Outcome>, BTreeMap<String, Arc<SessionToken>>),
+    /// The transaction was refused, which may be the fault of another batch. This one must run without the others.
+    RunAlone,
 }
+
+/// `None` if the task that had taken the batch has ended.
+type Answered = Option<Answer>;
 
 #[derive(Default)]
 struct Queue {
+    /// In the queue of a key, the right to run. In that of a shard, the right to wait for claimed keys.
     turn: sync::Mutex<()>,
     waiters: Mutex<Vec<Waiter>>,
+    claims: Claims,
 }
 
 /// The queues that are in use, each with the number of its places.
@@ -94,6 +112,7 @@ type QueueTable<K> = Mutex<BTreeMap<(usize, K), (Arc<Queue>, usize)>>;
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct ShardQueueId {
     shard: ShardId,
+    group: Group,
     /// A script's text or digest. A script may be slow or read other shards, so it shares only with its own calls.
     script: Option<Bytes>,
 }
@@ -164,16 +183,17 @@ impl Queue {
         Some(waiters.remove(index))
     }
 
-    /// Returns `own` and the waiters that can share its transaction, which leave the queue.
-    fn take_group(&self, own: Waiter) -> Vec<Waiter> {
-        if own.batch.is_exclusive {
+    /// Returns `own` and the waiters that can share its transaction, which leave the queue. `admits` has the last word
+    /// on each.
+    fn take_group(&self, own: Waiter, mut admits: impl FnMut(&Waiter) -> bool) -> Vec<Waiter> {
+        if own.is_exclusive {
             return vec![own];
         }
         let group = own.group;
         let mut weight = own.weight;
         let joins = |waiter: &mut Waiter| {
-            let is_taken =
-                waiter.group == group && !waiter.batch.is_exclusive && weight + waiter.weight <= COMBINED_WEIGHT_MAX;
+            let fits = waiter.group == group && !waiter.is_exclusive && weight + waiter.weight <= COMBINED_WEIGHT_MAX;
+            let is_taken = fits && admits(waiter);
             if is_taken {
                 weight += waiter.weight;
             }
@@ -183,94 +203,188 @@ impl Queue {
         members.extend(self.waiters.lock().extract_if(.., joins));
         members
     }
+
+    /// Takes a batch out of the queue of a shard, once `claim` has its keys. `None` if another connection has taken the
+    /// batch, or if it was answered because `deadline` has passed.
+    async fn claim_keys(&self, batch: &Arc<Batch>, claim: &mut Claim<'_>, deadline: Instant) -> Option<Waiter> {
+        {
+            let mut waiters = self.waiters.lock();
+            let index = waiters.iter().position(|waiter| Arc::ptr_eq(&waiter.batch, batch))?;
+            if claim.try_add(&waiters[index].keys) {
+                return Some(waiters.remove(index));
+            }
+        }
+        let turn = timeout_at(deadline, self.turn.lock()).await;
+        let own = self.remove(batch)?;
+        if turn.is_err() {
+            for member in own.with_followers() {
+                member.send(Answer::Done(Err(NO_TURN), BTreeMap::new()));
+            }
+            return None;
+        }
+        // A batch that does not get its keys in time starts without them, and may then lose a conflict.
+        let _ = timeout(TURN_TIME_MAX, claim.add(&own.keys)).await;
+        Some(own)
+    }
 }
 
 impl Waiter {
+    /// Makes a group one waiter, so that another connection takes all of it or nothing.
+    fn of_group(mut members: Vec<Waiter>) -> Waiter {
+        let keys = members.iter().flat_map(|member| member.batch.keys()).cloned().collect();
+        let weight = members.iter().map(|member| member.weight).sum();
+        let first = members.remove(0);
+        Waiter { weight, followers: members, keys, ..first }
+    }
+
+    fn with_followers(mut self) -> impl Iterator<Item = Waiter> {
+        let followers = std::mem::take(&mut self.followers);
+        std::iter::once(self).chain(followers)
+    }
+
+    fn send(self, answer: Answer) {
+        drop(self.answer.send(answer));
+    }
+
     fn finish(self, store: &Store, result: Result<Outcome>) {
-        drop(self.answer.send(Answer { result, tokens: store.session.tokens() }));
+        self.send(Answer::Done(result, store.session.tokens()));
     }
 }
 
 /// Runs a batch on this node, in the queue of one of `keys`.
 pub async fn run(store: &mut Store, batch: &Arc<Batch>, keys: BTreeSet<Bytes>, deadline: Instant) -> Result<Outcome> {
     let server = store.server.clone();
-    let (answer, mut answered) = oneshot::channel();
-    let own = Waiter { group: Group::of(store, batch.db)?, batch: batch.clone(), weight: batch.weight(), answer };
+    let group = Group::of(store, batch.db)?;
     let place = Place::enter(&server.queues.by_key, batch.db, keys);
-    let answer = if let Some(Place { queue, .. }) = &place {
-        queue.waiters.lock().push(own);
-        let deadline = deadline.min(batch.deadline().unwrap_or(deadline));
-        tokio::select! {
-            biased;
-            answer = &mut answered => answer,
-            turn = timeout_at(deadline, queue.turn.lock()) => {
-                match (queue.remove(batch), turn) {
-                    (Some(own), Ok(turn)) => {
-                        let work = async {
-                            let members = combine_in_shard(store, queue.take_group(own)).await;
-                            run_group(store, members).await;
-                            answered.await
-                        };
-                        during_turn(turn, work).await
-                    }
-                    (Some(_), Err(_)) if batch.is_withdrawn() => return Ok(Outcome::Withdrawn),
-                    (Some(_), Err(_)) => return Err(NO_TURN),
-                    // Another connection has taken the batch into its transaction, and will answer it.
-                    (None, turn) => {
-                        drop(turn);
-                        answered.await
-                    }
-                }
+    let deadline = deadline.min(batch.deadline().unwrap_or(deadline));
+    let mut is_exclusive = batch.is_exclusive;
+    loop {
+        let (answer, answered) = oneshot::channel();
+        let own = Waiter {
+            group,
+            batch: batch.clone(),
+            weight: batch.weight(),
+            is_exclusive,
+            followers: Vec::new(),
+            keys: Vec::new(),
+            answer,
+        };
+        let answer = match &place {
+            Some(place) => run_in_turn(store, &place.queue, own, answered, deadline).await,
+            None => {
+                run_group(store, vec![own]).await;
+                answered.await.ok()
             }
+        };
+        match answer {
+            Some(Answer::Done(result, tokens)) => {
+                store.session.adopt(tokens);
+                return result;
+            }
+            Some(Answer::RunAlone) => is_exclusive = true,
+            None => return Err(Error::coded(Code::Unknown, "the connection that ran the command has ended")),
         }
-    } else {
-        run_group(store, vec![own]).await;
-        answered.await
-    };
-    let answer = answer.map_err(|_| Error::coded(Code::Unknown, "the connection that ran the command has ended"))?;
-    store.session.adopt(answer.tokens);
-    answer.result
-}
-
-/// Adds the lone writes that other connections have ready for the same shard. Returns no members if another connection
-/// has taken this write into its own transaction.
-async fn combine_in_shard(store: &Store, mut members: Vec<Waiter>) -> Vec<Waiter> {
-    let [only] = members.as_slice() else { return members };
-    let batch = only.batch.clone();
-    let ids = BTreeSet::from_iter(shard_queue_of(store, only));
-    let Some(place) = Place::enter(&store.server.queues.by_shard, batch.db, ids) else { return members };
-    place.queue.waiters.lock().append(&mut members);
-    // Yielding lets the other connections that have input add their writes to the queue first.
-    tokio::task::yield_now().await;
-    match place.queue.remove(&batch) {
-        Some(own) => place.queue.take_group(own),
-        None => Vec::new(),
     }
 }
 
-/// The shard queue for a script or a collection write that names one key; `None` if the command is likely to delay the
-/// writes that would share its transaction.
+/// Waits in the queue of a key, until the batch has its turn or another connection has run it.
+async fn run_in_turn(
+    store: &mut Store,
+    queue: &Queue,
+    own: Waiter,
+    mut answered: oneshot::Receiver<Answer>,
+    deadline: Instant,
+) -> Answered {
+    let batch = own.batch.clone();
+    queue.waiters.lock().push(own);
+    let turn = tokio::select! {
+        biased;
+        answer = &mut answered => return answer.ok(),
+        turn = timeout_at(deadline, queue.turn.lock()) => turn,
+    };
+    match (queue.remove(&batch), turn) {
+        (Some(own), Ok(turn)) => {
+            let members = queue.take_group(own, |_| true);
+            return during_turn(turn, run_in_shard(store, members, answered, deadline)).await;
+        }
+        (Some(own), Err(_)) if batch.is_withdrawn() => own.finish(store, Ok(Outcome::Withdrawn)),
+        (Some(own), Err(_)) => own.finish(store, Err(NO_TURN)),
+        // Another connection has taken the batch into its transaction, and will answer it.
+        (None, turn) => drop(turn),
+    }
+    answered.await.ok()
+}
+
+/// Runs the group of a key's queue, and returns the answer to its first member. If it can, the group shares a
+/// transaction with the writes that other connections have ready for the same shard.
+async fn run_in_shard(
+    store: &mut Store,
+    members: Vec<Waiter>,
+    mut answered: oneshot::Receiver<Answer>,
+    deadline: Instant,
+) -> Answered {
+    let server = store.server.clone();
+    let batch = members[0].batch.clone();
+    let is_common = |id: &ShardQueueId| members[1..].iter().all(|it| shard_queue_of(store, it).as_ref() == Some(id));
+    let id = shard_queue_of(store, &members[0]).filter(is_common);
+    let place = Place::enter(&server.queues.by_shard, batch.db, BTreeSet::from_iter(id));
+    let Some(Place { queue, .. }) = &place else {
+        run_group(store, members).await;
+        return answered.await.ok();
+    };
+    queue.waiters.lock().push(Waiter::of_group(members));
+    // Yielding lets the other connections that have input add their writes to the queue first.
+    tokio::task::yield_now().await;
+    let mut claim = queue.claims.open();
+    let own = tokio::select! {
+        biased;
+        answer = &mut answered => return answer.ok(),
+        own = queue.claim_keys(&batch, &mut claim, deadline) => own,
+    };
+    if let Some(own) = own {
+        let taken = queue.take_group(own, |waiter| claim.try_add(&waiter.keys));
+        let members = taken.into_iter().flat_map(Waiter::with_followers).collect();
+        during_turn(claim, run_group(store, members)).await;
+    }
+    answered.await.ok()
+}
+
+/// The shard queue for a batch whose commands each write one key; `None` if the batch is likely to delay the writes
+/// that would share its transaction.
 fn shard_queue_of(store: &Store, waiter: &Waiter) -> Option<ShardQueueId> {
     let server = &store.server;
     let batch = &waiter.batch;
-    let [command] = batch.commands.as_slice() else { return None };
-    let script = if command.spec.is_eval() { Some(command.args[1].clone()) } else { None };
-    let is_shareable = script.is_some() || command.spec.is_collection();
-    if !is_shareable || batch.is_exclusive || !batch.pops.is_empty() || !waiter.group.is_shared() {
+    // While the time is in doubt, the other writes would share the `TRYAGAIN` of a command that needs it.
+    let is_in_doubt = server.frontend.node.time_doubt().is_some();
+    if waiter.is_exclusive || !batch.pops.is_empty() || !waiter.group.is_shared() || is_in_doubt {
         return None;
     }
-    // A command stays alone if it reads a whole collection, may read other shards as `SORT BY` does, or runs while the
-    // time is in doubt. The other writes would share its delay or its `TRYAGAIN`.
-    if matches!(command.spec.name, "sort" | "lrem" | "linsert") || server.frontend.node.time_doubt().is_some() {
+    let mut scripts = batch.commands.iter().filter(|command| command.spec.is_eval()).map(|command| &command.args[1]);
+    let script = scripts.next();
+    if !batch.commands.iter().all(is_small_write) || scripts.any(|other| Some(other) != script) {
         return None;
     }
-    let mut keys = batch.keys();
-    let key = keys.next()?;
-    if keys.next().is_some() || server.contention.includes_any(std::iter::once((batch.db, key.clone()))) {
+    let key = batch.keys().next()?;
+    // A lone write of a string is a cheap plain write, and a lone write of a contended key waits for a reservation.
+    // Contended keys do not keep a pipeline out, because it would then cause the next conflict in the shard.
+    if let [Command { spec, .. }] = batch.commands.as_slice() {
+        let is_contended = server.contention.includes_any(std::iter::once((batch.db, key.clone())));
+        if is_contended || !(spec.is_eval() || spec.is_collection()) {
+            return None;
+        }
+    }
+    let table = server.frontend.router.table();
+    let shard = only_shard(table.keyspace(&server.databases[batch.db]).ok()?, batch.keys())?;
+    if !server.leads_without_locks(&*server.route_of(batch.db, key)?) {
         return None;
     }
-    let route = server.route_of(batch.db, key)?;
-    if server.leads_without_locks(&route) { Some(ShardQueueId { shard: route.row.shard, script }) } else { None }
+    Some(ShardQueueId { shard, group: waiter.group, script: script.cloned() })
+}
+
+/// Whether a command may write one key, and neither reads a whole collection nor uses other shards, as `SORT BY` and
+/// `MOVE` may.
+fn is_small_write(Command { spec, args }: &Command) -> bool {
+    spec.may_contend() && spec.keys_in(args).count() == 1 && !matches!(spec.name, "sort" | "lrem" | "linsert" | "move")
 }
 
 /// Runs `work`, and gives up the guard `turn` if that takes long, as it does while an outcome is unknown.
@@ -309,7 +423,13 @@ async fn run_group(store: &mut Store, mut members: Vec<Waiter>) {
         if error != WITHDRAWN {
             let is_refused = is_combined && !matches!(error.code, Code::TryAgain | Code::Unknown);
             for member in members {
-                member.finish(store, if is_refused { Ok(Outcome::Refused) } else { Err(error.clone()) });
+                if !is_refused {
+                    member.finish(store, Err(error.clone()));
+                } else if batches.len() > 1 && member.batch.commands.len() > 1 {
+                    member.send(Answer::RunAlone);
+                } else {
+                    member.finish(store, Ok(Outcome::Refused));
+                }
             }
             return;
         }

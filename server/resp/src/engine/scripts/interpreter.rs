@@ -230,7 +230,10 @@ impl Interpreter {
             view.rewind();
             let rows = std::mem::take(&mut view.missing);
             let pages = std::mem::take(&mut view.missing_pages);
-            if let Some(fetched) = self.job.local_reader.as_ref().and_then(|reader| reader.read(&rows)) {
+            // The supervisor fetches the value of a head, because the run must end if the key has changed in between.
+            if !rows.iter().any(|row| view.has_only_head(row.key()))
+                && let Some(fetched) = self.job.local_reader.as_ref().and_then(|reader| reader.read(&rows))
+            {
                 self.add(view, fetched);
                 continue;
             }
@@ -242,7 +245,7 @@ impl Interpreter {
     }
 
     fn add(&mut self, view: &mut View<'_>, fetched: Fetched) {
-        self.has_expiry |= has_expiry(&fetched.entries);
+        self.has_expiry |= has_expiry(&fetched.entries) || has_expiry(&fetched.heads);
         view.add(fetched);
     }
 

@@ -3,34 +3,52 @@
 use crate::{
     Server,
     engine::{
-        evaluation::{Evaluation, run_pure, version_of},
+        evaluation::{Evaluation, run_pure},
+        large_reads::{are_few_and_small, fetch_heads},
         leaderless::ONE_DATABASE,
         table::{Command, Handler},
         transaction::{fetch_each, needs_cp},
     },
-    reply::{ELEMENT_BYTES, Error, REPLY_BYTES_MAX, Result},
+    reply::{ELEMENT_BYTES, Error, REPLY_BYTES_MAX, REPLY_TOO_LARGE, Result},
     store::{Store, level_of_deletes},
     view::{Entries, Fetch, Fetched, Key, Listing, View, can_exist},
 };
 use bytes::Bytes;
-use kvorum_api::{Mode, ReadLevel};
+use kvorum_api::{
+    Mode, ReadLevel,
+    limits::{LARGE_TXN_OPERATIONS_MAX, TXN_BYTES_MAX},
+};
 use kvorum_server_core::{
     access::{Caller, Need},
     frontend::{KeyRange, MultiGetRequest, RequestHeader, convert::from_proto},
     services::txn::{Step, check_count},
 };
 use parking_lot::Mutex;
-use std::{collections::BTreeSet, slice, sync::Arc};
+use std::{
+    collections::BTreeSet,
+    slice,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
 use tokio::runtime::Handle;
 
 /// What a script's thread reads before it leaves a fetch to its supervisor, which checks the limits.
 const LOCAL_BYTES_MAX: usize = 1 << 20;
+/// Until a script has read this much, it also gets the values of a few keys whose heads would do. That saves a fetch
+/// where `GET` follows `EXISTS`.
+const SPARE_BYTES_MAX: usize = 1 << 20;
+/// Values of this size fit in one transaction, however many they are.
+const SMALL_VALUE_BYTES_MAX: usize = TXN_BYTES_MAX / LARGE_TXN_OPERATIONS_MAX;
+
+const READ_TOO_MUCH: Error = Error::fixed("a script may read at most 64 MiB: read fewer values");
 
 pub struct Reads {
     /// The mode that the script was planned for. It may use no keyspace of another.
     pub mode: Mode,
     pub fetched: Fetched,
-    /// What was asked for. `fetched` also has the entries that came with a listing.
+    /// The keys and prefixes that were asked for. `fetched` also has the entries that came with a listing.
     wanted: BTreeSet<Fetch>,
     /// Whether all of it was read at one point in time.
     is_snapshot: bool,
@@ -49,14 +67,21 @@ pub struct LocalReader {
     runtime: Handle,
     /// What [`Reads`] does not have yet, and its size.
     unreported: Mutex<(Entries, usize)>,
+    /// What [`Reads`] had when the run began, and the values that this reader has read since.
+    bytes: AtomicUsize,
 }
 
 impl LocalReader {
     /// Reads one key on the calling thread, and blocks meanwhile. Returns `None` if the supervisor must fetch the rows
     /// instead, which also reports any error.
     pub fn read(&self, wanted: &[Fetch]) -> Option<Fetched> {
-        let [Fetch::Key(key), rest @ ..] = wanted else { return None };
-        if rest.iter().any(|other| *other != wanted[0])
+        let (first, rest) = wanted.split_first()?;
+        let key = match first {
+            Fetch::Key(key) => key,
+            Fetch::Head(key) if self.bytes.load(Ordering::Relaxed) < SPARE_BYTES_MAX => key,
+            Fetch::Head(_) | Fetch::Prefix(_) => return None,
+        };
+        if rest.iter().any(|other| other != first)
             || self.unreported.lock().1 > LOCAL_BYTES_MAX
             || !self.server.can_read_locally(&BTreeSet::from([key.clone()]))
         {
@@ -66,8 +91,10 @@ impl LocalReader {
         let request = MultiGetRequest { header, keys: slice::from_ref(&key.1), level: Some(ReadLevel::Local) };
         let reply = self.runtime.block_on(Box::pin(self.server.frontend.get_many(&self.caller, request)));
         let entry = reply.ok()?.entries.pop()?;
+        let value_bytes = entry.as_ref().map_or(0, |entry| entry.value.len());
+        self.bytes.fetch_add(value_bytes, Ordering::Relaxed);
         let mut unreported = self.unreported.lock();
-        unreported.1 += ELEMENT_BYTES + key.1.len() + entry.as_ref().map_or(0, |entry| entry.value.len());
+        unreported.1 += ELEMENT_BYTES + key.1.len() + value_bytes;
         unreported.0.insert(key.clone(), entry.clone());
         Some(Fetched { entries: Entries::from([(key.clone(), entry)]), ..Fetched::default() })
     }
@@ -128,7 +155,8 @@ impl Reads {
         }
         let server = store.server.clone();
         let caller = store.new_caller();
-        Some(Arc::new(LocalReader { server, caller, runtime: Handle::current(), unreported: Mutex::default() }))
+        let bytes = AtomicUsize::new(self.bytes);
+        Some(Arc::new(LocalReader { server, caller, runtime: Handle::current(), unreported: Mutex::default(), bytes }))
     }
 
     /// Adds what a run has read by itself. This must precede any use of its events.
@@ -143,31 +171,47 @@ impl Reads {
     pub fn check_limits(&self) -> Result<()> {
         check_count(self.wanted.len())?;
         if self.bytes > REPLY_BYTES_MAX {
-            return Err(Error::fixed("a script may read at most 64 MiB: read fewer values"));
+            return Err(READ_TOO_MUCH);
         }
         Ok(())
     }
 
-    /// Fetches more, and returns what was added.
+    /// Fetches the keys that are likely to be read. If their values are too large, it fetches only their heads, since
+    /// the scripts may only delete them.
+    pub async fn prefetch(&mut self, store: &mut Store, keys: BTreeSet<Key>) -> Result<()> {
+        match self.fetch(store, keys.iter().cloned().map(Fetch::Key).collect(), None).await {
+            Err(error) if error == READ_TOO_MUCH || error == REPLY_TOO_LARGE => {}
+            result => return result.map(drop),
+        }
+        self.bytes = 0;
+        self.fetch(store, keys.into_iter().map(Fetch::Head).collect(), None).await.map(drop)
+    }
+
+    /// Fetches more, and returns what was added. `None` if a key has changed since its head was fetched, so that the
+    /// scripts must start again.
     pub async fn fetch(
         &mut self,
         store: &mut Store,
         wanted: Vec<Fetch>,
         reservation: Option<Bytes>,
-    ) -> Result<Fetched> {
-        self.wanted.extend(wanted.iter().cloned());
-        check_count(self.wanted.len())?;
-        self.is_snapshot = self.wanted.len() <= 1;
+    ) -> Result<Option<Fetched>> {
+        let databases: BTreeSet<usize> = wanted.iter().map(|fetch| fetch.key().0).collect();
         let mut keys = BTreeSet::new();
+        let mut heads = BTreeSet::new();
         let mut prefixes = Vec::new();
-        let mut databases = BTreeSet::new();
         for fetch in wanted {
-            let (Fetch::Key((db, _)) | Fetch::Prefix((db, _))) = &fetch;
-            databases.insert(*db);
             match fetch {
                 Fetch::Key(key) => drop(keys.insert(key)),
+                Fetch::Head(key) => drop(heads.insert(key)),
                 prefix @ Fetch::Prefix(_) => prefixes.push(prefix),
             }
+        }
+        self.wanted.extend(keys.iter().chain(&heads).cloned().map(Fetch::Key));
+        self.wanted.extend(prefixes.iter().cloned());
+        check_count(self.wanted.len())?;
+        self.is_snapshot = self.wanted.len() <= 1;
+        if self.bytes < SPARE_BYTES_MAX && are_few_and_small(store, &heads) {
+            keys.append(&mut heads);
         }
         let mut level = None;
         for db in databases {
@@ -178,22 +222,35 @@ impl Reads {
                 "KEYS in a script needs consensus: call it outside, or select a database that is CP",
             ));
         }
-        let is_local = self.may_be_local && store.server.can_read_locally(&keys);
+        let is_local = self.may_be_local && store.server.can_read_locally(if keys.is_empty() { &heads } else { &keys });
         if is_local {
             level = Some(ReadLevel::Local);
         }
         let entries = fetch_each(store, keys, level).await.map_err(Error::without_effect)?;
         let mut more = Fetched { entries, ..Fetched::default() };
+        for (key, head) in Box::pin(fetch_heads(store, heads, level)).await.map_err(Error::without_effect)? {
+            more.add_head(key, head);
+        }
         if !prefixes.is_empty() {
             more.extend(read_together(store, prefixes, reservation.as_ref()).await?);
         }
-        for ((_, key), entry) in &more.entries {
+        for ((_, key), entry) in more.entries.iter().chain(&more.heads) {
             self.bytes += key.len() + entry.as_ref().map_or(0, |entry| entry.value.len());
         }
         self.check_limits()?;
         self.has_local |= is_local;
+        let old = &self.fetched;
+        let is_outdated = |key: &Key| old.heads.contains_key(key) && old.version_of(key) != more.version_of(key);
+        let has_outdated = more.entries.keys().any(is_outdated);
         self.fetched.extend(more.clone());
-        Ok(more)
+        Ok(if has_outdated { None } else { Some(more) })
+    }
+
+    /// What the scripts have seen, for their commit. That needs only the version of a head.
+    pub fn into_fetched(self) -> Fetched {
+        let mut fetched = self.fetched;
+        fetched.entries.append(&mut fetched.heads);
+        fetched
     }
 
     /// Whether the result of a run is valid without a commit that checks its reads. `None` if the run has failed.
@@ -204,24 +261,45 @@ impl Reads {
 
     /// Reads everything again, at one point in time. Returns whether it was unchanged.
     pub async fn confirm(&mut self, store: &mut Store, reservation: Option<&Bytes>) -> Result<bool> {
-        let snapshot = read_together(store, self.wanted.iter().cloned().collect(), reservation).await?;
-        let old = &self.fetched;
+        let wanted = self.wanted.iter().map(|fetch| self.to_confirm(fetch)).collect();
+        let mut snapshot = read_together(store, wanted, reservation).await?;
+        let old = std::mem::take(&mut self.fetched);
         let is_unchanged = self.wanted.iter().all(|fetch| match fetch {
-            Fetch::Key(key) => version_of(&old.entries, key) == version_of(&snapshot.entries, key),
+            Fetch::Key(key) | Fetch::Head(key) => old.version_of(key) == snapshot.version_of(key),
             Fetch::Prefix(prefix) => {
                 old.listings.get(prefix).is_none_or(|it| it.fingerprint == snapshot.listings[prefix].fingerprint)
             }
         });
+        // A value that the snapshot has left out is kept if its version is the same.
+        for (key, entry) in old.entries {
+            if snapshot.heads.contains_key(&key) && snapshot.version_of(&key) == entry.as_ref().map(|it| it.version) {
+                snapshot.heads.remove(&key);
+                snapshot.entries.insert(key, entry);
+            }
+        }
         self.fetched = snapshot;
         self.is_snapshot = true;
         self.has_local = false;
         Ok(is_unchanged)
     }
 
+    /// The read that confirms an earlier one. It leaves out large values if together they exceed a transaction.
+    fn to_confirm(&self, fetch: &Fetch) -> Fetch {
+        let Fetch::Key(key) = fetch else { return fetch.clone() };
+        let is_head = match self.fetched.entries.get(key) {
+            Some(Some(entry)) => self.bytes > TXN_BYTES_MAX && entry.value.len() > SMALL_VALUE_BYTES_MAX,
+            Some(None) => false,
+            None => true,
+        };
+        if is_head { Fetch::Head(key.clone()) } else { fetch.clone() }
+    }
+
     /// Forgets what a failed fetch has asked for, which no script has seen.
     pub fn drop_unanswered(&mut self) {
         self.wanted.retain(|fetch| match fetch {
-            Fetch::Key(key) => self.fetched.entries.contains_key(key),
+            Fetch::Key(key) | Fetch::Head(key) => {
+                self.fetched.entries.contains_key(key) || self.fetched.heads.contains_key(key)
+            }
             Fetch::Prefix(prefix) => self.fetched.listings.contains_key(prefix),
         });
         self.is_snapshot |= self.wanted.len() <= 1;
@@ -234,6 +312,7 @@ async fn read_together(store: &mut Store, wanted: Vec<Fetch>, reservation: Optio
     for fetch in &wanted {
         operations.push(match fetch.clone() {
             Fetch::Key((db, key)) => store.operation(db, Step::Get(key)),
+            Fetch::Head((db, key)) => store.operation(db, Step::Head(key)),
             Fetch::Prefix((db, key)) => store.operation(db, Step::Scan { range: KeyRange::of_prefix(key), limit: 0 }),
         });
     }
@@ -242,11 +321,14 @@ async fn read_together(store: &mut Store, wanted: Vec<Fetch>, reservation: Optio
     for (fetch, result) in wanted.into_iter().zip(reply.results) {
         match fetch {
             Fetch::Key(key) => drop(fetched.entries.insert(key, result.entry.map(from_proto::entry))),
+            Fetch::Head(key) => fetched.add_head(key, result.entry.map(from_proto::entry)),
             Fetch::Prefix((db, prefix)) => {
                 let mut keys = Vec::with_capacity(result.entries.len());
                 for entry in result.entries {
                     keys.push(entry.key.clone());
-                    fetched.entries.insert((db, entry.key.clone()), Some(from_proto::entry(entry)));
+                    let key = (db, entry.key.clone());
+                    fetched.heads.remove(&key);
+                    fetched.entries.insert(key, Some(from_proto::entry(entry)));
                 }
                 let fingerprint = result.range_check.unwrap_or_default().fingerprint;
                 fetched.listings.insert((db, prefix), Listing { keys, fingerprint });

@@ -13,7 +13,7 @@ use crate::{
     pages::PageReads,
     reply::{Code, Error, Result},
     store::Store,
-    view::{Fetch, Fetched},
+    view::Fetched,
 };
 use bytes::Bytes;
 use kvorum_api::Mode;
@@ -87,7 +87,8 @@ impl Drop for StopOnDrop {
 ///
 /// The keys that the scripts are likely to read are fetched first. A script then runs on a thread of the pool, and
 /// pauses for each other key while this task fetches it. If a fetch is slow the thread is given back, and the script
-/// starts again with all that was fetched so far.
+/// starts again with all that was fetched so far. Large values are not fetched for a command such as `DEL`. If another
+/// command then needs one, and finds that the key has changed, the script starts again too.
 ///
 /// Keys that were fetched one by one need not come from one state. A result with writes is valid all the same, because
 /// its commit checks every read. Any other result of several reads, an error too, is confirmed: everything is read
@@ -116,7 +117,7 @@ pub async fn read_and_evaluate(
     yield_if_large(transaction.commands.len()).await;
     // With watched keys, rows are not read locally, because a stale row would wrongly break a watch.
     let mut reads = Reads::new(mode, transaction.may_read_locally() && transaction.watched_keys().next().is_none());
-    reads.fetch(transaction.store, keys.into_iter().map(Fetch::Key).collect(), None).await?;
+    reads.prefetch(transaction.store, keys).await?;
     loop {
         let result = run(transaction, &mut reads, pages, reservation.clone(), deadline).await;
         if let Some(result) = result.transpose() {
@@ -135,7 +136,7 @@ pub async fn read_and_evaluate(
             }
             if is_valid {
                 transaction.store.server.scripts.replication.publish(&changes).await;
-                return Ok((result?, reads.fetched));
+                return Ok((result?, reads.into_fetched()));
             }
         }
         if Instant::now() >= deadline {
@@ -144,18 +145,19 @@ pub async fn read_and_evaluate(
     }
 }
 
+/// Returns as [`Reads::fetch`] does.
 async fn fetch(
     store: &mut Store,
     reads: &mut Reads,
     pages: &mut PageReads,
     wanted: Wanted,
     reservation: Option<Bytes>,
-) -> Result<Fetched> {
+) -> Result<Option<Fetched>> {
     match wanted {
         Wanted::Rows(rows) => reads.fetch(store, rows, reservation).await,
         Wanted::Pages(wanted) => {
             let pages = pages.fetch(store, &reads.fetched.entries, wanted).await?;
-            Ok(Fetched { pages, ..Fetched::default() })
+            Ok(Some(Fetched { pages, ..Fetched::default() }))
         }
     }
 }
@@ -222,7 +224,8 @@ async fn run(
                     fetch.await?;
                     return Ok(None);
                 };
-                drop(answer.send(fetched?));
+                let Some(fetched) = fetched? else { return Ok(None) };
+                drop(answer.send(fetched));
                 has_fetched = true;
             }
             None if has_started.load(Ordering::Relaxed) => {
