@@ -48,6 +48,8 @@ impl KeyCount {
 struct Progress {
     /// The last result. Before the first, the most that a count has found so far.
     count: KeyCount,
+    /// When the count that gave the last result started.
+    counted_at: Instant,
     started: Instant,
     /// Until then, `INFO` waits for the running count.
     awaited_until: Instant,
@@ -60,12 +62,19 @@ struct Progress {
 impl Progress {
     fn first(now: Instant) -> Self {
         let count = KeyCount::default();
-        Progress { count, started: now, awaited_until: now + WAIT_MAX, took: Duration::ZERO, next_start: None }
+        Progress {
+            count,
+            counted_at: now,
+            started: now,
+            awaited_until: now + WAIT_MAX,
+            took: Duration::ZERO,
+            next_start: None,
+        }
     }
 
     /// The start of the count after this one.
     fn next(self, now: Instant) -> Self {
-        let is_recent = self.count.is_finished && now < self.started + RECENT;
+        let is_recent = self.count.is_finished && now < self.counted_at + RECENT;
         let is_awaited = self.took < if is_recent { SHORT_COUNT } else { WAIT_MAX };
         let awaited_until = if is_awaited { now + WAIT_MAX } else { now };
         Progress { started: now, awaited_until, next_start: None, ..self }
@@ -119,6 +128,7 @@ async fn run(frontend: Arc<Frontend>, keyspace: String, progress: watch::Sender<
     let pause = match result {
         Ok(count) => {
             last.count = KeyCount { is_finished: true, ..count };
+            last.counted_at = last.started;
             if took < SHORT_COUNT { Duration::ZERO } else { took * PAUSE_FACTOR }
         }
         Err(error) => {

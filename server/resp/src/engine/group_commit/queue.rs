@@ -91,7 +91,7 @@ struct Waiter {
 enum Answer {
     /// The result, and the tokens of the session that has committed.
     Done(Result<Outcome>, BTreeMap<String, Arc<SessionToken>>),
-    /// The transaction was refused, which may be the fault of another batch. This one must run without the others.
+    /// The transaction had no effect, which may be the fault of another batch. This one must run without the others.
     RunAlone,
 }
 
@@ -256,7 +256,8 @@ pub async fn run(store: &mut Store, batch: &Arc<Batch>, keys: BTreeSet<Bytes>, d
     let server = store.server.clone();
     let group = Group::of(store, batch.db)?;
     let place = Place::enter(&server.queues.by_key, batch.db, keys);
-    let deadline = deadline.min(batch.deadline().unwrap_or(deadline));
+    let capped = |deadline: Instant| deadline.min(batch.deadline().unwrap_or(deadline));
+    let mut deadline = capped(deadline);
     let mut is_exclusive = batch.is_exclusive;
     loop {
         let (answer, answered) = oneshot::channel();
@@ -281,7 +282,11 @@ pub async fn run(store: &mut Store, batch: &Arc<Batch>, keys: BTreeSet<Bytes>, d
                 store.session.adopt(tokens);
                 return result;
             }
-            Some(Answer::RunAlone) => is_exclusive = true,
+            Some(Answer::RunAlone) => {
+                is_exclusive = true;
+                // Another batch may have used up the time.
+                deadline = capped(Instant::now() + store.timeout());
+            }
             None => return Err(Error::coded(Code::Unknown, "the connection that ran the command has ended")),
         }
     }
@@ -422,8 +427,12 @@ async fn run_group(store: &mut Store, mut members: Vec<Waiter>) {
         };
         if error != WITHDRAWN {
             let is_refused = is_combined && !matches!(error.code, Code::TryAgain | Code::Unknown);
+            // A pipeline joins others although one of its keys is contended, and may have waited for that key in vain.
+            let has_pipeline = batches.len() > 1 && batches.iter().any(|batch| batch.commands.len() > 1);
             for member in members {
-                if !is_refused {
+                if error.code == Code::TryAgain && has_pipeline {
+                    member.send(Answer::RunAlone);
+                } else if !is_refused {
                     member.finish(store, Err(error.clone()));
                 } else if batches.len() > 1 && member.batch.commands.len() > 1 {
                     member.send(Answer::RunAlone);

@@ -136,6 +136,11 @@ async fn read_level(store: &Store, db: usize, mode: Mode) -> Result<Option<ReadL
     }
 }
 
+fn bytes_of(fetched: &Fetched) -> usize {
+    let rows = fetched.entries.iter().chain(&fetched.heads);
+    rows.map(|((_, key), entry)| key.len() + entry.as_ref().map_or(0, |entry| entry.value.len())).sum()
+}
+
 impl Reads {
     pub fn new(mode: Mode, may_be_local: bool) -> Reads {
         Reads {
@@ -234,9 +239,7 @@ impl Reads {
         if !prefixes.is_empty() {
             more.extend(read_together(store, prefixes, reservation.as_ref()).await?);
         }
-        for ((_, key), entry) in more.entries.iter().chain(&more.heads) {
-            self.bytes += key.len() + entry.as_ref().map_or(0, |entry| entry.value.len());
-        }
+        self.bytes += bytes_of(&more);
         self.check_limits()?;
         self.has_local |= is_local;
         let old = &self.fetched;
@@ -277,6 +280,8 @@ impl Reads {
                 snapshot.entries.insert(key, entry);
             }
         }
+        // The values that have changed are dropped, and must not count again when they are fetched again.
+        self.bytes = bytes_of(&snapshot);
         self.fetched = snapshot;
         self.is_snapshot = true;
         self.has_local = false;
