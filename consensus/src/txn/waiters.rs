@@ -129,7 +129,7 @@ impl Waiters {
             let batch = |ids: &[LeaseId]| Batch {
                 waiters: self.clone(),
                 keyspace,
-                leases: Leases::new(coordinator.clone(), keyspace, now + STEP_TIMEOUT),
+                coordinator: coordinator.clone(),
                 ids: ids.to_vec(),
             };
             let ids: Vec<_> = group.waits.keys().copied().collect();
@@ -164,15 +164,20 @@ impl Waiters {
 struct Batch {
     waiters: Arc<Waiters>,
     keyspace: KeyspaceId,
-    leases: Leases,
+    coordinator: Arc<Coordinator>,
     ids: Vec<LeaseId>,
 }
 
 impl Batch {
+    /// Each step has a timeout of its own. On a slow disk, a failed renewal would otherwise leave none for the next.
+    fn leases(&self) -> Leases {
+        Leases::new(self.coordinator.clone(), self.keyspace, Instant::now() + STEP_TIMEOUT)
+    }
+
     async fn renew(self) {
         let sent = Instant::now();
         let steps = self.ids.iter().map(|id| Step::Touch(id.live_row())).collect();
-        let outcomes = match self.leases.run(steps).await.map(drop) {
+        let outcomes = match self.leases().run(steps).await.map(drop) {
             // One ended lease fails the whole transaction. Under contention it would often fail another shared one too.
             Err(TxnError::NoLease) => join_all(self.ids.iter().map(|id| self.renew_one(*id))).await,
             outcome => vec![outcome; self.ids.len()],
@@ -190,7 +195,7 @@ impl Batch {
     }
 
     async fn renew_one(&self, id: LeaseId) -> Result<(), TxnError> {
-        self.leases.keep_alive(id).await.map(drop)
+        self.leases().keep_alive(id).await.map(drop)
     }
 
     async fn check(self) {
@@ -205,7 +210,7 @@ impl Batch {
         let mut found = vec![None; rows.len()];
         let steps = rows.iter().map(|(_, row)| row.read()).collect();
         // After a failed read every caller's lease counts as absent, so each waiter finds out the cause by itself.
-        let (_, results) = self.leases.run(steps).await.unwrap_or_default();
+        let (_, results) = self.leases().run(steps).await.unwrap_or_default();
         for result in results {
             if let Previous::Found(entry) = result.found {
                 found[result.at as usize] = Some(entry.version);

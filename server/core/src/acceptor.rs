@@ -114,6 +114,8 @@ impl Acceptor {
         // Below the cap of the port, so that unfinished handshakes leave room for a new connection.
         let limit = (self.connections_max * 3 / 4).clamp(1, HANDSHAKES_MAX);
         let pending = Handshakes { port: self.port, limit, last: 0, tasks: JoinSet::new(), by_age: BTreeMap::new() };
+        // While other ports hold the shared slots, the port is full long before that limit.
+        let reserved_limit = (self.slots.available_permits() * 3 / 4).max(1);
         let refusals = Refusals::new(self.refusal.clone(), self.connections_max);
         let watched_bytes = self.watched_bytes;
         let state = (Some(self), Box::pin(stop), pending, refusals, handshake, Throttle::default());
@@ -135,6 +137,7 @@ impl Acceptor {
                     Some((socket, remote, slot)) = accepting, if refusals.has_room() => {
                         let shaking = Box::pin(handshake(socket));
                         let Some(slot) = slot else {
+                            pending.make_room(reserved_limit);
                             refusals.add(shaking);
                             continue;
                         };
@@ -247,14 +250,18 @@ struct Handshakes<T> {
 }
 
 impl<T: Send + 'static> Handshakes<T> {
-    /// At the limit, the oldest handshake gives way: it is the most likely to be abandoned.
-    fn add(&mut self, remote: SocketAddr, handshake: impl Future<Output = io::Result<T>> + Send + 'static) {
-        if self.by_age.len() >= self.limit
+    /// At `limit`, the oldest handshake gives way: it is the most likely to be abandoned.
+    fn make_room(&mut self, limit: usize) {
+        if self.by_age.len() >= limit
             && let Some((_, oldest)) = self.by_age.pop_first()
         {
             oldest.abort();
             count_refusal(self.port);
         }
+    }
+
+    fn add(&mut self, remote: SocketAddr, handshake: impl Future<Output = io::Result<T>> + Send + 'static) {
+        self.make_room(self.limit);
         self.last += 1;
         let number = self.last;
         self.by_age.insert(number, self.tasks.spawn(async move { (number, remote, handshake.await) }));
