@@ -95,7 +95,10 @@ impl CpShard {
             return Ok(false);
         }
         if self.unflushed_reads.may_be_in(&range) && !planted!("ingest-without-flush") {
-            self.engine.flush()?;
+            // Shards begin together, and the flush of one serves the others.
+            if self.flushed()?.position != state.applied.position {
+                self.engine.flush()?;
+            }
             *self.unflushed_reads.0.lock() = Some(BTreeSet::new());
         }
         Ok(true)

@@ -45,15 +45,19 @@ use std::{
     path::Path,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicI64, AtomicU64, Ordering},
     },
 };
 
-/// A smaller run is not worth a file of its own, which nothing may ever merge with another.
-const RUN_BYTES_MIN: usize = 512 << 10;
+/// Nothing may ever merge an ingested file with another, so a stream of small runs goes through the memtables. The last
+/// run of a shard is often small, and is ingested nevertheless. Its flushed file would span the empty ranges of other
+/// shards, and their runs could then no longer pass level 0. So each large run allows one more small one.
+const LARGE_RUN_BYTES: usize = 512 << 10;
+const INITIAL_SMALL_RUNS: i64 = 32;
+const RUN_BYTES_MIN: usize = 32 << 10;
 
 /// A run stays in level 0 if a compaction spans its keys, and too many files there stall the writes of all shards.
-const RUN_LEVEL_ZERO_FILES_MAX: u64 = 8;
+const RUN_LEVEL_ZERO_FILES_MAX: u64 = 12;
 
 /// RocksDB recovers from a flush that finds the disk full, but not from every ingest that does.
 const RUN_FREE_BYTES_MIN: u64 = 256 << 20;
@@ -71,6 +75,7 @@ pub struct RocksEngine {
     stages: StageDirectory,
     runs: StageDirectory,
     next_run: AtomicU64,
+    small_runs_left: AtomicI64,
     ingested_bytes: AtomicU64,
     read_all: ReadOptions,
     read_cached: ReadOptions,
@@ -105,6 +110,7 @@ impl RocksEngine {
             stages,
             runs,
             next_run: AtomicU64::new(0),
+            small_runs_left: AtomicI64::new(INITIAL_SMALL_RUNS),
             ingested_bytes: AtomicU64::new(0),
             read_all: ReadOptions::default(),
             read_cached: read_options(ReadTier::BlockCache),
@@ -284,7 +290,7 @@ impl Engine for RocksEngine {
     }
 
     fn is_worth_ingesting(&self, bytes: usize) -> bool {
-        if bytes < RUN_BYTES_MIN {
+        if bytes < RUN_BYTES_MIN || bytes < LARGE_RUN_BYTES && self.small_runs_left.load(Ordering::Relaxed) <= 0 {
             return false;
         }
         let database = self.databases.current.load();
@@ -302,6 +308,7 @@ impl Engine for RocksEngine {
         match ingested {
             Ok(()) => {
                 let bytes: usize = rows.iter().map(|(key, value)| key.len() + value.len()).sum();
+                self.small_runs_left.fetch_add(if bytes < LARGE_RUN_BYTES { -1 } else { 1 }, Ordering::Relaxed);
                 self.ingested_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
                 Ok(true)
             }

@@ -2,7 +2,11 @@
 
 use super::{Background, HOUR, destination, entries, fill, start};
 use crate::{
-    cluster::{Cluster, FAST_ELECTIONS, calls, program::kvctl, wait_until, wait_until_settled},
+    cluster::{
+        Cluster, FAST_ELECTIONS, Kvd, calls,
+        program::{kvctl, kvctl_with},
+        wait_until, wait_until_settled,
+    },
     conversion::convert_now,
     encryption::key_file,
     memory::metric,
@@ -26,21 +30,19 @@ async fn fill_source(client: &Client) {
     }
 }
 
-/// The lines of an export, with versions and times of expiry.
-async fn exported(cluster: &Cluster, arguments: &[&str]) -> BTreeSet<String> {
-    kvctl(cluster, &[&["export"], arguments].concat()).await.out.lines().map(str::to_owned).collect()
+/// The rows that one node returns at a level, with their versions and times of expiry.
+async fn rows_at(node: &Kvd, keyspace: &str, level: &str) -> BTreeSet<String> {
+    let line = format!("scan -k {keyspace} --full-scan -o json --timeout 30s --level {level} --via {}", node.address());
+    let run = kvctl_with(&[], &line.split(' ').collect::<Vec<_>>()).await;
+    run.out.lines().filter(|line| !line.contains("\"receipts\"")).map(str::to_owned).collect()
 }
 
 /// Waits until every node's own replicas have the rows of the leaders.
 async fn assert_equal_on_every_node(cluster: &Cluster, keyspace: &str) {
-    let expected = exported(cluster, &["-k", keyspace, "--timeout", "30s"]).await;
+    let expected = rows_at(&cluster.nodes[0], keyspace, "linearizable").await;
     assert!(expected.len() as u64 > ROWS / 2);
     for node in &cluster.nodes {
-        let address = node.address();
-        let is_equal = || async {
-            let local = exported(cluster, &["-k", keyspace, "--level", "local", "--via", &address]).await;
-            (local == expected).then_some(())
-        };
+        let is_equal = || async { (rows_at(node, keyspace, "local").await == expected).then_some(()) };
         wait_until_settled("a replica with every row", is_equal).await;
         assert_eq!(metric(node, "kv_consensus_hash_mismatches_total"), 0);
     }
@@ -56,7 +58,7 @@ async fn restored_rows_are_ingested_and_equal_on_a_killed_encrypted_node() {
     cluster.node(3).ready().await;
     fill_source(&client).await;
     let place = destination(&cluster);
-    kvctl(&cluster, &["backup", "create", &place, "-k", "source"]).await.ok();
+    kvctl(&cluster, &["backup", "create", &place, "-k", "source", "--unencrypted"]).await.ok();
 
     let arguments = ["backup", "restore", &place, "-k", "source", "--as", "copy", "--rate", "4MiB", "--timeout", "30s"];
     let mut restore = Background::start(&cluster, &arguments, &[]);
