@@ -33,7 +33,11 @@ const READ_KEYS_MAX: usize = 8_192;
 /// This saves most flushes while a conversion copies changes between its runs. Each flush makes a small file in every
 /// column family, for all shards of the node.
 #[derive(Default)]
-pub(super) struct UnflushedReads(Mutex<Option<BTreeSet<Bytes>>>);
+pub(super) struct UnflushedReads(Mutex<Option<Box<ReadKeys>>>);
+
+/// It is boxed, because few shards have it.
+#[derive(Default)]
+struct ReadKeys(BTreeSet<Bytes>);
 
 impl UnflushedReads {
     /// Adds the reads of entries that are about to be written.
@@ -47,13 +51,13 @@ impl UnflushedReads {
 
     fn may_be_in(&self, range: &PlacementRange) -> bool {
         match &*self.0.lock() {
-            Some(keys) => keys.range::<Bytes, _>(&range.start..).next().is_some_and(|key| range.contains(key)),
+            Some(keys) => keys.0.range::<Bytes, _>(&range.start..).next().is_some_and(|key| range.contains(key)),
             None => true,
         }
     }
 }
 
-fn with_reads_of(entries: &[LoggedEntry], mut keys: BTreeSet<Bytes>) -> Option<BTreeSet<Bytes>> {
+fn with_reads_of(entries: &[LoggedEntry], mut keys: Box<ReadKeys>) -> Option<Box<ReadKeys>> {
     for entry in entries {
         let LogPayload::Commands(proposal) = &entry.payload else { continue };
         for command in &proposal.commands {
@@ -68,11 +72,11 @@ fn with_reads_of(entries: &[LoggedEntry], mut keys: BTreeSet<Bytes>) -> Option<B
             };
             for key in rows.iter().map(|row| &row.key).chain(pages.iter().map(|page| &page.key)) {
                 // A slice would keep its whole log entry in memory.
-                keys.insert(Bytes::copy_from_slice(key));
+                keys.0.insert(Bytes::copy_from_slice(key));
             }
         }
     }
-    Some(keys).filter(|keys| keys.len() <= READ_KEYS_MAX)
+    Some(keys).filter(|keys| keys.0.len() <= READ_KEYS_MAX)
 }
 
 impl CpShard {
@@ -99,7 +103,7 @@ impl CpShard {
             if self.flushed()?.position != state.applied.position {
                 self.engine.flush()?;
             }
-            *self.unflushed_reads.0.lock() = Some(BTreeSet::new());
+            *self.unflushed_reads.0.lock() = Some(Box::default());
         }
         Ok(true)
     }

@@ -20,7 +20,7 @@ pub(super) struct UseSummary {
     is_enabled: AtomicBool,
     last_use_ms: AtomicU64,
     /// When the ages were measured, and what they were.
-    measured: Mutex<Option<(u64, AgeRange)>>,
+    measured: Mutex<Option<Box<(u64, AgeRange)>>>,
 }
 
 impl UseSummary {
@@ -39,11 +39,11 @@ impl UseSummary {
     }
 
     pub(super) fn set_measured(&self, now_ms: u64, ages: Option<AgeRange>) {
-        *self.measured.lock() = ages.map(|ages| (now_ms, ages));
+        *self.measured.lock() = ages.map(|ages| Box::new((now_ms, ages)));
     }
 
     pub(super) fn measured_ms(&self) -> u64 {
-        self.measured.lock().filter(|_| self.is_enabled()).map_or(0, |(at_ms, _)| at_ms)
+        self.measured.lock().as_deref().filter(|_| self.is_enabled()).map_or(0, |(at_ms, _)| *at_ms)
     }
 
     /// Times of use in place of the `expiries`. Without a walk, it assumes that the rows were written over as long a
@@ -57,7 +57,7 @@ impl UseSummary {
         };
         let written_ms = state.last_version.stamp.ms();
         let assumed = AgeRange { oldest_ms: written_ms.saturating_sub(width_ms), newest_ms: written_ms };
-        let ages = self.measured.lock().map_or(assumed, |(_, ages)| ages);
+        let ages = self.measured.lock().as_deref().map_or(assumed, |(_, ages)| *ages);
         Some(AgeRange { newest_ms: ages.newest_ms.max(self.last_use_ms.load(Ordering::Relaxed)), ..ages })
     }
 }
