@@ -36,6 +36,18 @@ disturbances() {
   unshare --net sh -c 'ip link set lo up && exec "$@"' sh python3 -B benches/disturbances.py "${1:-bin}"
 }
 
+# Takes the flags of benches/features.
+bench_features() {
+  local environment="$CARGO_TARGET_DIR/python-features" wheel
+  build_tuned kvd kvctl kvload
+  # A command substitution would otherwise go on after a failed build.
+  wheel=$(set -e; build_wheel)
+  python_environment "$environment" -r benches/features/requirements.txt
+  # Every build of the wheel has the same version, so pip would keep the earlier one.
+  python_environment "$environment" --force-reinstall --no-deps "$wheel"
+  "$environment/bin/python" -B benches/features bin "$@"
+}
+
 # Measures clusters with kvload, or parts of a node with criterion.
 bench() {
   local suite=quick document=()
@@ -47,7 +59,7 @@ bench() {
       *) die "bench has no $1: --full, --document, --only CELLS, --repetitions N, --seconds N, --directory D" ;;
     esac && shift
   done
-  if [[ "${1:-}" =~ ^(build|large|parts|round-trips)$ && "$suite${document[*]-}" != quick ]]; then
+  if [[ "${1:-}" =~ ^(build|features|large|parts|round-trips)$ && "$suite${document[*]-}" != quick ]]; then
     die "bench $1 takes neither --full nor --document"
   fi
   if [[ "${1:-}" == build && $# -gt 1 ]]; then die "bench build takes no arguments"; fi
@@ -56,6 +68,8 @@ bench() {
     build_tuned kvd kvctl kvload kvquery
   elif [[ "${1:-}" == parts ]]; then
     cargo bench --locked -p kvorum-benches --features rocks -- "${@:2}"
+  elif [[ "${1:-}" == features ]]; then
+    bench_features "${@:2}"
   elif [[ "${1:-}" == round-trips ]]; then
     install_peers
     build_tuned kvd kvctl

@@ -208,7 +208,7 @@ lint_python() {
       die "pip could not install ruff and mypy: see above"
   fi
   local sources=(benches/{bulk,conversion,disturbances,elections,lookups,queries,queues,relay,round_trips}.py
-    analytics/tests/flights/ask_statements.py deploy/tests python/kvorum tools/dev)
+    benches/features analytics/tests/flights/ask_statements.py deploy/tests python/kvorum tools/dev)
   "$tools/bin/ruff" check --no-cache --line-length 120 "${sources[@]}" python/tests server/tests/integration
   PYTHONPATH="$tools" python3 -m mypy --strict --ignore-missing-imports --cache-dir "$tools/cache" "${sources[@]}"
 }
