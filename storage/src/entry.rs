@@ -134,43 +134,45 @@ impl Entry {
     }
 
     /// The encoded merge of two CRDT states, and its expiry. A state from before a collection adds nothing to one from
-    /// after it. `None` if they are equal.
+    /// after it. A state that includes the other, as most writes do, is kept without decoding either. `None` if they
+    /// are equal.
     fn merge_crdt(&self, other: &Entry) -> Option<(Bytes, Option<u64>)> {
         if self.value == other.value {
             return None;
         }
-        let (ours, theirs) = self.crdt().zip(other.crdt())?;
+        let ours = self.inspect_state(Ok)?;
+        let theirs = other.inspect_state(Ok)?;
+        let kept = |entry: &Entry| Some((entry.value.clone()?, entry.expires_ms));
         if ours.succeeds(other.version) {
-            return Some((self.value.clone()?, self.expires_ms));
+            return kept(self);
         }
-        if theirs.succeeds(self.version) {
-            return Some((other.value.clone()?, other.expires_ms));
+        if theirs.succeeds(self.version) || theirs.includes(&ours) {
+            return kept(other);
         }
-        let merged = ours.merge(theirs);
+        if ours.includes(&theirs) {
+            return kept(self);
+        }
+        let merged = self.crdt()?.merge(other.crdt()?);
         Some((merged.encode(self.rule), merged.expires_ms()))
     }
 
     /// The decoded CRDT state; `None` under LWW.
     #[must_use]
     pub fn crdt(&self) -> Option<CrdtState> {
-        if self.rule == MergeRule::Lww {
-            return None;
-        }
-        let stored = self.value.clone().unwrap_or_default();
-        Some(CrdtState::decode(self.rule, stored).expect("CRDT state is validated when the entry is decoded"))
+        self.inspect_state(StateReader::into_state)
     }
 
-    /// What `read` finds in the CRDT state, which is not built; `None` under LWW.
-    pub(crate) fn inspect_state<T>(&self, read: impl FnOnce(StateReader) -> Result<T, StorageError>) -> Option<T> {
+    /// What `read` finds in the encoded CRDT state; `None` under LWW.
+    pub(crate) fn inspect_state<'a, T>(
+        &'a self,
+        read: impl FnOnce(StateReader<'a>) -> Result<T, StorageError>,
+    ) -> Option<T> {
         if self.rule == MergeRule::Lww {
             return None;
         }
-        let stored = self.value.clone().unwrap_or_default();
-        Some(
-            StateReader::open(self.rule, stored)
-                .and_then(read)
-                .expect("CRDT state is validated when the entry is decoded"),
-        )
+        let stored = self.value.as_ref().expect("a CRDT entry has a state");
+        let found = StateReader::open(self.rule, stored).and_then(read);
+        Some(found.expect("CRDT state is validated when the entry is decoded"))
     }
 
     #[must_use]
@@ -331,7 +333,8 @@ impl Entry {
         let touch = if traits & HAS_TOUCH != 0 { Some(Arc::new(reader.version()?)) } else { None };
         let value = if flags & HAS_VALUE != 0 { Some(reader.rest()) } else { None };
         if rule != MergeRule::Lww {
-            StateReader::open(rule, value.clone().unwrap_or_default())?.validate()?;
+            let state = value.clone().unwrap_or_default();
+            StateReader::open(rule, &state)?.validate()?;
         }
         reader.end()?;
         let is_protected = traits & IS_PROTECTED != 0;
@@ -401,6 +404,17 @@ pub(crate) mod tests {
             prop_assert_eq!(a.clone().merge(a.clone()), a.clone());
             prop_assert_eq!(a.clone().merge(b.clone()), b.clone().merge(a.clone()));
             prop_assert_eq!(a.clone().merge(b.clone()).merge(c.clone()), a.merge(b.merge(c)));
+        }
+
+        #[test]
+        fn merge_of_entries_has_the_bytes_of_the_merged_states(a in any_crdt(), b in any_crdt(), c in any_crdt()) {
+            let entry = |state: &CrdtState| Entry::from_crdt(MergeRule::Set, Version::default(), 1, state);
+            // These states reuse dots, so a context that covers another does not imply that its state includes it.
+            for later in [c, a.clone().merge(b)] {
+                let expected = entry(&a.clone().merge(later.clone()));
+                prop_assert_eq!(&entry(&a).merge(entry(&later)), &expected);
+                prop_assert_eq!(&entry(&later).merge(entry(&a)), &expected);
+            }
         }
 
         #[test]

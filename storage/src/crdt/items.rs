@@ -136,7 +136,7 @@ impl Items {
         self.size
     }
 
-    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = &Item> + ExactSizeIterator {
+    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = &Item> + ExactSizeIterator + Clone {
         self.set.iter()
     }
 

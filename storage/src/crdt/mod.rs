@@ -29,13 +29,15 @@ mod counter;
 mod items;
 #[cfg(test)]
 mod proptests;
+mod reader;
 mod rows;
 mod typed;
 #[cfg(test)]
 mod typed_tests;
 
-pub(crate) use codec::{StateReader, context_hash};
+pub(crate) use codec::context_hash;
 pub use items::{ITEM_OVERHEAD_BYTES, Size};
+pub(crate) use reader::StateReader;
 pub use rows::UnfitRow;
 pub use typed::TypedValue;
 
@@ -43,7 +45,7 @@ use crate::{error::StorageError, planted};
 use bytes::Bytes;
 use counter::{Cell, Counter};
 use items::{Content, Item, Items, Origin, Slot};
-use kvorum_api::{Dot, MergeRule, Stamp, Version, VersionVector, frame::edit::Edit};
+use kvorum_api::{Dot, MergeRule, Stamp, VersionVector, frame::edit::Edit};
 use thiserror::Error;
 
 /// The first CRDT watermark of a shard. It is below every write, and switches the shard to collectable states.
@@ -147,11 +149,6 @@ impl CrdtState {
         };
         state.collected_to = state.collected_to.max(crdt_watermark.min(FIRST_CRDT_WATERMARK));
         state
-    }
-
-    /// Whether this state started after the key's state of that version was collected.
-    pub(crate) fn succeeds(&self, version: Version) -> bool {
-        self.is_collectable() && version.stamp <= self.collected_to
     }
 
     fn is_collectable(&self) -> bool {
@@ -311,7 +308,7 @@ impl CrdtState {
     /// What a read of a typed key finds. The caller checks the expiry.
     #[must_use]
     pub fn typed_value(&self) -> Option<TypedValue> {
-        typed::read(&self.items)
+        typed::read(self.items.iter())
     }
 
     /// Whether a read of a typed key finds a hash, a set or a sorted set.
@@ -355,8 +352,6 @@ impl CrdtState {
     /// # Errors
     /// Unknown format or malformed bytes.
     pub fn decode(rule: MergeRule, bytes: Bytes) -> Result<Self, StorageError> {
-        let mut items = Vec::new();
-        let (context, collected_to) = StateReader::open(rule, bytes)?.read_all(|item| items.push(item))?;
-        Ok(CrdtState { context, items: items.into_iter().collect(), collected_to })
+        StateReader::open(rule, &bytes)?.into_state()
     }
 }

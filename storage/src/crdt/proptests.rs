@@ -3,7 +3,7 @@
 //! Three replicas write, exchange states (delayed, duplicated or lost) and restart, possibly from an older state. The
 //! model records for each write which earlier writes it had seen.
 
-use super::{CrdtOp, CrdtState, CrdtWrite};
+use super::{CrdtOp, CrdtState, CrdtWrite, StateReader};
 use bytes::Bytes;
 use kvorum_api::{Actor, Dot, MergeRule, NodeId, StartCount, VersionVector};
 use proptest::prelude::*;
@@ -129,7 +129,13 @@ impl Model {
         let (local, knows) = std::mem::take(&mut self.local[at]);
         assert_eq!(local.clone().merge(local.clone()), local);
         assert_eq!(local.clone().merge(state.clone()), state.clone().merge(local.clone()));
-        self.local[at] = (local.merge(state), knows.union(&known).copied().collect());
+        let ours = local.encode(self.rule);
+        let theirs = state.encode(self.rule);
+        let open = |bytes| StateReader::open(self.rule, bytes).unwrap();
+        let is_included = open(&theirs).includes(&open(&ours));
+        let merged = local.merge(state);
+        assert_eq!(is_included, merged.encode(self.rule) == theirs);
+        self.local[at] = (merged, knows.union(&known).copied().collect());
     }
 
     /// The expected read result after the `known` writes.

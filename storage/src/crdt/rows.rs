@@ -1,6 +1,6 @@
 //! Converts between CRDT entries and the plain rows that readers, backups and CP shards have.
 
-use super::{CrdtOp, CrdtState, CrdtWrite, ExpiryChange, TypedValue};
+use super::{CrdtOp, CrdtState, CrdtWrite, ExpiryChange, TypedValue, typed};
 use crate::entry::Entry;
 use bytes::Bytes;
 use kvorum_api::{
@@ -51,7 +51,10 @@ impl Entry {
         if self.rule != MergeRule::Typed {
             return self;
         }
-        let (value, descriptor) = self.crdt().and_then(|state| state.typed_value()).map(TypedValue::into_row).unzip();
+        let mut items = self.inspect_state(|state| state.to_items()).unwrap_or_default();
+        // Validation does not check the order. Sorting takes one pass if the items are in order.
+        items.sort_unstable();
+        let (value, descriptor) = typed::read(items.iter()).map(TypedValue::into_row).unzip();
         Entry { collection: descriptor.flatten().map(Arc::new), ..Entry::plain(self.version, value, self.expires_ms) }
     }
 

@@ -59,8 +59,13 @@ fn outer_types(items: &Items) -> Option<(Type, Type)> {
 pub(super) fn visible_type(items: &Items) -> Option<Type> {
     match outer_types(items)? {
         (first, last) if first == last => Some(first),
-        _ => items.values().max_by_key(|item| item.origin.version()).map(|item| item.slot.of),
+        _ => newest_type(items.iter()),
     }
+}
+
+/// The type of the value of the highest version.
+fn newest_type<'a>(items: impl Iterator<Item = &'a Item>) -> Option<Type> {
+    items.filter(|item| item.is_value()).max_by_key(|item| item.origin.version()).map(|item| item.slot.of)
 }
 
 /// The value of the highest version among the items of a slot.
@@ -100,11 +105,11 @@ fn score_of(slot: &[&Item]) -> Option<f64> {
     }
 }
 
-/// `None` if the key is absent.
-pub(super) fn read(items: &Items) -> Option<TypedValue> {
-    let of = visible_type(items)?;
-    let of_type: Vec<&Item> = items.iter().filter(|item| item.slot.of == of).collect();
-    let mut elements = Vec::new();
+/// `None` if the key is absent. The items must be in order.
+pub(super) fn read<'a>(items: impl Iterator<Item = &'a Item> + Clone) -> Option<TypedValue> {
+    let of = newest_type(items.clone())?;
+    let of_type: Vec<&Item> = items.filter(|item| item.slot.of == of).collect();
+    let mut elements = Vec::with_capacity(of_type.len());
     for slot in of_type.chunk_by(|left, right| left.slot == right.slot) {
         let name = slot[0].slot.name.clone();
         if of == Type::SortedSet {
