@@ -18,7 +18,7 @@ use prost_reflect::{
     DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor, MethodDescriptor, ReflectMessage as _,
     Value as Field,
 };
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 
 pub fn method(route: &Route) -> MethodDescriptor {
@@ -187,7 +187,7 @@ fn field_json(kind: &Kind, value: &Field) -> Value {
         Field::F32(number) => (*number).into(),
         Field::F64(number) => (*number).into(),
         Field::String(text) => text.as_str().into(),
-        Field::Bytes(bytes) => json::of_bytes(bytes),
+        Field::Bytes(bytes) => json!(json::of_bytes(bytes)),
         Field::EnumNumber(number) => kind.as_enum().and_then(|it| enum_words(it).remove(number)).into(),
         Field::Message(message) => message_json(message),
         Field::List(elements) => elements.iter().map(|element| field_json(kind, element)).collect(),

@@ -1,15 +1,19 @@
 //! The API's JSON conventions: strict and bounded parsing, and the forms of bytes, versions and entries.
+//!
+//! The members of an object in a response are sorted by name, so the structs here declare theirs in that order. What a
+//! response holds many of is a struct, because building a [`Value`] costs several times as much as writing the text.
 
 use super::problem::{Problem, shown};
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
 use hyper::StatusCode;
-use kvorum_api::{Version, collection::Descriptor, proto, units};
+use kvorum_api::{Version, collection::Descriptor, consumer::CollectionSummary, proto, units};
 use kvorum_server_core::frontend::{AcceptedSummaries, convert::from_proto};
-use serde_json::{Map, Value, json, value::RawValue};
+use serde::{Serialize, Serializer};
+use serde_json::{Map, Value, value::RawValue};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt::Write as _,
+    fmt::{Display, Write as _},
 };
 
 /// Members and elements of one document. Each takes far more memory as a tree than as text.
@@ -247,49 +251,97 @@ pub fn version(version: &proto::Version) -> String {
     from_proto::version(version).to_string()
 }
 
-/// A string if the bytes are UTF-8, else `{"b64": …}`.
-pub fn of_bytes(bytes: &[u8]) -> Value {
-    str::from_utf8(bytes).map_or_else(|_| json!({ "b64": BASE64.encode(bytes) }), Value::from)
+/// The string that `T` displays as.
+pub struct Text<T>(pub T);
+
+impl<T: Display> Serialize for Text<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&self.0)
+    }
 }
 
-pub fn of_values(values: &[Bytes]) -> Value {
+#[derive(Serialize)]
+#[serde(untagged)]
+pub enum BytesJson<'a> {
+    Null,
+    Utf8(&'a str),
+    Binary { b64: String },
+}
+
+/// A string if the bytes are UTF-8, else `{"b64": …}`.
+pub fn of_bytes(bytes: &[u8]) -> BytesJson<'_> {
+    match str::from_utf8(bytes) {
+        Ok(text) => BytesJson::Utf8(text),
+        Err(_) => BytesJson::Binary { b64: BASE64.encode(bytes) },
+    }
+}
+
+pub fn of_values(values: &[Bytes]) -> Vec<BytesJson<'_>> {
     values.iter().map(|value| of_bytes(value)).collect()
 }
 
-pub fn of_entry(entry: &proto::Entry, has_value: bool, summaries: AcceptedSummaries) -> Value {
-    let version = entry.version.as_ref().map(version);
-    let mut document = json!({ "version": version, "expires_ms": entry.expires_ms });
-    document["key"] = of_bytes(&entry.key);
-    if let Some(descriptor) = entry.descriptor() {
-        add_collection(&mut document, ["collection", "value"], &descriptor, &entry.value, summaries);
-        return document;
-    }
-    match (has_value, &entry.values[..]) {
-        (false, _) => {}
-        (true, []) => document["value"] = of_bytes(&entry.value),
-        (true, values) => document["values"] = of_values(values),
-    }
-    document
+#[derive(Serialize)]
+pub struct CollectionJson {
+    count: u64,
+    summary: bool,
+    r#type: &'static str,
 }
 
-/// Describes a collection in the first member, and gives its JSON in the second unless that is a summary which the
-/// caller did not ask for.
-pub fn add_collection(
-    document: &mut Value,
-    [about, content]: [&str; 2],
-    descriptor: &Descriptor,
-    value: &[u8],
-    summaries: AcceptedSummaries,
-) {
-    let is_summary = descriptor.paging.is_some();
-    document[about] = json!({ "type": descriptor.kind.name(), "count": descriptor.count, "summary": is_summary });
-    if summaries.shows_value(descriptor) {
-        document[content] = of_bytes(value);
+pub fn of_collection(summary: CollectionSummary) -> CollectionJson {
+    CollectionJson { count: summary.count, summary: summary.is_summary, r#type: summary.kind.name() }
+}
+
+/// The members that show what a key holds. Those that are `None` or empty are left out.
+#[derive(Default)]
+pub struct Contents<'a> {
+    pub collection: Option<CollectionJson>,
+    pub value: Option<BytesJson<'a>>,
+    pub values: Vec<BytesJson<'a>>,
+}
+
+impl<'a> Contents<'a> {
+    /// A collection has its JSON as the value, unless that is a summary which the caller did not ask for.
+    pub fn new(value: &'a [u8], values: &'a [Bytes], summaries: AcceptedSummaries) -> Self {
+        let mut contents = Contents::default();
+        match Descriptor::of(value, values) {
+            Some(descriptor) => {
+                contents.collection = Some(of_collection(CollectionSummary::from(&descriptor)));
+                if summaries.shows_value(&descriptor) {
+                    contents.value = Some(of_bytes(value));
+                }
+            }
+            None if values.is_empty() => contents.value = Some(of_bytes(value)),
+            None => contents.values = of_values(values),
+        }
+        contents
     }
+}
+
+#[derive(Serialize)]
+pub struct EntryJson<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    collection: Option<CollectionJson>,
+    expires_ms: Option<u64>,
+    key: BytesJson<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<BytesJson<'a>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    values: Vec<BytesJson<'a>>,
+    version: Option<Text<Version>>,
+}
+
+pub fn of_entry(entry: &proto::Entry, has_value: bool, summaries: AcceptedSummaries) -> EntryJson<'_> {
+    let Contents { collection, value, values } = if has_value || entry.descriptor().is_some() {
+        Contents::new(&entry.value, &entry.values, summaries)
+    } else {
+        Contents::default()
+    };
+    let version = entry.version.as_ref().map(from_proto::version).map(Text);
+    EntryJson { collection, expires_ms: entry.expires_ms, key: of_bytes(&entry.key), value, values, version }
 }
 
 /// One line of JSON. DEL and the C1 controls are escaped too, because a terminal acts on them.
-pub fn encode(value: &Value) -> String {
+pub fn encode(value: &impl Serialize) -> String {
     let text = serde_json::to_string(value).expect("a JSON value has a text");
     // The first bytes of the control characters that JSON can hold unescaped. Searching bytes is faster than decoding.
     if !b"\t\n\r\x7f\xc2".iter().any(|byte| text.as_bytes().contains(byte)) {
@@ -311,7 +363,7 @@ pub fn encode(value: &Value) -> String {
 pub struct ArrayText(String);
 
 impl ArrayText {
-    pub fn push(&mut self, element: &Value) {
+    pub fn push(&mut self, element: &impl Serialize) {
         if !self.0.is_empty() {
             self.0.push(',');
         }
@@ -331,6 +383,21 @@ impl ArrayText {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn entry_has_sorted_members() {
+        let version = Some(proto::Version { stamp: 1, node: 2, start: 3 });
+        let key = Bytes::from_static(b"\xff");
+        let mut entry = proto::Entry { key, value: "v".into(), version, expires_ms: None, values: Vec::new() };
+        let text = |entry: &proto::Entry, has_value| encode(&of_entry(entry, has_value, AcceptedSummaries::None));
+        assert_eq!(text(&entry, true), r#"{"expires_ms":null,"key":{"b64":"/w=="},"value":"v","version":"1-2-3"}"#);
+        assert_eq!(text(&entry, false), r#"{"expires_ms":null,"key":{"b64":"/w=="},"version":"1-2-3"}"#);
+        entry.value = Bytes::new();
+        entry.values = vec!["a".into(), "b".into()];
+        entry.expires_ms = Some(9);
+        assert_eq!(text(&entry, true), r#"{"expires_ms":9,"key":{"b64":"/w=="},"values":["a","b"],"version":"1-2-3"}"#);
+    }
 
     #[test]
     fn fuzz_any_body_is_parsed_or_refused() {

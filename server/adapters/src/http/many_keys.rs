@@ -19,7 +19,7 @@ use kvorum_server_core::{
     frontend::{GetRequest, MultiGetRequest, ScanRequest, WriteRequest, convert::to_proto},
     services::scan,
 };
-use serde_json::{Value, json};
+use serde_json::json;
 
 /// The keys that one request reads or deletes.
 const KEYS_MAX: usize = 1_000;
@@ -43,7 +43,7 @@ pub async fn get(request: &Request<'_>) -> Result<Response, Problem> {
     for (key, entry) in keys.into_iter().zip(reply.entries) {
         let entry = entry.map(|entry| to_proto::entry(key, entry));
         summaries.check_entries(&entry)?;
-        entries.push(&entry.map_or(Value::Null, |entry| json::of_entry(&entry, true, summaries)));
+        entries.push(&entry.as_ref().map(|entry| json::of_entry(entry, true, summaries)));
     }
     Ok(body::response(body::JSON, entries.into_member("entries", &json!({ "found": found })), HeaderMap::new()))
 }

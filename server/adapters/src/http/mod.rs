@@ -10,6 +10,7 @@
 
 mod admin;
 mod body;
+mod change;
 mod console;
 mod consumers;
 mod continuation;

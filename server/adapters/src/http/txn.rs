@@ -259,7 +259,7 @@ async fn yield_now_and_then(index: usize) {
 }
 
 pub fn entry_json(entry: &proto::Entry, is_forgotten: bool, summaries: AcceptedSummaries) -> Value {
-    let mut document = json::of_entry(entry, !is_forgotten, summaries);
+    let mut document = json!(json::of_entry(entry, !is_forgotten, summaries));
     if is_forgotten {
         document["value_forgotten"] = true.into();
     }
@@ -280,7 +280,7 @@ fn result_json(operation: &TxnOperation, result: proto::TxnResult, summaries: Ac
                 "op": "check_range", "keyspace": operation.keyspace, "fingerprint": token::encode(&fingerprint),
                 "start": json::of_bytes(&range.start), "end": json::of_bytes(&range.end),
             }});
-            document["entries"] = result.entries.iter().map(|entry| json::of_entry(entry, true, summaries)).collect();
+            document["entries"] = result.entries.iter().map(|entry| entry_json(entry, false, summaries)).collect();
             ("scanned", document)
         }
         (_, Some(previous)) => ("applied", json!({ "previous": previous })),

@@ -7,6 +7,7 @@
 
 use super::{
     body::{self, Budget, Content, Response},
+    change::{ChangeJson, TransactionJson},
     json,
     problem::Problem,
     request::Request,
@@ -24,13 +25,14 @@ use hyper::{
     http::request::Parts,
 };
 use kvorum_api::{Refused, Retry, snapshot::time_text, units};
-use kvorum_client::watch::{Change, Cursor, Event, Image, WatchEvents};
+use kvorum_client::watch::{Cursor, Event, WatchEvents};
 use kvorum_server_core::{
     frontend::{AcceptedSummaries, Frontend, Pass},
     memory::Charge,
     services::watch::{self, WatchFailure, WatchRequest},
 };
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::json;
 use std::{fmt::Write as _, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -271,7 +273,7 @@ impl EventWriter {
     }
 
     /// A change has no `name`.
-    fn event(&mut self, name: &str, cursor: Option<Cursor>, data: &Value) {
+    fn event(&mut self, name: &str, cursor: Option<Cursor>, data: &impl Serialize) {
         if !name.is_empty() {
             _ = writeln!(self.text, "event: {name}");
         }
@@ -282,17 +284,14 @@ impl EventWriter {
     }
 
     fn watch_event(&mut self, event: Event, watch: &dyn WatchEvents) {
-        let summaries = self.summaries;
-        let document = |change: &Change| change_json(change, summaries);
         match event {
-            Event::Change(change) => self.event("", Some(change.cursor.clone()), &document(&change)),
+            Event::Change(change) => {
+                let data = ChangeJson::new(&change, self.summaries);
+                self.event("", Some(change.cursor.clone()), &data);
+            }
             Event::Transaction(transaction) => {
-                let changes: Vec<Value> = transaction.changes.iter().map(document).collect();
-                let mut data = json!({ "version": transaction.version.to_string(), "changes": changes });
-                if !transaction.id.is_empty() {
-                    data["transaction"] = transaction.id.into();
-                }
-                self.event("transaction", Some(transaction.cursor), &data);
+                let data = TransactionJson::new(&transaction, self.summaries);
+                self.event("transaction", Some(transaction.cursor.clone()), &data);
             }
             Event::Resolved(resolved) => {
                 let data = json!({ "time": time_text(resolved.time_ms), "time_ms": resolved.time_ms });
@@ -306,40 +305,4 @@ impl EventWriter {
             _ => {}
         }
     }
-}
-
-fn change_json(change: &Change, summaries: AcceptedSummaries) -> Value {
-    let mut document = json!({
-        "kind": change.kind.to_string(),
-        "key": json::of_bytes(&change.key),
-        "version": change.version.to_string(),
-        "expires_ms": change.entry.entry().and_then(|entry| entry.expires_ms),
-        "initial": change.is_initial,
-    });
-    if let Some(touch) = change.touch {
-        document["touch"] = touch.to_string().into();
-    }
-    for (name, text) in [("principal", &change.principal), ("transaction", &change.transaction)] {
-        if !text.is_empty() {
-            document[name] = text.as_str().into();
-        }
-    }
-    for (image, [value, values, not_kept, collection]) in [
-        (&change.entry, ["value", "values", "value_not_kept", "collection"]),
-        (&change.previous, ["previous", "previous_values", "previous_not_kept", "previous_collection"]),
-    ] {
-        match image {
-            Image::Present(entry) if entry.values.is_empty() => document[value] = json::of_bytes(&entry.value),
-            Image::Present(entry) => match entry.descriptor() {
-                None => document[values] = json::of_values(&entry.values),
-                Some(descriptor) => {
-                    json::add_collection(&mut document, [collection, value], &descriptor, &entry.value, summaries);
-                }
-            },
-            Image::Absent => document[value] = Value::Null,
-            Image::NotKept => document[not_kept] = true.into(),
-            _ => {}
-        }
-    }
-    document
 }
