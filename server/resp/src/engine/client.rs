@@ -7,6 +7,7 @@ use super::{
     group_commit::{self, Pipelined},
     many_keys,
     pipeline::{Answer, Run, Write},
+    publish_run::PublishRun,
     subscribe::{self, Subscriptions},
     table::{self, Command, Flag, Handler, Shortcut, Spec},
     tracking::{self, Tracking, redirect::Inbox},
@@ -74,6 +75,8 @@ pub struct Client {
     pub pipelined: Pipelined,
     /// The commands of `pipelined` again, as long as all are `GET`s or all are blind writes.
     run: Run,
+    /// The publishes that have no reply yet. While there are any, `pipelined` and `run` are empty.
+    publishes: Option<Box<PublishRun>>,
     /// The command that follows a paused run.
     next_step: Option<Step>,
     /// The memory of the newest command, which is that of `next_step` if there is one.
@@ -87,6 +90,7 @@ enum Step {
     /// The command may share a transaction with others.
     Shared(Command),
     Blocking(Command),
+    Publish(Command),
     /// The result is known without any read or write.
     Done(Result),
     /// The command runs alone.
@@ -114,6 +118,7 @@ impl Client {
             presence,
             pipelined: Pipelined::default(),
             run: Run::default(),
+            publishes: None,
             next_step: None,
             command_bytes: 0,
         }
@@ -209,6 +214,7 @@ impl Client {
         let joins_run = match &step {
             Step::Get(_) => !self.run.is_empty() && self.run.takes_get(&self.store, self.db),
             Step::Write(write, _) => !self.run.is_empty() && self.run.takes(write),
+            Step::Publish(_) => self.publishes.as_ref().is_some_and(|run| run.has_room()),
             Step::Shared(_) | Step::Blocking(_) | Step::Done(_) | Step::Alone(_) => false,
         };
         let joins_batch = !joins_run && self.joins_batch(&step);
@@ -228,7 +234,7 @@ impl Client {
                 Step::Shared(command) | Step::Blocking(command) | Step::Alone(command) => {
                     tracking.note_read(self.db, command)
                 }
-                Step::Write(..) | Step::Done(_) => {}
+                Step::Write(..) | Step::Publish(_) | Step::Done(_) => {}
             }
         }
         match step {
@@ -247,6 +253,10 @@ impl Client {
                 self.pipelined.add(command);
             }
             Step::Shared(command) => self.pipelined.add(command),
+            Step::Publish(command) => {
+                let run = self.publishes.get_or_insert_with(|| Box::new(PublishRun::new(&self.store)));
+                run.add(&self.store, self.db, &command, &mut self.subscriptions).await;
+            }
             Step::Blocking(command) => {
                 if let Some(result) = Box::pin(blocking::start(self, command)).await.transpose() {
                     self.output.reply(&result.into());
@@ -273,7 +283,7 @@ impl Client {
         let command = match step {
             Step::Get(command) | Step::Write(_, command) | Step::Shared(command) => command,
             Step::Alone(command) if command.spec.has(Flag::ReadsTtl) => command,
-            Step::Blocking(_) | Step::Done(_) | Step::Alone(_) => return false,
+            Step::Blocking(_) | Step::Publish(_) | Step::Done(_) | Step::Alone(_) => return false,
         };
         self.pipelined.takes(&self.store, self.db, command)
     }
@@ -295,7 +305,7 @@ impl Client {
                 Step::Get(command) => self.run.gets.push(command.args[1].clone()),
                 Step::Write(write, _) => self.run.add(write),
                 Step::Done(result) => self.output.reply(&result.into()),
-                Step::Shared(command) | Step::Blocking(command) | Step::Alone(command) => {
+                Step::Shared(command) | Step::Blocking(command) | Step::Publish(command) | Step::Alone(command) => {
                     let result = group_commit::run_alone(self, &command).await;
                     self.output.reply(&result.into());
                 }
@@ -315,6 +325,9 @@ impl Client {
         }
         if !self.pipelined.is_empty() {
             Box::pin(self.finish_batch()).await;
+        }
+        if let Some(run) = self.publishes.take() {
+            run.finish(&mut self.subscriptions, &mut self.output).await;
         }
         tracking::deliver_waiting(self);
         if !self.subscriptions.is_empty() {
@@ -345,6 +358,7 @@ impl Client {
         }
         match (spec.shortcut, spec.handler) {
             (Shortcut::Get, _) if view::can_exist(&args[1]) => Step::Get(Command { spec, args }),
+            (Shortcut::Publish, _) => Step::Publish(Command { spec, args }),
             (Shortcut::Add(sign), _) => match numbers::delta(&args, sign) {
                 Ok(delta) => {
                     let increment = Operation::Increment { key: args[1].clone(), delta, return_previous: false };

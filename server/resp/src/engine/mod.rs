@@ -8,6 +8,7 @@
 //!                    ├─ forward      sends them to their shard's leader
 //!                    ├─ blocking     pops and reads of streams that wait
 //!                    ├─ scripts      Lua, as one more command of a transaction
+//!                    ├─ publish_run  PUBLISHes that share round trips to the other nodes
 //!                    ├─ subscribe    the connection's Pub/Sub subscriptions
 //!                    └─ tracking     invalidations from a watch
 //! ```
@@ -25,6 +26,7 @@ mod large_reads;
 mod leaderless;
 mod many_keys;
 mod pipeline;
+mod publish_run;
 pub mod scripts;
 pub mod subscribe;
 mod table;

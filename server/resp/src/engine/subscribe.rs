@@ -13,7 +13,7 @@ use crate::{
         mailbox::{End, Mailbox},
         registry::{Subscriber, visible_prefix},
     },
-    reply::{Code, Error, Reply, Result},
+    reply::{Code, Error, Output, Reply, Result},
     store::Store,
 };
 use bytes::Bytes;
@@ -89,6 +89,20 @@ impl Subscriptions {
             denial = &mut registration.revoked => mailbox.close(End::Revoked(denial.into())),
             () = mailbox.wait(has_room) => {}
         }
+    }
+
+    /// The size of the messages in the mailbox.
+    pub fn waiting_bytes(&self) -> usize {
+        self.registration.as_ref().map_or(0, |it| it.subscriber.mailbox.bytes())
+    }
+
+    /// Moves about `bytes_max` of messages to `output`. If the mailbox is closed, it returns why, also at a later call.
+    pub fn move_messages(&self, bytes_max: usize, output: &mut Output) -> Option<End> {
+        let (deliveries, end) = self.registration.as_ref()?.subscriber.mailbox.take(bytes_max);
+        for delivery in deliveries {
+            output.encode(&delivery.into_reply());
+        }
+        end
     }
 
     /// Ties the subscriptions to the connection's new credential, or ends them if that does not allow them all.
@@ -291,14 +305,10 @@ pub fn unsubscribe(client: &mut Client, args: &[Bytes], kind: Kind) -> Result {
 
 /// Moves about `bytes_max` of messages to the connection's output, and closes it if its mailbox is closed.
 pub fn deliver(client: &mut Client, bytes_max: usize) {
-    let Some(registration) = &client.subscriptions.registration else { return };
     if client.is_closing {
         return;
     }
-    let (deliveries, end) = registration.subscriber.mailbox.take(bytes_max);
-    for delivery in deliveries {
-        client.output.encode(&delivery.into_reply());
-    }
+    let end = client.subscriptions.move_messages(bytes_max, &mut client.output);
     // Only a revocation sends an error. Clients hand an error to the application, but after a plain close they
     // reconnect and subscribe again.
     let reason = match end {

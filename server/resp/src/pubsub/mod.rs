@@ -15,7 +15,7 @@ mod publish;
 pub mod registry;
 pub mod wire;
 
-pub use publish::{authorize, publish, send};
+pub use publish::{Dispatcher, Receivers, authorize, publish, send};
 
 use super::{
     databases::Databases,

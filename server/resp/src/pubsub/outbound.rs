@@ -195,6 +195,12 @@ impl Outbound {
         Some(count)
     }
 
+    /// Whether more than a full batch waits for some node.
+    pub fn is_congested(&self) -> bool {
+        let links = self.links.lock();
+        links.by_node.values().any(|link| link.queue.lock().bytes > BATCH_BYTES)
+    }
+
     /// Sends `node` every message from the returned position on.
     pub fn end_lease(&self, node: NodeId) -> Position {
         let number = self.link(node).queue.lock().end_lease();

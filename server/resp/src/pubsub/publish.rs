@@ -1,7 +1,7 @@
 //! `PUBLISH` and `SPUBLISH`. The command only buffers its message in the view, so that a transaction or a script can
 //! run it again. The message is authorized before the commit, and sent after it.
 
-use super::{INVALIDATION_CHANNEL, PEER_TIMEOUT, TURN_MAX, check_name};
+use super::{Broker, INVALIDATION_CHANNEL, PEER_TIMEOUT, TURN_MAX, check_name};
 use crate::{
     databases::check_assigned,
     publication::{Kind, MESSAGE_OVERHEAD_BYTES, Message, Publication},
@@ -10,13 +10,14 @@ use crate::{
     view::View,
 };
 use bytes::Bytes;
-use kvorum_api::Permission;
+use kvorum_api::{NodeId, Permission};
 use kvorum_server_core::{
     access::Need,
     frontend::{Cost, Intent},
 };
 use std::sync::Arc;
 use tokio::{
+    sync::oneshot,
     task::yield_now,
     time::{Instant, timeout_at},
 };
@@ -84,31 +85,68 @@ pub async fn send(store: &Store, publications: Vec<Publication>, replies: &mut [
     if publications.is_empty() {
         return;
     }
-    metrics::counter!("kv_server_redis_published_total").increment(publications.len() as u64);
-    let broker = &store.server.broker;
-    let nodes = broker.other_nodes();
+    let mut dispatcher = Dispatcher::new(store.server.broker.clone());
     let mut sent = Vec::with_capacity(publications.len());
-    let mut turn_started = Instant::now();
     for publication in publications {
-        let message = Arc::new(publication.message);
-        let remote: Vec<_> = nodes.iter().filter_map(|node| broker.outbound.push(*node, &message)).collect();
-        sent.push((publication.reply, broker.registry.deliver(&message), remote));
-        if turn_started.elapsed() > TURN_MAX {
-            yield_now().await;
-            turn_started = Instant::now();
-        }
+        sent.push((publication.reply, dispatcher.dispatch(publication.message).await));
     }
     let deadline = Instant::now() + PEER_TIMEOUT;
-    for (reply, mut receivers, remote) in sent {
-        for count in remote {
+    for (reply, receivers) in sent {
+        let count = receivers.count(deadline).await;
+        if let Some(index) = reply
+            && let Some(reply) = replies.get_mut(index as usize)
+        {
+            *reply = count;
+        }
+    }
+}
+
+/// Sends consecutive messages without waiting for the other nodes, so that the messages share round trips.
+pub struct Dispatcher {
+    broker: Arc<Broker>,
+    nodes: Vec<NodeId>,
+    turn_started: Instant,
+}
+
+impl Dispatcher {
+    pub fn new(broker: Arc<Broker>) -> Self {
+        Dispatcher { nodes: broker.other_nodes(), broker, turn_started: Instant::now() }
+    }
+
+    /// Delivers an authorized message to this node's subscribers, and queues it for the other nodes.
+    pub async fn dispatch(&mut self, message: Message) -> Receivers {
+        metrics::counter!("kv_server_redis_published_total").increment(1);
+        let message = Arc::new(message);
+        let remote: Vec<_> = self.nodes.iter().filter_map(|node| self.broker.outbound.push(*node, &message)).collect();
+        let local = self.broker.registry.deliver(&message);
+        if self.turn_started.elapsed() > TURN_MAX {
+            yield_now().await;
+            self.turn_started = Instant::now();
+        }
+        Receivers { local, remote }
+    }
+
+    /// Whether more than a full batch waits for some node.
+    pub fn is_congested(&self) -> bool {
+        self.broker.outbound.is_congested()
+    }
+}
+
+/// The numbers of subscriptions that got a message: on this node, and on each node that is still to answer.
+pub struct Receivers {
+    local: u64,
+    remote: Vec<oneshot::Receiver<u64>>,
+}
+
+impl Receivers {
+    /// The reply to the message's command. It leaves out the nodes that have not answered by `deadline`.
+    pub async fn count(self, deadline: Instant) -> Reply {
+        let mut receivers = self.local;
+        for count in self.remote {
             if let Ok(Ok(count)) = timeout_at(deadline, count).await {
                 receivers += count;
             }
         }
-        if let Some(index) = reply
-            && let Some(reply) = replies.get_mut(index as usize)
-        {
-            *reply = Reply::Integer(receivers as i64);
-        }
+        Reply::Integer(receivers as i64)
     }
 }

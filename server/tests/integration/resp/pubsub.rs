@@ -53,6 +53,8 @@ async fn messages_reach_every_node_once_and_in_order() {
     wait_for_links(&cluster.nodes).await;
     idle_nodes_are_spared_until_they_confirm_a_subscription(&cluster.nodes);
     one_connection_is_received_in_order(&cluster.nodes);
+    pipelined_publishes_share_round_trips_and_fail_alone(&cluster.nodes);
+    subscribed_publisher_gets_each_message_after_its_reply(&cluster.nodes);
     transaction_publishes_once_and_after_its_commit(&cluster.nodes);
     invalidations_cannot_be_forged(&cluster.nodes);
     limits_are_named(&cluster.nodes);
@@ -63,7 +65,9 @@ fn idle_nodes_are_spared_until_they_confirm_a_subscription(nodes: &[Kvd]) {
     const SENT: &str = "kv_server_redis_peer_messages_total{outcome=\"confirmed\"}";
     let mut publisher = Redis::connect(&nodes[0], 0);
     let before = metric(&nodes[0], SENT);
-    assert_eq!(publisher.pipeline(&["PUBLISH result x"; 1_000]), [":0"; 1_000]);
+    for _ in 0..1_000 {
+        publisher.expect("PUBLISH result x", ":0");
+    }
     assert!(metric(&nodes[0], SENT) - before < 200, "a node without subscribers gets one message a second");
     for round in 0..60 {
         // This gets the node's idle lease, which the subscription must end.
@@ -98,6 +102,70 @@ fn one_connection_is_received_in_order(nodes: &[Kvd]) {
     drop(observer);
     publisher.wait_for("PUBLISH news x", ":0");
     publisher.wait_for("PUBSUB NUMPAT", ":0");
+}
+
+fn pipelined_publishes_share_round_trips_and_fail_alone(nodes: &[Kvd]) {
+    const ENVELOPES: &str = "kv_server_peer_envelopes_total{direction=\"out\"}";
+    const PUBLISHED: &str = "kv_server_redis_published_total";
+    const MESSAGES: u64 = 2_000;
+    let mut subscribers = [subscriber(&nodes[1], "SUBSCRIBE piped"), subscriber(&nodes[2], "SUBSCRIBE piped")];
+    subscribers[0].expect("SSUBSCRIBE piped", "*3");
+    let mut commands = Vec::new();
+    let mut expected = Vec::new();
+    let mut payloads = [Vec::new(), Vec::new()];
+    for number in 0..MESSAGES {
+        let (command, reply, receivers) = if number % 7 == 0 { ("SPUBLISH", ":1", 1) } else { ("PUBLISH", ":2", 2) };
+        commands.push(format!("{command} piped {number}"));
+        expected.push(reply);
+        for list in &mut payloads[..receivers] {
+            list.push(number.to_string());
+        }
+        let (other, reply) = match number % 500 {
+            100 => ("PUBLISH __redis__:invalidate x".to_owned(), "-ERR only the server publishes"),
+            101 => (format!("SPUBLISH {} x", "c".repeat(1_025)), "-ERR a channel or a pattern has at most"),
+            200 => ("PUBLISH piped".to_owned(), "-ERR wrong number of arguments"),
+            300 => ("PING".to_owned(), "+PONG"),
+            _ => continue,
+        };
+        commands.push(other);
+        expected.push(reply);
+    }
+    // Database 0 is CP, and database 2 is AP.
+    for db in [0, 2] {
+        let mut publisher = Redis::connect(&nodes[0], db);
+        let published_before = metric(&nodes[0], PUBLISHED);
+        let envelopes_before = metric(&nodes[0], ENVELOPES);
+        let replies = publisher.pipeline(&commands);
+        let envelopes = metric(&nodes[0], ENVELOPES) - envelopes_before;
+        for (index, (reply, start)) in replies.iter().zip(&expected).enumerate() {
+            assert!(reply.starts_with(*start), "command {index} gave {reply}, expected {start}");
+        }
+        assert_eq!(metric(&nodes[0], PUBLISHED) - published_before, MESSAGES);
+        // A message that is sent alone takes one envelope for each of the two other nodes.
+        assert!((1..MESSAGES).contains(&envelopes), "{envelopes} envelopes for {MESSAGES} messages");
+        for (redis, payloads) in subscribers.iter_mut().zip(&payloads) {
+            assert_eq!(&received(redis), payloads);
+        }
+    }
+}
+
+fn subscribed_publisher_gets_each_message_after_its_reply(nodes: &[Kvd]) {
+    let mut remote = subscriber(&nodes[1], "SUBSCRIBE own");
+    let mut publisher = Redis::connect(&nodes[0], 0);
+    publisher.pipeline(&["HELLO 3", "SUBSCRIBE own"]);
+    let commands = ["PUBLISH own a", "PUBLISH __redis__:invalidate x", "PUBLISH nobody x", "PUBLISH own b", "PING"];
+    publisher.send(commands.map(encode).concat());
+    let own_a = ">3 $7 message $3 own $1 a";
+    let own_b = ">3 $7 message $3 own $1 b";
+    for start in [":2", own_a, "-ERR only the server publishes", ":0", ":2", own_b, "+PONG"] {
+        let reply = publisher.read();
+        assert!(reply.starts_with(start), "got {reply}, expected {start}");
+    }
+    assert_eq!(received(&mut remote), ["a", "b"]);
+    // In RESP2 a subscriber may not publish.
+    for reply in remote.pipeline(&["PUBLISH own c", "SPUBLISH own c"]) {
+        assert!(reply.starts_with("-ERR Can't execute"), "{reply}");
+    }
 }
 
 fn transaction_publishes_once_and_after_its_commit(nodes: &[Kvd]) {
@@ -311,6 +379,11 @@ async fn tenants_neither_read_nor_forge_each_others_messages() {
     assert_eq!(received(&mut app_listener), ["of-app", "of-default"]);
     assert_eq!(received(&mut other_listener), ["of-other"]);
     assert_eq!(received(&mut operator_listener), ["of-app", "hidden", "of-default"]);
+
+    let replies = app.pipeline(&["PUBLISH app/a before", "PUBLISH secret forged", "PUBLISH app/a after"]);
+    assert!(replies[0] == ":2" && replies[1].starts_with("-NOPERM") && replies[2] == ":2", "{replies:?}");
+    assert_eq!(received(&mut app_listener), ["before", "after"]);
+    assert_eq!(received(&mut operator_listener), ["before", "after"]);
 
     let listings = ["PUBSUB CHANNELS", "PUBSUB NUMSUB app/a secret", "PUBSUB NUMPAT"];
     assert_eq!(operator.pipeline(&listings), ["*2 $5 app/a $6 secret", "*4 $5 app/a :2 $6 secret :1", ":1"]);

@@ -127,6 +127,7 @@ pub enum Shortcut {
     Delete,
     /// The command may join the batch of collection commands before it.
     Expire,
+    Publish,
 }
 
 /// What sets a few commands apart.
@@ -413,8 +414,8 @@ pub static COMMANDS: &[Spec] = &[
     spec("reset", 1, NONE, Control(boxed!(connection::reset))).flag(Flag::WhileSubscribed),
     spec("readonly", 1, NONE, Local(|_, _| Ok(OK))),
     spec("readwrite", 1, NONE, Local(|_, _| Ok(OK))),
-    spec("publish", 3, NONE, Local(with!(pubsub::publish, Channel))).flag(Flag::SideEffect),
-    spec("spublish", 3, NONE, Local(with!(pubsub::publish, Shard))).flag(Flag::SideEffect),
+    spec("publish", 3, NONE, Local(with!(pubsub::publish, Channel))).shortcut(Shortcut::Publish).flag(Flag::SideEffect),
+    spec("spublish", 3, NONE, Local(with!(pubsub::publish, Shard))).shortcut(Shortcut::Publish).flag(Flag::SideEffect),
     spec("subscribe", -2, NONE, Waiting(boxed!(subscribe::subscribe, Channel))).flag(Flag::WhileSubscribed),
     spec("psubscribe", -2, NONE, Waiting(boxed!(subscribe::subscribe, Pattern))).flag(Flag::WhileSubscribed),
     spec("ssubscribe", -2, NONE, Waiting(boxed!(subscribe::subscribe, Shard))).flag(Flag::WhileSubscribed),
