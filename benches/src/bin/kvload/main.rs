@@ -15,6 +15,7 @@ mod case;
 mod compare;
 mod drivers;
 mod failover;
+mod features;
 mod groups;
 mod grow;
 mod large;
@@ -69,6 +70,8 @@ enum Command {
     Failover(failover::FailoverArguments),
     /// Fill Kvorum with more data than its memory holds, restart a node, and run YCSB beside etcd.
     Large(large::LargeArguments),
+    /// Run the Rust client's jobs for `benches/features`: one JSON line for each, from a pipe.
+    Features(features::FeaturesArguments),
 }
 
 #[derive(Args)]
@@ -180,6 +183,7 @@ async fn run(command: Command) -> Result<()> {
         Command::Grow(grow) => grow::run(grow).await,
         Command::Failover(failover) => failover::run(failover).await,
         Command::Large(large) => large::run(large).await,
+        Command::Features(features) => features::run(features).await,
     }
 }
 
