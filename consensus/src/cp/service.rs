@@ -132,7 +132,9 @@ async fn look_up_keys(group: &Group, keys: &[Bytes], is_inspection: bool) -> Vec
     let mut results = Vec::with_capacity(keys.len());
     let mut missed = Vec::new();
     for (index, key) in keys.iter().enumerate() {
-        results.push(group.shard().get_cached(key).map(|lookup| match lookup {
+        // After one miss the pool reads the rest, since a miss here costs half as much as the read itself.
+        let lookup = if missed.is_empty() { group.shard().get_cached(key) } else { Ok(Lookup::WouldBlock) };
+        results.push(lookup.map(|lookup| match lookup {
             Lookup::Known(result) => result,
             Lookup::WouldBlock => {
                 missed.push((index, key.clone()));
