@@ -17,8 +17,6 @@ pub enum BackupCommand {
     Copy { batch: CopyBatch },
     /// Raises the shard's fence, and makes every later version higher than `floor`.
     Fence { fence: Fence, floor: Stamp },
-    /// As `Load`, or with an order as `Copy`, for rows that a replica may ingest as a table file.
-    Ingest { run: Run },
 }
 
 impl BackupCommand {
@@ -27,22 +25,6 @@ impl BackupCommand {
     pub fn is_load(&self) -> bool {
         !matches!(self, BackupCommand::Barrier | BackupCommand::Fence { .. })
     }
-}
-
-/// The rows of a bulk load, which should ascend by key.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Run {
-    /// A conversion's run has an order, and replaces rows. A restore's has none, and keeps the rows that exist.
-    pub order: Option<CopyOrder>,
-    pub rows: Vec<Row>,
-}
-
-/// The place of a batch among those of a conversion, as in [`CopyBatch`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CopyOrder {
-    pub source: ShardId,
-    pub epoch: u64,
-    pub sequence: u64,
 }
 
 /// The current rows of some keys of one source shard, for one shard of a conversion's target.
@@ -56,27 +38,6 @@ pub struct CopyBatch {
     pub rows: Vec<CopiedRow>,
     /// Applied after the rows, if their row has their generation. An empty page is removed.
     pub pages: Vec<StoredPage>,
-}
-
-impl CopyBatch {
-    #[must_use]
-    pub fn order(&self) -> CopyOrder {
-        CopyOrder { source: self.source, epoch: self.epoch, sequence: self.sequence }
-    }
-
-    /// The run with the same effect; `None` unless the batch only stores whole rows.
-    #[must_use]
-    pub fn to_run(&self) -> Option<Run> {
-        if !self.pages.is_empty() {
-            return None;
-        }
-        let mut rows = Vec::with_capacity(self.rows.len());
-        for CopiedRow { key, entry, needs_root } in &self.rows {
-            let entry = entry.clone().filter(|entry| entry.value.is_some() && !needs_root)?;
-            rows.push(Row { key: key.clone(), entry });
-        }
-        Some(Run { order: Some(self.order()), rows })
-    }
 }
 
 /// What one key of a conversion's target must hold.

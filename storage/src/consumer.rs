@@ -157,7 +157,7 @@ pub fn is_refused_when_full(command: &Command) -> bool {
     match command {
         Command::Write(_) => true,
         Command::Txn(_) => command.steps().any(Step::is_user_write),
-        Command::Backup(command) => matches!(**command, BackupCommand::Load { .. } | BackupCommand::Ingest { .. }),
+        Command::Backup(command) => matches!(**command, BackupCommand::Load { .. }),
         Command::Maintain { .. }
         | Command::Evict(_)
         | Command::Configure(_)

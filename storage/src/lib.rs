@@ -51,6 +51,7 @@ pub mod keys;
 pub mod mutate;
 pub mod pages;
 pub mod planted;
+pub mod run;
 pub mod runtime;
 pub mod splice;
 pub mod split;

@@ -229,6 +229,7 @@ impl RestartRecovery {
         if self.was_unclean() && self.awaits_repair(&config, &repaired_by) {
             self.set_needs_repair(true);
         }
+        self.core.log.set_ingests_runs(config.ap.ingests_runs);
         self.core.config.store(Arc::new(config));
     }
 

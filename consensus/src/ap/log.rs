@@ -14,6 +14,7 @@
 //! no record older than the interval is unsynced.
 
 use crate::shared::{
+    config::ApConfig,
     context::NodeContext,
     durability::{poison_if_fatal, wait_durable},
     span::{Kind, Span},
@@ -29,7 +30,7 @@ use std::{
     collections::VecDeque,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -76,6 +77,8 @@ pub(super) struct ApLog {
     last: AtomicU64,
     /// How long a record may be applied without being durable; zero means never.
     interval: Duration,
+    /// Whether records whose writes are a run are merged alone, so that they can become table files.
+    ingests_runs: AtomicBool,
     /// Index and append time of the records that may not be durable.
     unsynced: parking_lot::Mutex<VecDeque<(u64, Instant)>>,
     /// Why the log accepts no more records.
@@ -102,18 +105,23 @@ struct PendingRecord {
 
 impl ApLog {
     /// Continues the log after record `last`, up to which everything is applied.
-    pub(super) fn new(shared: Arc<NodeContext>, shard: Arc<ApShard>, last: u64, interval: Duration) -> Arc<Self> {
+    pub(super) fn new(shared: Arc<NodeContext>, shard: Arc<ApShard>, last: u64, config: &ApConfig) -> Arc<Self> {
         Arc::new(ApLog {
             shared,
             shard,
             state: Mutex::default(),
             last: AtomicU64::new(last),
-            interval,
+            interval: config.interval,
+            ingests_runs: AtomicBool::new(config.ingests_runs),
             unsynced: parking_lot::Mutex::default(),
             ended: OnceLock::new(),
             damage: parking_lot::Mutex::default(),
             merge_lock: Mutex::default(),
         })
+    }
+
+    pub(super) fn set_ingests_runs(&self, ingests_runs: bool) {
+        self.ingests_runs.store(ingests_runs, Ordering::Relaxed);
     }
 
     fn group(&self) -> GroupId {
@@ -236,12 +244,17 @@ impl ApLog {
         let mut state = self.state.lock().await;
         let mut batch = Vec::new();
         let mut bytes = 0;
+        let ingests_runs = self.ingests_runs.load(Ordering::Relaxed);
         while let Some(next) = state.waiting.front() {
             bytes += next.bytes;
-            if !batch.is_empty() && (batch.len() >= BATCH_RECORDS_MAX || bytes > BATCH_BYTES_MAX) {
+            let is_run = ingests_runs && next.ap_record.run().is_some();
+            if !batch.is_empty() && (is_run || batch.len() >= BATCH_RECORDS_MAX || bytes > BATCH_BYTES_MAX) {
                 break;
             }
             batch.extend(state.waiting.pop_front());
+            if is_run {
+                break;
+            }
         }
         state.is_applying = !batch.is_empty();
         state.is_applying.then_some(batch)
@@ -315,7 +328,12 @@ impl ApLog {
     async fn merge_batch(&self, records: Arc<Vec<(u64, ApRecord)>>) -> Result<Vec<Vec<SupersededWrite>>, StorageError> {
         let shard = self.shard.clone();
         let _no_restore = self.merge_lock.lock().await;
-        self.shared.env.blocking.run(move || shard.merge(&records)).await
+        let blocking = &self.shared.env.blocking;
+        if self.ingests_runs.load(Ordering::Relaxed) {
+            // Writing a table file takes long, and the reads of other keyspaces must not queue behind that.
+            return blocking.background().run(move || shard.merge_ingesting(&records, true)).await;
+        }
+        blocking.run(move || shard.merge(&records)).await
     }
 
     /// The damage that holds up this log, if any.

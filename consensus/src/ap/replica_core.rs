@@ -91,7 +91,7 @@ impl ReplicaCore {
         let peers = others(&config, node.me()).map(|(replica, _)| replica);
         ReplicaCore {
             fence: AtomicU64::new(config.settings.fence.max(shard.marks().fence).0),
-            log: ApLog::new(node.clone(), shard.clone(), last, config.ap.interval),
+            log: ApLog::new(node.clone(), shard.clone(), last, &config.ap),
             hints: HintTracker::new(node.clone(), shard.clone(), peers, last),
             node,
             id,

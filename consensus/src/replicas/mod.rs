@@ -382,6 +382,7 @@ fn ap_config_of(map: &ClusterMap, keyspace: &KeyspaceRow, row: &ShardRow) -> ApC
         zones,
         changes,
         departed: row.departed.clone(),
+        ingests_runs: keyspace.options.is_restoring && map.has(kvorum_api::Feature::IngestedRuns),
     }
 }
 

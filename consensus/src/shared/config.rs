@@ -46,6 +46,8 @@ pub struct ApConfig {
     pub changes: Option<ChangeImages>,
     /// The replicas that were replaced in their absence, and have not handed over their writes.
     pub departed: Vec<(ReplicaId, NodeId)>,
+    /// Whether sorted writes become table files, as they do while a restore or a conversion fills the keyspace.
+    pub ingests_runs: bool,
 }
 
 impl ApConfig {

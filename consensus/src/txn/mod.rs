@@ -55,12 +55,11 @@ use coordinator::Coordinator;
 use futures::{StreamExt as _, stream};
 use kvorum_admission::{Admission, Priority};
 use kvorum_api::{
-    AdminError, Effect, Feature, KeyspaceId, NodeId, PlacementRange, Refused, SessionToken, ShardId, Stamp, Version,
-    WriteError,
+    AdminError, Effect, KeyspaceId, NodeId, PlacementRange, Refused, SessionToken, ShardId, Stamp, Version, WriteError,
 };
 use kvorum_storage::{
     Condition, Entry, Operation, RequestId, StorageError, WriteCommand,
-    backup::{self, BackupCommand, CopyBatch},
+    backup::{BackupCommand, CopyBatch},
     command::Previous,
     cp_shard::Row,
     fence::Fence,
@@ -440,14 +439,8 @@ impl Transactions {
     }
 
     /// Stores restored rows in a shard.
-    pub(crate) async fn load(&self, shard: ShardId, mut rows: Vec<Row>, time_limit: Duration) -> Result<(), TxnError> {
-        let command = if self.router().map().has(Feature::IngestedRuns) {
-            rows.sort_by(|row, other| row.key.cmp(&other.key));
-            BackupCommand::Ingest { run: backup::Run { order: None, rows } }
-        } else {
-            BackupCommand::Load { rows }
-        };
-        self.propose(shard, command, time_limit).await.map(drop)
+    pub(crate) async fn load(&self, shard: ShardId, rows: Vec<Row>, time_limit: Duration) -> Result<(), TxnError> {
+        self.propose(shard, BackupCommand::Load { rows }, time_limit).await.map(drop)
     }
 
     /// Stores the pages of restored collections, after their rows.
@@ -461,23 +454,14 @@ impl Transactions {
     }
 
     /// Loads a conversion's batch into a shard of its target. Returns the collections that must be sent whole.
-    /// `is_scanned` says that the rows are a piece of a scan, which the target is unlikely to have.
     pub(crate) async fn copy(
         &self,
         shard: ShardId,
         batch: CopyBatch,
-        is_scanned: bool,
         time_limit: Duration,
     ) -> Result<Vec<Bytes>, TxnError> {
-        let may_ingest = is_scanned && self.router().map().has(Feature::IngestedRuns);
-        let command = if may_ingest && let Some(run) = batch.to_run() {
-            BackupCommand::Ingest { run }
-        } else {
-            BackupCommand::Copy { batch }
-        };
-        match self.propose(shard, command, time_limit).await? {
+        match self.propose(shard, BackupCommand::Copy { batch }, time_limit).await? {
             Answer::Outcome(TxnOutcome::Copied { missing }, _) => Ok(missing),
-            Answer::Outcome(TxnOutcome::Done, _) => Ok(Vec::new()),
             _ => {
                 let why = format!("shard {shard} refused copied rows, because it has a later batch or fence");
                 Err(TxnError::Unavailable { why, effect: Effect::None })

@@ -36,7 +36,7 @@ pub enum RareState {
     PowerLossInInstall,
     /// A replica ingested a run of rows as a table file.
     IngestedRun,
-    /// The power failed while such rows were durable, and the position of their run was not.
+    /// The power failed after that, and before the next flush.
     PowerLossAfterIngestion,
     /// A node returned with a shard that had split meanwhile.
     MissedSplit,

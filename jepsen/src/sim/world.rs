@@ -552,7 +552,7 @@ impl World {
         if node.status().replicas.iter().any(|replica| replica.state.is_installing) {
             self.trace.reach(RareState::PowerLossInInstall);
         }
-        if self.machine(id).disk.engine().has_run_ahead() {
+        if self.machine(id).disk.engine().has_unflushed_run() {
             self.trace.reach(RareState::PowerLossAfterIngestion);
         }
         let machine = self.machine(id);

@@ -63,7 +63,7 @@ use crate::{
     entry::Entry,
     error::StorageError,
     keys::{self, MetaKind},
-    planted,
+    planted, run,
 };
 use bytes::Bytes;
 use changelog::{LogState, PendingChanges};
@@ -91,6 +91,13 @@ pub struct SupersededWrite {
     pub by: Stamp,
     /// Whether the winner was coordinated here before this write arrived, and so without having seen it.
     pub is_concurrent: bool,
+}
+
+/// A write, with the engine key and the present entry of its row.
+struct RowWrite<'a> {
+    write: &'a ApWrite,
+    key: Bytes,
+    stored: Option<Entry>,
 }
 
 /// The result of a non-blocking lookup.
@@ -209,6 +216,21 @@ impl ApShard {
     /// If a record is out of order or writes outside the shard's range. Check [`ApRecord::is_within`] before logging
     /// it.
     pub fn merge(&self, records: &[(u64, ApRecord)]) -> Result<Vec<Vec<SupersededWrite>>, StorageError> {
+        self.merge_ingesting(records, false)
+    }
+
+    /// As [`ApShard::merge`]. If `may_ingest`, a single record whose writes are a run can become a table file.
+    ///
+    /// # Errors
+    /// As [`ApShard::merge`].
+    ///
+    /// # Panics
+    /// As [`ApShard::merge`].
+    pub fn merge_ingesting(
+        &self,
+        records: &[(u64, ApRecord)],
+        may_ingest: bool,
+    ) -> Result<Vec<Vec<SupersededWrite>>, StorageError> {
         let mut log = self.begin_write()?;
         if records.is_empty() {
             return Ok(Vec::new());
@@ -216,7 +238,12 @@ impl ApShard {
         for ((index, _), expected) in records.iter().zip(self.merged() + 1..) {
             assert_eq!(*index, expected, "a log is merged in order and without a gap");
         }
-        self.merge_onto(&mut log, Batch::new(), NEVER, records)
+        let run = match records {
+            [(_, record)] if may_ingest => record.run(),
+            _ => None,
+        };
+        let is_ingesting = run.is_some_and(|run| run.can_be_ingested(&*self.engine, self.spec.keyspace));
+        self.merge_onto(&mut log, Batch::new(), NEVER, records, is_ingesting)
     }
 
     /// Merges records on top of the edits in `batch`, whose rows can be collected from `gc_due` on.
@@ -226,6 +253,7 @@ impl ApShard {
         mut batch: Batch,
         mut gc_due: Stamp,
         records: &[(u64, ApRecord)],
+        is_ingesting: bool,
     ) -> Result<Vec<Vec<SupersededWrite>>, StorageError> {
         let mut superseded = Vec::with_capacity(records.len());
         let mut state = self.state();
@@ -236,7 +264,10 @@ impl ApShard {
             let mut losers = Vec::new();
             for (write, position) in record.writes.iter().zip(0..) {
                 let pending = pending.as_mut().map(|pending| (pending, record.principal(position).map(|name| &**name)));
-                if let Some(by) = self.merge_write(&mut batch, write, state.marks.gc_watermark, &mut gc_due, pending)? {
+                let key = keys::data_key(self.spec.keyspace, &write.key);
+                let stored = if is_ingesting { None } else { self.stored_entry(&batch, &key)? };
+                let row = RowWrite { write, key, stored };
+                if let Some(by) = self.merge_write(&mut batch, row, state.marks.gc_watermark, &mut gc_due, pending) {
                     let is_new = write.entry.dot().is_some_and(|dot| !vector.has(dot));
                     let is_concurrent = is_new && by.actor.node == self.spec.node;
                     losers.push(SupersededWrite { position, by: by.stamp, is_concurrent });
@@ -272,7 +303,7 @@ impl ApShard {
         let (changes, log_after) = appended.unzip();
         state.gc_due = state.gc_due.min(gc_due);
         self.publish_seen(&state);
-        self.write_with_changes(batch, state, changes)?;
+        self.write_with_changes(batch, state, changes, is_ingesting)?;
         self.overflow.lock().end_if_covered(&self.vector());
         if let Some(after) = log_after {
             *log = after;
@@ -282,22 +313,25 @@ impl ApShard {
         Ok(superseded)
     }
 
+    /// The entry under an engine key, as it is once `batch` is written.
+    fn stored_entry(&self, batch: &Batch, key: &[u8]) -> Result<Option<Entry>, StorageError> {
+        let stored = match batch.get(ColumnFamily::Data, key) {
+            Some(batched) => batched.cloned(),
+            None => self.engine.get(ColumnFamily::Data, key)?,
+        };
+        stored.map(Entry::decode).transpose()
+    }
+
     /// Merges one write into the batch, where later writes see it. Returns the stored entry's version if that one wins.
     /// Lowers `gc_due` for the result: two CRDT states with values can merge into one without.
     fn merge_write(
         &self,
         batch: &mut Batch,
-        write: &ApWrite,
+        RowWrite { write, key, stored }: RowWrite<'_>,
         gc_watermark: Stamp,
         gc_due: &mut Stamp,
         pending: Option<(&mut PendingChanges, Option<&str>)>,
-    ) -> Result<Option<Version>, StorageError> {
-        let key = keys::data_key(self.spec.keyspace, &write.key);
-        let stored = match batch.get(ColumnFamily::Data, &key) {
-            Some(batched) => batched.cloned(),
-            None => self.engine.get(ColumnFamily::Data, &key)?,
-        };
-        let stored = stored.map(Entry::decode).transpose()?;
+    ) -> Option<Version> {
         let old = pending.as_ref().and_then(|_| stored.clone());
         let entry = match stored {
             Some(_) if planted!("last-come-wins") => write.entry.clone(),
@@ -305,7 +339,7 @@ impl ApShard {
                 let version = stored.version;
                 let digest = stored.digest();
                 if planted!("tie-left-open") && version.stamp == write.entry.version.stamp {
-                    return Ok(None);
+                    return None;
                 }
                 self.record_overwritten(&stored, &write.entry);
                 let winner = stored.merge(write.entry.clone());
@@ -313,12 +347,12 @@ impl ApShard {
                     // A CRDT write never loses: its effect was merged already. A touch has no value to lose.
                     let is_put_or_delete = write.entry.rule == MergeRule::Lww && write.entry.touch.is_none();
                     let is_superseded = is_put_or_delete && version != write.entry.version;
-                    return Ok(is_superseded.then_some(version));
+                    return is_superseded.then_some(version);
                 }
                 winner
             }
             // The key was deleted or expired, and then garbage-collected. A later touch does not bring it back.
-            None if write.entry.version.stamp <= gc_watermark => return Ok(None),
+            None if write.entry.version.stamp <= gc_watermark => return None,
             None => write.entry.clone(),
         };
         *gc_due = entry.gc_due().min(*gc_due);
@@ -329,7 +363,7 @@ impl ApShard {
         if let Some((pending, principal)) = pending {
             pending.push(&write.key, old, &entry, principal);
         }
-        Ok(None)
+        None
     }
 
     /// The replica's state, including its hints per peer. No I/O.
@@ -476,7 +510,7 @@ impl ApShard {
 
     /// Writes a batch together with the state, then publishes the state.
     fn write(&self, batch: Batch, state: ApShardState) -> Result<(), StorageError> {
-        self.write_with_changes(batch, state, None)
+        self.write_with_changes(batch, state, None, false)
     }
 
     fn write_with_changes(
@@ -484,9 +518,10 @@ impl ApShard {
         mut batch: Batch,
         state: ApShardState,
         changes: Option<ChangeBatch>,
+        is_ingesting: bool,
     ) -> Result<(), StorageError> {
         batch.put(ColumnFamily::Meta, keys::meta_key(MetaKind::ApState, self.spec.shard), self.encode_state(&state));
-        self.engine.write_consuming(batch)?;
+        run::write(&*self.engine, batch, is_ingesting)?;
         if let Some(changes) = changes
             && let Some(ring) = self.ring.get()
         {

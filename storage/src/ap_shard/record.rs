@@ -17,6 +17,7 @@ use crate::{
     error::StorageError,
     fence::Fence,
     planted,
+    run::Run,
 };
 use bytes::Bytes;
 use kvorum_api::{Dot, MergeRule, PlacementRange, Stamp, Version, VersionVector};
@@ -122,6 +123,12 @@ pub struct ApRecord {
 }
 
 impl ApRecord {
+    /// Its writes as a run, if their keys ascend.
+    #[must_use]
+    pub fn run(&self) -> Option<Run<'_>> {
+        Run::of(self.writes.iter().map(|write| (&write.key, write.entry.encoded_bytes())))
+    }
+
     /// The authenticated writer of the write at `position`.
     #[must_use]
     pub fn principal(&self, position: u32) -> Option<&Arc<str>> {

@@ -87,7 +87,7 @@ impl ApShard {
             }
             newer.writes.push(ApWrite { key, entry });
         }
-        self.merge_onto(&mut log, batch, gc_due, &[(self.merged(), newer)])?;
+        self.merge_onto(&mut log, batch, gc_due, &[(self.merged(), newer)], false)?;
         // The log does not have these rows.
         self.engine.flush()
     }

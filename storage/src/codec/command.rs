@@ -21,7 +21,6 @@ use super::{
 use crate::{
     backup::BackupCommand,
     command::{Command, Condition, Operation, Proposal, RequestId, WriteCommand},
-    cp_shard::Row,
     error::StorageError,
 };
 use bytes::Bytes;
@@ -89,18 +88,13 @@ pub fn encoded_command_bytes(command: &Command) -> usize {
         Command::Maintain { .. } => 1 + 8,
         Command::Evict(victims) => 1 + 4 + victims.iter().map(|victim| 4 + victim.key.len() + 24).sum::<usize>(),
         Command::Configure(settings) => 1 + settings_bytes(settings),
-        Command::Backup(command) if let BackupCommand::Load { rows } = &**command => 2 + rows_bytes(rows),
-        Command::Backup(command) if let BackupCommand::Ingest { run } = &**command => {
-            2 + 1 + 3 * 8 * usize::from(run.order.is_some()) + rows_bytes(&run.rows)
+        Command::Backup(command) if let BackupCommand::Load { rows } = &**command => {
+            2 + 4 + rows.iter().map(|row| 4 + row.key.len() + 4 + row.entry.encoded_bytes()).sum::<usize>()
         }
         Command::Txn(_) | Command::Backup(_) | Command::History(_) | Command::Split(_) | Command::Consumer(_) => {
             Writer::measure(|writer| put_command(writer, command))
         }
     }
-}
-
-fn rows_bytes(rows: &[Row]) -> usize {
-    4 + rows.iter().map(|row| 4 + row.key.len() + 4 + row.entry.encoded_bytes()).sum::<usize>()
 }
 
 fn principal_of(write: &WriteCommand) -> Option<&str> {

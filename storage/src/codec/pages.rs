@@ -77,7 +77,7 @@ mod tests {
     use super::*;
     use crate::{
         Command, Condition, Entry, Outcome,
-        backup::{BackupCommand, CopiedRow, CopyBatch, CopyOrder, Run},
+        backup::{BackupCommand, CopiedRow, CopyBatch},
         bounds::{BoundSettings, Usage},
         changelog::{Change, tests::sample},
         codec::command::assert_golden_command,
@@ -86,7 +86,6 @@ mod tests {
             txn::{decode_prepared, encode_prepared, encode_row},
         },
         command::Previous,
-        cp_shard::Row,
         fence::Fence,
         golden::golden,
         mutate::raw_and_mutated,
@@ -214,11 +213,6 @@ mod tests {
         let words = format!("u64:5 u64:6 u64:7 {rows} u32:1 text:k u64:2 u64:4 text:p");
         check_field(&batch, &words);
         assert_golden_command(&Command::Backup(BackupCommand::Copy { batch }.into()), &format!("16 {words}"));
-        let entry = Entry::plain(Version::default(), Some("v".into()), None);
-        let order = Some(CopyOrder { source: ShardId(5), epoch: 6, sequence: 7 });
-        let run = Run { order, rows: vec![Row { key: "k".into(), entry }] };
-        let words = format!("18 1 u64:5 u64:6 u64:7 u32:1 text:k u32:27 1 1 {VERSION} 118");
-        assert_golden_command(&Command::Backup(BackupCommand::Ingest { run }.into()), &words);
         let fence = BackupCommand::Fence { fence: Fence(6), floor: Stamp(7) };
         assert_golden_command(&Command::Backup(fence.into()), "17 u64:6 u64:7");
         check_field(&TxnOutcome::Copied { missing: vec!["k".into()] }, "13 u32:1 text:k");

@@ -8,7 +8,6 @@
 //!             10 set drop epoch │ epoch    11 history │ command    12 load pages │ pages
 //!             13 seal │ plan    14 cancel split │ operator    15 consumer │ see `consumer`
 //!             16 copy │ source │ epoch │ sequence │ (key │ entry? │ needs root) … │ pages    17 fence │ fence │ floor
-//!             18 ingest │ (source │ epoch │ sequence)? │ rows
 //!   part      principal │ reservation? │ count │ (number │ step) …
 //!   step      1 write │ table │ operation    2 get │ key    3 check │ key │ condition    4 touch │ key
 //!             5 delete version │ key │ version    6 scan │ span │ limit    7 check span │ span │ fingerprint
@@ -36,7 +35,7 @@ use super::{
     outcome::{previous, put_previous},
 };
 use crate::{
-    backup::{BackupCommand, CopiedRow, CopyBatch, CopyOrder, Run},
+    backup::{BackupCommand, CopiedRow, CopyBatch},
     command::Command,
     cp_shard::Row,
     entry::Entry,
@@ -174,8 +173,6 @@ record!(Span { table, is_hashed, bounds });
 record!(Row { key, entry });
 record!(CopiedRow { key, entry, needs_root });
 record!(CopyBatch { source, epoch, sequence, rows, pages });
-record!(CopyOrder { source, epoch, sequence });
-record!(Run { order, rows });
 record!(Part { principal, reservation, steps });
 record!(Commit { id, request, part, participants, after, others });
 record!(Failure { at, cause, found });
@@ -232,7 +229,6 @@ tagged!(BackupCommand {
     12 => LoadPages { pages },
     16 => Copy { batch },
     17 => Fence { fence, floor },
-    18 => Ingest { run },
 });
 tagged!(SplitCommand { 13 => Seal { 0: plan }, 14 => CancelSplit { operator } });
 tagged!(TxnOutcome {
@@ -292,7 +288,7 @@ pub(crate) fn decode_decision(bytes: Bytes) -> DecodeResult<Option<CommitRecord>
 /// Whether a [`BackupCommand`] follows, where a [`TxnCommand`] could too.
 #[must_use]
 pub fn is_backup_next(reader: &Reader) -> bool {
-    matches!(reader.peek(), Some(8 | 9 | 12 | 16..=18))
+    matches!(reader.peek(), Some(8 | 9 | 12 | 16 | 17))
 }
 
 /// Reads a command of this file's numbering.

@@ -29,8 +29,7 @@
 //!
 //! **Crash recovery.** The engine has no log of its own and returns to its last flush, where position, rows, changelog
 //! and hash agree because they are written in one batch. The group replays the log from that position,
-//! [`CpShard::flushed`], and reaches a byte-identical state. Only the rows of a bulk load can be ahead of the position:
-//! see `ingest`.
+//! [`CpShard::flushed`], and reaches a byte-identical state.
 //!
 //! **Concurrency.** One writer (`apply`, `install`, trimming, backfill) holds a lock; readers do not. They read
 //! the published state, read the engine, and validate as with a seqlock. If a batch came between twice, they read rows
@@ -55,7 +54,6 @@ pub mod fill;
 #[cfg(test)]
 mod history_proptests;
 mod indexes;
-mod ingest;
 #[cfg(test)]
 mod isolation_tests;
 pub mod kept_rows;
@@ -85,6 +83,7 @@ use crate::{
     error::StorageError,
     keys::{self, MetaKind, pages::Generation},
     pages::PageRead,
+    run,
     splice::CollectionSplice,
     split::{Sealed, SplitCommand},
     txn::{
@@ -102,8 +101,7 @@ pub use changelog_retention::TrimResult;
 use consumers::Consumers;
 pub use indexes::IndexScan;
 use indexes::IndexTable;
-use ingest::UnflushedReads;
-use kvorum_api::{KeyspaceId, LogPosition, ShardId, collection::PageEdits};
+use kvorum_api::{Feature, KeyspaceId, LogPosition, ShardId, collection::PageEdits};
 use parking_lot::{Mutex, RwLock};
 use past::HistorySweeper;
 pub use past::{KeyVersion, KeyVersions, PastScan, PastView, VersionsPage};
@@ -157,7 +155,6 @@ pub struct CpShard {
     indexes: IndexTable,
     consumers: Consumers,
     uses: UseSummary,
-    unflushed_reads: UnflushedReads,
     /// The state as of the last written batch.
     state: RwLock<ShardState>,
     /// The fence of `state`, which every read asks for.
@@ -198,7 +195,6 @@ impl CpShard {
             indexes: IndexTable::default(),
             consumers: Consumers::default(),
             uses: UseSummary::default(),
-            unflushed_reads: UnflushedReads::default(),
             state: RwLock::new(ShardState::default()),
             fence: AtomicU64::new(0),
             installs: SeqLock::default(),
@@ -354,10 +350,9 @@ impl CpShard {
         let mut outcomes = Vec::with_capacity(entries.len());
         loop {
             let first = outcomes.len();
-            let is_ingesting = match entries.get(first).and_then(LoggedEntry::run) {
-                Some(run) => self.prepare_ingestion(&state, run)?,
-                None => false,
-            };
+            let run = entries.get(first).and_then(LoggedEntry::run);
+            let is_ingesting = run
+                .is_some_and(|run| allows_ingestion(&state) && run.can_be_ingested(&*self.engine, self.spec.keyspace));
             let mut context = ApplyContext::new(self, state, dedup);
             context.is_ingesting = is_ingesting;
             if self.ring.get().is_some() {
@@ -373,13 +368,19 @@ impl CpShard {
                 let applied = context.entry(entry)?;
                 outcomes.push(if outcomes.len() < first_awaited { Vec::new() } else { applied });
             }
-            self.unflushed_reads.add(&entries[first..outcomes.len()]);
             self.write_batch(context)?;
             if outcomes.len() == entries.len() {
                 return Ok(outcomes);
             }
             state = self.state();
         }
+    }
+
+    /// Whether applying these entries may write a table file, which takes long. May block on disk I/O.
+    #[must_use]
+    pub fn may_ingest(&self, entries: &[LoggedEntry]) -> bool {
+        let mut runs = entries.iter().filter_map(LoggedEntry::run);
+        runs.any(|run| allows_ingestion(&self.state.read()) && self.engine.is_worth_ingesting(run.bytes))
     }
 
     /// Writes the batch of `context`, and publishes its state.
@@ -390,11 +391,7 @@ impl CpShard {
         let is_ingesting = context.is_ingesting;
         let (batch, state, changes) = context.finish(self)?;
         self.batches.write(|count| {
-            if is_ingesting {
-                ingest::write_run(&*self.engine, batch)?;
-            } else {
-                self.engine.write_consuming(batch)?;
-            }
+            run::write(&*self.engine, batch, is_ingesting)?;
             if let Some(changes) = changes {
                 self.push_to_ring(changes, &state);
             }
@@ -714,6 +711,11 @@ impl CpShard {
         self.applied.send_if_modified(|applied| std::mem::replace(applied, position) != position);
         self.tail.send_if_modified(|seen| std::mem::replace(seen, tail) != tail);
     }
+}
+
+/// The last release would not undo an ingestion after a crash, so there is none while a rollback is possible.
+fn allows_ingestion(state: &ShardState) -> bool {
+    state.settings.as_ref().is_some_and(|settings| Feature::IngestedRuns.is_in(settings.feature_version))
 }
 
 /// How many operations the writes of `entries` have, without those of transactions.

@@ -11,7 +11,7 @@
 //!   eviction       the policies, the checks of `Evict`, the walk
 //!   consumers      their table, trimming, full backlogs, batches
 //!   conversions    the fence, copied batches, recall
-//!   runs           ingestion, and the replay against its rows
+//!   runs           the ingestion of loads, copies and large batches
 //! ```
 //!
 //! A case can only restart the engine on its disk. Performance is not tested, and the engine has its own suite.

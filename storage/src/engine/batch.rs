@@ -32,6 +32,11 @@ pub enum Edit {
 }
 
 impl Edit {
+    #[must_use]
+    pub fn column(&self) -> ColumnFamily {
+        self.column_and_key().0
+    }
+
     /// The column family and the key (the start key for a range delete).
     fn column_and_key(&self) -> (ColumnFamily, &[u8]) {
         match self {
@@ -173,6 +178,21 @@ impl Batch {
             let is_removed = last_covering_range(edits, ranges, column, key).is_some_and(|range| range > *edit);
             (key, if is_removed { None } else { edits[*edit].value() })
         })
+    }
+
+    /// The keys and values that it puts into `data`, if they are a *run*: at least two, in ascending order, and without
+    /// a delete.
+    #[must_use]
+    pub fn run(&self) -> Option<Vec<(&Bytes, &Bytes)>> {
+        let mut rows: Vec<(&Bytes, &Bytes)> = Vec::with_capacity(self.edits.len());
+        for edit in self.edits.iter().filter(|edit| edit.column() == ColumnFamily::Data) {
+            let (Edit::Put(_, key, value) | Edit::PutNew(_, key, value)) = edit else { return None };
+            if rows.last().is_some_and(|(last, _)| *last >= key) {
+                return None;
+            }
+            rows.push((key, value));
+        }
+        if rows.len() < 2 { None } else { Some(rows) }
     }
 
     #[must_use]

@@ -26,7 +26,7 @@ use super::{
     Batch, CachedRead, ColumnFamily, Cursor, Direction, Edit, Engine, EngineStats, IngestWriter, Integrity, KeyRange,
     StageManifest, View,
 };
-use crate::error::StorageError;
+use crate::{error::StorageError, planted};
 use bytes::Bytes;
 use memtable::Memtables;
 use parking_lot::{Mutex, RwLock};
@@ -230,7 +230,8 @@ impl Shared {
     fn fill_cache(&self, column: ColumnFamily, key: &[u8], value: Option<&Bytes>, generation: u64, reader: Reader<'_>) {
         count(reader, ReadSource::Engine);
         let memtables = self.memtables.read();
-        if memtables.generation == generation && !memtables.is_writing_through {
+        let may_be_ingested = value.is_none() && memtables.ingestions > 0;
+        if memtables.generation == generation && !memtables.is_writing_through && !may_be_ingested {
             self.rows.fill(column, key, value, reader);
         }
     }
@@ -366,18 +367,27 @@ impl Engine for Buffer {
         self.shared.engine.is_worth_ingesting(bytes)
     }
 
-    fn ingest_run(&self, rows: &[(&Bytes, &Bytes)]) -> Result<bool, StorageError> {
+    fn ingest_batch(&self, batch: &Batch) -> Result<bool, StorageError> {
+        // The engine refuses such a batch, for which the whole row cache would be evicted below.
+        if batch.run().is_none() {
+            return Ok(false);
+        }
         {
-            // A buffered delete of one of the keys would hide its row. The lock is not held while the file is written,
-            // because every view waits for it.
+            // Earlier batches must reach the engine first, and their buffered rows must not hide those of this one. The
+            // lock is not held while the file is written, because every view waits for it.
             let _guard = self.shared.writeback_lock.lock();
             self.shared.write_back_locked()?;
             self.shared.release_frozen();
         }
-        let ingested = self.shared.engine.ingest_run(rows);
-        // Advance the generation so that reads that overlapped the ingest do not fill the cache.
-        self.shared.memtables.write().generation += 1;
-        self.shared.rows.evict(rows.iter().map(|(key, _)| *key));
+        self.shared.memtables.write().ingestions += 1;
+        if !planted!("ingestion-keeps-cached-absence") {
+            self.shared.rows.evict_edited(batch.edits());
+        }
+        let ingested = self.shared.engine.ingest_batch(batch);
+        let mut memtables = self.shared.memtables.write();
+        memtables.ingestions -= 1;
+        // Advance the generation so that reads that overlapped the ingestion do not fill the cache.
+        memtables.generation += 1;
         ingested
     }
 

@@ -21,7 +21,7 @@ mod ingest;
 pub use disk::MemDisk;
 
 use super::{
-    CachedRead, ColumnFamily, Cursor, Direction, Edit, Engine, EngineStats, IngestWriter, Integrity, KeyRange,
+    Batch, CachedRead, ColumnFamily, Cursor, Direction, Edit, Engine, EngineStats, IngestWriter, Integrity, KeyRange,
     StageManifest, View, integrity::RangeSet,
 };
 use crate::error::StorageError;
@@ -203,18 +203,15 @@ impl Engine for MemEngine {
     }
 
     fn is_worth_ingesting(&self, _bytes: usize) -> bool {
-        true
+        self.disk.with_state(self.boot, |state| Ok(!state.refuses_runs)).unwrap_or(false)
     }
 
-    fn ingest_run(&self, rows: &[(&Bytes, &Bytes)]) -> Result<bool, StorageError> {
+    fn ingest_batch(&self, batch: &Batch) -> Result<bool, StorageError> {
+        let Some(run) = batch.run() else { return Ok(false) };
+        self.write(batch)?;
         self.disk.with_state(self.boot, |state| {
-            state.admit_flush()?;
-            let mut live = self.live.write();
-            for &(key, value) in rows {
-                live.put(ColumnFamily::Data, key.clone(), value.clone());
-                state.flushed.put(ColumnFamily::Data, key.clone(), value.clone());
-            }
             state.runs += 1;
+            state.run_bytes += run.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum::<u64>();
             state.flushes_before_run = Some(state.flushes);
             Ok(true)
         })
@@ -246,7 +243,7 @@ impl Engine for MemEngine {
             memory_bytes: self.unflushed_bytes.load(Ordering::Relaxed),
             disk_bytes,
             cache_bytes: 0,
-            ingested_bytes: 0,
+            ingested_bytes: self.disk.with_state(self.boot, |state| Ok(state.run_bytes)).unwrap_or(0),
             is_stalled: false,
         }
     }

@@ -9,8 +9,7 @@
 //! ```
 //!
 //! **Invariant.** A batch becomes visible atomically and durable atomically. A flush covers all column families, so a
-//! durable position key proves that everything applied up to it is durable. An ingested run is durable before earlier
-//! batches are.
+//! durable position key proves that everything applied up to it is durable.
 
 pub mod batch;
 pub mod buffer;
@@ -87,6 +86,12 @@ impl KeyRange {
     #[must_use]
     pub fn new(start: impl Into<Vec<u8>>, end: Option<impl Into<Vec<u8>>>) -> Self {
         KeyRange { start: start.into(), end: end.map(Into::into) }
+    }
+
+    /// From `first` to `last`, both inclusive.
+    #[must_use]
+    pub fn through(first: &[u8], last: &[u8]) -> Self {
+        KeyRange { start: first.to_vec(), end: Some([last, &[0]].concat()) }
     }
 
     /// The whole column.
@@ -269,15 +274,15 @@ pub trait Engine: Send + Sync + 'static {
     /// stage's files remain until [`Engine::discard_stage`].
     fn ingest(&self, manifest: &StageManifest) -> Result<(), StorageError>;
 
-    /// Whether a run of this many bytes should go to [`Engine::ingest_run`] now.
+    /// Whether a batch of this many bytes should go to [`Engine::ingest_batch`] now.
     fn is_worth_ingesting(&self, _bytes: usize) -> bool {
         false
     }
 
-    /// Durably adds keys and values to `data` as a table file, without making earlier writes durable. The keys must
-    /// ascend, and nothing else may write them meanwhile. Returns `false`, and changes nothing, if it cannot do that
-    /// now; the rows can then be written as usual.
-    fn ingest_run(&self, _rows: &[(&Bytes, &Bytes)]) -> Result<bool, StorageError> {
+    /// As [`Engine::write`], but the rows of `data` become a table file of their own. For that they must be a
+    /// [run](Batch::run) in a range that has no rows. Nothing else may write that range or the batch's other keys
+    /// meanwhile. Returns `false`, and changes nothing, if the batch has to be written as usual.
+    fn ingest_batch(&self, _batch: &Batch) -> Result<bool, StorageError> {
         Ok(false)
     }
 
@@ -352,7 +357,7 @@ pub struct EngineStats {
     pub disk_bytes: u64,
     /// Bytes of the block cache in use.
     pub cache_bytes: u64,
-    /// Bytes of the rows that [`Engine::ingest_run`] has taken since the engine was opened. For metrics only.
+    /// Bytes of the rows that [`Engine::ingest_batch`] has taken since the engine was opened. For metrics only.
     pub ingested_bytes: u64,
     /// Whether writes are throttled or stopped.
     pub is_stalled: bool,

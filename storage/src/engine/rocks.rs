@@ -4,7 +4,7 @@
 //!   <dir>/db        RocksDB: all column families are flushed atomically
 //!   <dir>/db.1      its copy during and after a salvage, until the next start
 //!   <dir>/stage/7   files of stage 7: sorted, synced, with checksums; `ingest` hard-links them into db
-//!   <dir>/runs/7    the same while a run is ingested; a start deletes what is left
+//!   <dir>/runs      the files of runs until they are ingested; a start deletes what is left
 //! ```
 //!
 //! **Invariant.** Only a flush makes data durable; closing does not flush. After the first failure of a write, flush or
@@ -21,8 +21,10 @@ mod ffi;
 mod file_cipher;
 mod file_deleter;
 mod ingest;
+mod ingestion;
 mod layout;
 mod options;
+mod runs;
 mod salvage;
 mod snapshot;
 mod verify;
@@ -30,40 +32,21 @@ mod verify;
 pub use options::RocksOptions;
 
 use super::{
-    CachedRead, ColumnFamily, Edit, Engine, EngineStats, IngestWriter, Integrity, KeyRange, RowRef, StageManifest, View,
+    Batch, CachedRead, ColumnFamily, Edit, Engine, EngineStats, IngestWriter, Integrity, KeyRange, RowRef,
+    StageManifest, View,
 };
 use crate::{cipher::Cipher, error::StorageError};
 use bytes::Bytes;
-use database::Database;
+use database::{Database, ROW_OVERHEAD_BYTES};
 use file_cipher::FileCipher;
 use ingest::{RocksIngestWriter, StageDirectory};
+use ingestion::{Ingestion, OnOverlap};
 use options::Tuning;
 use rocksdb::{ErrorKind, ReadOptions, ReadTier, WriteBatch, properties};
+use runs::Runs;
 use salvage::Databases;
 use snapshot::RocksView;
-use std::{
-    path::Path,
-    sync::{
-        Arc,
-        atomic::{AtomicI64, AtomicU64, Ordering},
-    },
-};
-
-/// Nothing may ever merge an ingested file with another, so a stream of small runs goes through the memtables. The last
-/// run of a shard is often small, and is ingested nevertheless. Its flushed file would span the empty ranges of other
-/// shards, and their runs could then no longer pass level 0. So each large run allows one more small one.
-const LARGE_RUN_BYTES: usize = 512 << 10;
-const INITIAL_SMALL_RUNS: i64 = 32;
-const RUN_BYTES_MIN: usize = 32 << 10;
-
-/// A run stays in level 0 if a compaction spans its keys, and too many files there stall the writes of all shards.
-const RUN_LEVEL_ZERO_FILES_MAX: u64 = 12;
-
-/// RocksDB recovers from a flush that finds the disk full, but not from every ingest that does.
-const RUN_FREE_BYTES_MIN: u64 = 256 << 20;
-
-/// Per-row overhead in a write batch: kind, column family, lengths.
-const ROW_OVERHEAD_BYTES: usize = 12;
+use std::{path::Path, sync::Arc};
 
 /// The bytes that an estimate reads to measure small ranges: in total, shared evenly, and of one range.
 const COUNTED_BYTES_TOTAL: u64 = 2 << 20;
@@ -73,10 +56,7 @@ const COUNTED_BYTES_MAX: u64 = 64 << 10;
 pub struct RocksEngine {
     databases: Arc<Databases>,
     stages: StageDirectory,
-    runs: StageDirectory,
-    next_run: AtomicU64,
-    small_runs_left: AtomicI64,
-    ingested_bytes: AtomicU64,
+    runs: Runs,
     read_all: ReadOptions,
     read_cached: ReadOptions,
     read_persisted: ReadOptions,
@@ -98,20 +78,13 @@ impl RocksEngine {
     pub fn open_with(directory: &Path, options: &RocksOptions, cipher: Option<&Cipher>) -> Result<Self, StorageError> {
         ffi::return_freed_memory();
         let env = cipher.map(FileCipher::new).map(encrypted_env::create);
-        let stages = StageDirectory::open(directory, "stage")?;
-        let runs = StageDirectory::open(directory, "runs")?;
-        // The database is opened first, because its lock shows that no other process uses the runs.
+        let stages = StageDirectory::open(directory)?;
         let databases = Arc::new(Databases::open(directory, Tuning::new(options, env))?);
-        for id in runs.list()? {
-            runs.discard(id)?;
-        }
+        let runs = Runs::open(&databases)?;
         Ok(RocksEngine {
             databases,
             stages,
             runs,
-            next_run: AtomicU64::new(0),
-            small_runs_left: AtomicI64::new(INITIAL_SMALL_RUNS),
-            ingested_bytes: AtomicU64::new(0),
             read_all: ReadOptions::default(),
             read_cached: read_options(ReadTier::BlockCache),
             read_persisted: read_options(ReadTier::Persisted),
@@ -131,27 +104,6 @@ impl RocksEngine {
     /// RocksDB consumes a batch, so `build` is called again for each attempt. `edits` must have its range deletes.
     fn write_batch(&self, edits: &[Edit], build: impl Fn(&Database) -> WriteBatch) -> Result<(), StorageError> {
         self.databases.health.run(|| self.databases.change(edits, |database| database.write(build(database))))
-    }
-
-    /// Adds the files of a stage in `directory` to the database, one column family at a time.
-    fn ingest_files(&self, directory: &StageDirectory, manifest: &StageManifest) -> Result<(), StorageError> {
-        for files in manifest.files.chunk_by(|file, next| file.column == next.column) {
-            let part = StageManifest { id: manifest.id, files: files.to_vec() };
-            let ingest = |database: &Database| {
-                let links = directory.links(&part)?;
-                database.ingest(files[0].column, links.into_iter().map(|(_, link)| link).collect())
-            };
-            self.databases.health.run(|| self.databases.ingest(ingest))?;
-        }
-        Ok(())
-    }
-
-    fn stage_run(&self, id: u64, rows: &[(&Bytes, &Bytes)]) -> Result<StageManifest, StorageError> {
-        let mut writer = Box::new(RocksIngestWriter::begin(&self.runs, &self.databases.tuning, id)?);
-        for (key, value) in rows {
-            writer.put(ColumnFamily::Data, key, value)?;
-        }
-        writer.finish()
     }
 
     /// The bytes of the keys and values in a range. Stops once it has counted `bytes_max`.
@@ -229,26 +181,12 @@ impl Engine for RocksEngine {
     }
 
     fn view(&self) -> Arc<dyn View> {
+        let _no_ingestion = self.runs.between_ingestions();
         Arc::new(RocksView::new(self.databases.current.load_full()))
     }
 
     fn write_edits(&self, edits: &[Edit]) -> Result<(), StorageError> {
-        let bytes = edits.iter().map(|edit| edit.bytes() + ROW_OVERHEAD_BYTES).sum();
-        self.write_batch(edits, |database| {
-            let mut rows = WriteBatch::with_capacity_bytes(bytes);
-            for edit in edits {
-                match edit {
-                    Edit::Put(column, key, value) | Edit::PutNew(column, key, value) => {
-                        rows.put_cf(database.handle(*column), key, value);
-                    }
-                    Edit::Delete(column, key) => rows.delete_cf(database.handle(*column), key),
-                    Edit::DeleteRange(column, start, end) => {
-                        rows.delete_range_cf(database.handle(*column), start, end);
-                    }
-                }
-            }
-            rows
-        })
+        self.write_batch(edits, |database| database.batch_of(edits.iter()))
     }
 
     fn write_rows(&self, rows: &[RowRef<'_>]) -> Result<(), StorageError> {
@@ -286,36 +224,24 @@ impl Engine for RocksEngine {
         self.stages.paths(manifest)?;
         // Ingested rows are durable immediately, so earlier writes must be flushed first.
         self.flush()?;
-        self.ingest_files(&self.stages, manifest)
+        for files in manifest.files.chunk_by(|file, next| file.column == next.column) {
+            let part = StageManifest { id: manifest.id, files: files.to_vec() };
+            let ingest = |database: &Database| {
+                let links = self.stages.links(&part)?;
+                let links: Vec<_> = links.iter().map(|(column, link)| (database.handle(*column), &**link)).collect();
+                Ingestion::prepare(database, &links, OnOverlap::Flush)?.commit(&self.databases.health).map(drop)
+            };
+            self.databases.health.run(|| self.databases.ingest(ingest))?;
+        }
+        Ok(())
     }
 
     fn is_worth_ingesting(&self, bytes: usize) -> bool {
-        if bytes < RUN_BYTES_MIN || bytes < LARGE_RUN_BYTES && self.small_runs_left.load(Ordering::Relaxed) <= 0 {
-            return false;
-        }
-        let database = self.databases.current.load();
-        let level_zero = properties::num_files_at_level(0);
-        let files = database.db().property_int_value_cf(database.handle(ColumnFamily::Data), level_zero);
-        files.is_ok_and(|files| files.unwrap_or(0) < RUN_LEVEL_ZERO_FILES_MAX)
-            && !database.is_stalled()
-            && self.databases.free_bytes().is_ok_and(|free_bytes| free_bytes >= RUN_FREE_BYTES_MIN)
+        self.runs.is_worth_ingesting(&self.databases, bytes)
     }
 
-    fn ingest_run(&self, rows: &[(&Bytes, &Bytes)]) -> Result<bool, StorageError> {
-        let id = self.next_run.fetch_add(1, Ordering::Relaxed);
-        let ingested = self.stage_run(id, rows).and_then(|manifest| self.ingest_files(&self.runs, &manifest));
-        self.runs.discard(id)?;
-        match ingested {
-            Ok(()) => {
-                let bytes: usize = rows.iter().map(|(key, value)| key.len() + value.len()).sum();
-                self.small_runs_left.fetch_add(if bytes < LARGE_RUN_BYTES { -1 } else { 1 }, Ordering::Relaxed);
-                self.ingested_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-                Ok(true)
-            }
-            // An ordinary write needs no space at once, and reads no file.
-            Err(StorageError::DiskFull(_) | StorageError::Damaged(_)) => Ok(false),
-            Err(error) => Err(error),
-        }
+    fn ingest_batch(&self, batch: &Batch) -> Result<bool, StorageError> {
+        self.runs.ingest(&self.databases, batch)
     }
 
     fn stages(&self) -> Result<Vec<u64>, StorageError> {
@@ -364,7 +290,7 @@ impl Engine for RocksEngine {
             memory_bytes: database.sum_over_columns(properties::CUR_SIZE_ALL_MEM_TABLES),
             disk_bytes: database.sum_over_columns(properties::TOTAL_SST_FILES_SIZE),
             cache_bytes: self.databases.tuning.cache().get_usage() as u64,
-            ingested_bytes: self.ingested_bytes.load(Ordering::Relaxed),
+            ingested_bytes: self.runs.ingested_bytes(),
             is_stalled: database.is_stalled(),
         }
     }

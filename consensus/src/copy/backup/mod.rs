@@ -349,6 +349,8 @@ pub async fn load(
 ) -> Result<(), TxnError> {
     let now_ms = node.stamp().ms();
     rows.retain(|row| row.expires_ms.is_none_or(|expires_ms| expires_ms > now_ms));
+    // A shard ingests rows that ascend.
+    rows.sort_by(|row, other| row.key.cmp(&other.key));
     let is_single = matches!(rule, MergeRule::Lww | MergeRule::Counter | MergeRule::Typed);
     if rows.iter().any(|row| row.values.is_empty() || is_single && row.values.len() > 1) {
         return Err(malformed(format!("has a number of values that the merge rule {rule} does not allow")).into());

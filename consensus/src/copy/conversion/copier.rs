@@ -162,7 +162,7 @@ impl<'a> Copier<'a> {
             feed,
             checkpoint,
             has_resumed,
-            piece_size: PieceSize::new(attempt.target.mode),
+            piece_size: PieceSize::default(),
             compare_from: Some(Bytes::new()),
             suspects: BTreeSet::new(),
         })
@@ -390,7 +390,7 @@ impl<'a> Copier<'a> {
         if is_copying {
             self.charge(bytes);
             let sent_at = Instant::now();
-            sender.send_scanned(&piece).await?;
+            sender.send(&piece, Vec::new()).await?;
             self.piece_size.record(sent_at.elapsed());
         } else {
             self.suspects = sender.differing(&piece).await?;

@@ -1,35 +1,28 @@
 //! Chooses how much a copier's first pass sends at once.
 //!
-//! Large pieces save round trips, and a CP target ingests each as a table file. But the large requests of clients wait
+//! Large pieces save round trips, and the target ingests each as a table file. But the large requests of clients wait
 //! behind them, and so do the changes that the copier follows. The size therefore follows the time that a piece takes.
 
 use super::rows::PIECE_BYTES;
-use kvorum_api::Mode;
 use std::time::Duration;
 
 const INITIAL_BYTES: usize = 1 << 20;
-
-/// An AP target writes row by row, so larger pieces would gain nothing there.
-const AP_BYTES_MAX: usize = 1 << 20;
-const CP_BYTES_MAX: usize = 4 << 20;
+const BYTES_MAX: usize = 4 << 20;
 
 /// A piece that takes longer halves the size, and one that takes less than half of this doubles it.
 const TIME_MAX: Duration = Duration::from_secs(1);
 
 pub(super) struct PieceSize {
     bytes: usize,
-    bytes_max: usize,
+}
+
+impl Default for PieceSize {
+    fn default() -> Self {
+        PieceSize { bytes: INITIAL_BYTES }
+    }
 }
 
 impl PieceSize {
-    pub(super) fn new(target: Mode) -> Self {
-        let bytes_max = match target {
-            Mode::Cp => CP_BYTES_MAX,
-            Mode::Ap => AP_BYTES_MAX,
-        };
-        PieceSize { bytes: INITIAL_BYTES, bytes_max }
-    }
-
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -39,7 +32,7 @@ impl PieceSize {
         if took > TIME_MAX {
             self.bytes = PIECE_BYTES.max(self.bytes / 2);
         } else if took < TIME_MAX / 2 {
-            self.bytes = self.bytes_max.min(self.bytes * 2);
+            self.bytes = BYTES_MAX.min(self.bytes * 2);
         }
     }
 }
@@ -51,7 +44,7 @@ mod tests {
     #[test]
     fn size_settles_at_what_a_link_carries_within_the_time() {
         for (bytes_per_second, settled_bytes) in [(100 << 20, 4 << 20), (1_500_000, 1 << 20), (1_000, PIECE_BYTES)] {
-            let mut size = PieceSize::new(Mode::Cp);
+            let mut size = PieceSize::default();
             for _ in 0..10 {
                 size.record(Duration::from_secs_f64(size.bytes() as f64 / f64::from(bytes_per_second)));
             }

@@ -51,20 +51,6 @@ impl Sender {
     /// Sends rows and pages, and waits until the target has stored them. Returns the keys of the rows that the target
     /// skipped, because they need a root that it lacks.
     pub(super) async fn send(&self, rows: &[CopiedRow], pages: Vec<StoredPage>) -> Result<BTreeSet<Bytes>, Failure> {
-        self.send_batches(rows, pages, false).await
-    }
-
-    /// As [`Sender::send`] for a piece of the first pass, which a CP target can ingest.
-    pub(super) async fn send_scanned(&self, rows: &[CopiedRow]) -> Result<(), Failure> {
-        self.send_batches(rows, Vec::new(), true).await.map(drop)
-    }
-
-    async fn send_batches(
-        &self,
-        rows: &[CopiedRow],
-        pages: Vec<StoredPage>,
-        is_scanned: bool,
-    ) -> Result<BTreeSet<Bytes>, Failure> {
         let empty = || CopyBatch { source: self.shard, epoch: 0, sequence: 0, rows: Vec::new(), pages: Vec::new() };
         let mut batches: BTreeMap<ShardId, CopyBatch> = BTreeMap::new();
         for row in rows {
@@ -78,7 +64,7 @@ impl Sender {
         let mut loads = Vec::new();
         for (shard, mut batch) in batches {
             batch.rows.sort_by(|row, other| row.key.cmp(&other.key));
-            loads.push(self.repeat(move || self.load(shard, batch.clone(), is_scanned)));
+            loads.push(self.repeat(move || self.load(shard, batch.clone())));
         }
         let missing = try_join_all(loads).await?;
         Ok(missing.iter().flatten().map(|key| self.attempt.source_key(key)).collect())
@@ -129,7 +115,7 @@ impl Sender {
         self.attempt.map.worker_of(shard).ok_or_else(|| Failure::Cancel(format!("shard {shard} has no replica")))
     }
 
-    async fn load(&self, shard: ShardId, mut batch: CopyBatch, is_scanned: bool) -> Result<Vec<Bytes>, Failure> {
+    async fn load(&self, shard: ShardId, mut batch: CopyBatch) -> Result<Vec<Bytes>, Failure> {
         let (step, _) = self.attempt.state_in(&self.node.metadata.map())?;
         // The sequence comes from the clock. One from the future would make the target refuse all later batches as
         // overtaken.
@@ -138,7 +124,7 @@ impl Sender {
         batch.sequence = self.next_sequence();
         let timeout = TRY_TIMEOUT + transfer_time(batch_bytes(&batch));
         if self.attempt.target.mode == Mode::Cp {
-            return Ok(Box::pin(self.node.transactions.copy(shard, batch, is_scanned, timeout)).await?);
+            return Ok(Box::pin(self.node.transactions.copy(shard, batch, timeout)).await?);
         }
         let loader = self.worker_of(shard)?;
         let start = self.attempt.loader_starts.lock().get(&loader).copied().unwrap_or_default();

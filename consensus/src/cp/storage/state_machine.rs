@@ -173,12 +173,17 @@ impl StateMachine {
             store.shard.apply_awaited_from(entries, first_awaited)
         };
         let blocking = &self.store.blocking;
-        let entries = if is_small { read()? } else { blocking.run(read).await? };
-        if is_small && self.store.shard.can_apply_inline(&entries) {
-            return apply(&entries);
+        if is_small {
+            let entries = read()?;
+            if self.store.shard.can_apply_inline(&entries) {
+                return apply(&entries);
+            }
+            return blocking.run(move || apply(&entries)).await;
         }
-        // Writing a table file takes long, and may wait for a flush. Reads must not queue behind that.
-        if entries.iter().any(|entry| entry.run().is_some()) {
+        let shard = self.store.shard.clone();
+        let (may_ingest, entries) = blocking.run(move || read().map(|it| (shard.may_ingest(&it), it))).await?;
+        // Writing a table file takes long, and reads must not queue behind that.
+        if may_ingest {
             return blocking.background().run(move || apply(&entries)).await;
         }
         blocking.run(move || apply(&entries)).await

@@ -33,7 +33,7 @@ const BATCHES_AT_ONCE: usize = 8;
 /// Clients' requests queue behind the batches in flight, so a cluster that has clients gets smaller ones.
 const SHARED_BATCH_BYTES: usize = 128 << 10;
 
-/// A CP shard ingests a batch of neighbouring rows as one table file, which is cheap only if the batch is large.
+/// A shard ingests a batch of neighbouring rows as one table file, which is cheap only if the batch is large.
 const RUN_BYTES_MIN: usize = 1 << 20;
 const RUN_BYTES_MAX: usize = 4 << 20;
 const SHARED_RUN_BYTES_MAX: usize = 2 << 20;
@@ -59,7 +59,7 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// `is_ingested` says that the cluster ingests runs, and that the keyspace is CP and keeps the order of its keys.
+    /// `is_ingested` says that the cluster ingests runs, and that the keyspace keeps the order of its keys.
     pub fn new(Conditions { is_shared, nodes, bytes_per_second }: Conditions, is_ingested: bool) -> Self {
         // With three replicas, each node then works on about `count` batches.
         let for_each_node = |count: usize| (nodes as usize * count / 3).clamp(2, BATCHES_AT_ONCE);

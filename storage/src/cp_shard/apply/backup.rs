@@ -2,7 +2,7 @@
 
 use super::{ApplyContext, Author, evaluate::RowChange, history, pages};
 use crate::{
-    backup::{BackupCommand, CopiedRow, CopyOrder, Run},
+    backup::{BackupCommand, CopiedRow, CopyBatch},
     command::{ChangeImages, Outcome, Proposal, RequestId},
     cp_shard::{Row, ShardState},
     engine::ColumnFamily,
@@ -38,25 +38,11 @@ pub(super) fn apply(
             if let Some(refused) = refuse_foreign(&context.state, keys) {
                 return Ok(refused);
             }
-            if is_stale(context, batch.order())? {
+            if batch.epoch < fence.epoch() || is_overtaken(context, batch)? {
                 return Ok(TxnOutcome::Aborted.into());
             }
             outcome = TxnOutcome::Copied { missing: copy(context, proposal, &batch.rows, images)? };
             pages::load(context, &batch.pages, |page| page.bytes.is_empty())?;
-        }
-        BackupCommand::Ingest { run } => {
-            if run.order.is_none() && !fence.is_open() {
-                return Ok(Outcome::Fenced(fence));
-            }
-            if let Some(refused) = refuse_foreign(&context.state, run.rows.iter().map(|row| &row.key)) {
-                return Ok(refused);
-            }
-            if let Some(order) = run.order
-                && is_stale(context, order)?
-            {
-                return Ok(TxnOutcome::Aborted.into());
-            }
-            store_run(context, run, images)?;
         }
         BackupCommand::Barrier if fence.is_closed() => return Ok(Outcome::Fenced(fence)),
         BackupCommand::Barrier => return Ok(barrier(&mut context.state, proposal).into()),
@@ -104,49 +90,15 @@ fn load(context: &mut ApplyContext<'_>, rows: &[Row], images: ChangeImages) -> R
     Ok(())
 }
 
-/// Stores a run, with the same effect whether or not an earlier application of it has left its table file behind. For
-/// that, a row that is stored exactly as in the run counts as absent.
-///
-/// A shard that counts its bytes ingests no file. It skips such a row, which it has counted already.
-fn store_run(context: &mut ApplyContext<'_>, run: &Run, images: ChangeImages) -> Result<(), StorageError> {
-    for (at, Row { key, entry }) in run.rows.iter().enumerate() {
-        let mut stored = None;
-        if !context.is_ingesting {
-            let following = run.rows[at + 1..].iter().map(|row| &row.key);
-            stored = stored_row(context, key, following)?.map(Entry::decode).transpose()?;
-        }
-        let is_repeated = stored.as_ref() == Some(entry);
-        let is_stored_again = is_repeated && context.state.usage.is_none() && !planted!("replay-skips-ingested-rows");
-        let is_replaced = !is_repeated && run.order.is_some();
-        if stored.is_some() && !is_stored_again && !is_replaced {
-            continue;
-        }
-        // An index has a row that was sent twice, but may lack one from a table file that is ahead of the position.
-        if is_repeated && let Some(indexes) = &mut context.indexes {
-            indexes.restart();
-        }
-        let version = entry.version;
-        context.state.last_version = context.state.last_version.max(version);
-        let stored = stored.filter(|_| !is_repeated);
-        let row = RowChange {
-            key: key.clone(),
-            stored,
-            was_expired: false,
-            after: Some(entry.clone()),
-            version,
-            pages: None,
-        };
-        context.change_row(row, Author::default(), images, true);
-    }
-    Ok(())
-}
-
 /// The current row of `key`. It shares a multi-get with the `following` keys.
 fn stored_row<'k>(
     context: &mut ApplyContext<'_>,
     key: &Bytes,
     following: impl Iterator<Item = &'k Bytes>,
 ) -> Result<Option<Bytes>, StorageError> {
+    if context.is_ingesting {
+        return Ok(None);
+    }
     keys::write_data_key(&mut context.data_key, context.spec.keyspace, key);
     if context.overlay.is_pending(ColumnFamily::Data, &context.data_key) {
         return context.overlay.get(ColumnFamily::Data, &context.data_key);
@@ -167,18 +119,15 @@ fn raise_fence(state: &mut ShardState, proposal: &Proposal, fence: Fence, floor:
     state.raise_time(floor.ms().min(proposal.time_ms.saturating_add(CLOCK_ERROR_MS_MIN)));
 }
 
-/// Whether a fence of a later epoch, or a later batch of the same source shard, was applied first. A deleted row leaves
-/// no version to compare with, so the last sequence is kept as the ack watermark of the source's client. No outcome is
-/// stored, because applying the last batch again changes no row.
-fn is_stale(context: &mut ApplyContext<'_>, order: CopyOrder) -> Result<bool, StorageError> {
-    if order.epoch < context.state.fence().epoch() {
-        return Ok(true);
-    }
+/// Whether a later batch of the same source shard was applied first. A deleted row leaves no version to compare with,
+/// so the last sequence is kept as the ack watermark of the source's client. No outcome is stored, because applying the
+/// last batch again changes nothing.
+fn is_overtaken(context: &mut ApplyContext<'_>, batch: &CopyBatch) -> Result<bool, StorageError> {
     let request = RequestId {
-        client: COPIER_CLIENTS | u128::from(order.source.0),
-        sequence: order.sequence,
-        first_sent: Stamp(order.sequence),
-        lowest_unanswered: order.sequence,
+        client: COPIER_CLIENTS | u128::from(batch.source.0),
+        sequence: batch.sequence,
+        first_sent: Stamp(batch.sequence),
+        lowest_unanswered: batch.sequence,
     };
     let refusal = context.dedup.admit(&mut context.overlay, &context.state, &request)?;
     Ok(refusal.is_some() && !planted!("late-copy-applied"))

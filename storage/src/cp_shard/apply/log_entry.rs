@@ -1,13 +1,18 @@
 //! A decoded Raft log entry, ready to be applied.
 
 use crate::{
-    backup::{BackupCommand, Run},
-    command::{Command, Proposal},
+    backup::BackupCommand,
+    command::{Command, Operation, Proposal},
+    entry::Entry,
     journal::BatchNumber,
+    run::Run,
     txn::TxnCommand,
 };
 use bytes::Bytes;
-use kvorum_api::LogPosition;
+use kvorum_api::{LogPosition, limits::BATCH_OPERATIONS_MAX};
+
+/// A client waits for the syncs of an ingestion, so its smaller batches go through the write buffer.
+const BATCH_RUN_BYTES_MIN: usize = 512 << 10;
 
 #[derive(Clone, Debug)]
 pub struct LoggedEntry {
@@ -30,13 +35,14 @@ impl LoggedEntry {
         })
     }
 
-    /// The run of a bulk load, if that is the entry's only command.
+    /// The run of the entry's only command, if that is a bulk load or a large batch.
     #[inline]
     #[must_use]
-    pub fn run(&self) -> Option<&Run> {
+    pub fn run(&self) -> Option<Run<'_>> {
         let LogPayload::Commands(proposal) = &self.payload else { return None };
         match &proposal.commands[..] {
-            [Command::Backup(command)] if let BackupCommand::Ingest { run } = &**command => Some(run),
+            [Command::Write(write)] if write.operations.len() > 1 => run_of_batch(&write.operations),
+            [Command::Backup(command)] => run_of_load(command),
             _ => None,
         }
     }
@@ -52,6 +58,25 @@ impl LoggedEntry {
             },
             _ => false,
         })
+    }
+}
+
+fn run_of_batch(operations: &[Operation]) -> Option<Run<'_>> {
+    let value_bytes = |operation: &Operation| match operation {
+        Operation::Put { value, .. } => value.len(),
+        _ => 0,
+    };
+    let run = Run::of(operations.iter().map(|operation| (operation.key(), value_bytes(operation))))?;
+    if run.bytes >= BATCH_RUN_BYTES_MIN || operations.len() > BATCH_OPERATIONS_MAX { Some(run) } else { None }
+}
+
+fn run_of_load(command: &BackupCommand) -> Option<Run<'_>> {
+    match command {
+        BackupCommand::Load { rows } => Run::of(rows.iter().map(|row| (&row.key, row.entry.encoded_bytes()))),
+        BackupCommand::Copy { batch } => {
+            Run::of(batch.rows.iter().map(|row| (&row.key, row.entry.as_ref().map_or(0, Entry::encoded_bytes))))
+        }
+        BackupCommand::Barrier | BackupCommand::LoadPages { .. } | BackupCommand::Fence { .. } => None,
     }
 }
 

@@ -390,6 +390,9 @@ impl<'a> ApplyContext<'a> {
         let keyspace = self.spec.keyspace;
         let data_key = &mut self.data_key;
         let evaluated = evaluate(write, context, |key| {
+            if self.is_ingesting {
+                return Ok(None);
+            }
             keys::write_data_key(data_key, keyspace, key);
             let row = match overlay.get_buffered(ColumnFamily::Data, data_key) {
                 Some(row) => row,
@@ -679,7 +682,6 @@ fn expected_edits(proposal: &Proposal) -> usize {
             Command::Write(write) => write.operations.len() + 2,
             Command::Backup(command) if let BackupCommand::Load { rows } = &**command => rows.len(),
             Command::Backup(command) if let BackupCommand::Copy { batch } = &**command => batch.rows.len(),
-            Command::Backup(command) if let BackupCommand::Ingest { run } = &**command => run.rows.len(),
             _ => 3,
         };
     }

@@ -4,7 +4,7 @@
 //! the term, and the stored index rows and counts must be exactly those of the stored rows.
 
 use crate::{
-    backup::{BackupCommand, Run},
+    backup::BackupCommand,
     bounds::BoundSettings,
     command::{Command, Operation, Outcome, Settings},
     cp_shard::{
@@ -256,27 +256,6 @@ fn run_seed(seed: u64) -> usize {
     check_stored(&follower);
     assert_eq!(follower.contents(), leader.contents(), "the leader has no index, and the same rolling hash");
     answered
-}
-
-#[test]
-fn index_has_the_rows_of_an_ingested_run_also_after_a_power_loss() {
-    let mut fixture = BufferedFixture::default();
-    let mut replica = TestReplica::new(&mut fixture);
-    replica.shard.set_indexes(&[spec(1)], &indexing());
-    finish_build(&replica.shard);
-    let row =
-        |text: &'static str| Row { key: text.into(), entry: Entry::plain(Version::default(), Some(text.into()), None) };
-    let run = Run { order: None, rows: vec![row("a1"), row("b1")] };
-    replica.apply(vec![Command::Backup(BackupCommand::Ingest { run }.into())]);
-    check_stored(&replica);
-
-    replica.lose_power();
-    assert_eq!(replica.value("a1").as_deref(), Some("a1"), "the rows are ahead of the index");
-    replica.shard.set_indexes(&[spec(1)], &indexing());
-    replica.replay(1);
-    finish_build(&replica.shard);
-    check_stored(&replica);
-    assert_eq!(replica.shard.index_progress()[0].counts.rows, 2);
 }
 
 #[test]

@@ -103,7 +103,7 @@ impl IndexWriter {
         }
     }
 
-    /// Has every index built again, because it is not known which rows it has.
+    /// Has every index built again, because the shard's range changes.
     pub(crate) fn restart(&mut self) {
         for index in &mut self.indexes {
             index.state.restart();

@@ -33,7 +33,7 @@ pub(super) const CASES: &[Case] = &[
 /// The size of a row whose key and value have one byte each.
 const ROW: u64 = ROW_OVERHEAD_BYTES + 2;
 
-pub(super) fn bounded(bytes_max: u64) -> Settings {
+fn bounded(bytes_max: u64) -> Settings {
     Settings {
         bounds: BoundSettings { bytes_max, default_ttl_ms: 0, changed_ms: 1, ..Default::default() },
         ..settings()

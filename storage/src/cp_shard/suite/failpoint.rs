@@ -3,7 +3,8 @@
 
 use crate::{
     engine::{
-        CachedRead, ColumnFamily, Edit, Engine, EngineStats, IngestWriter, Integrity, KeyRange, StageManifest, View,
+        Batch, CachedRead, ColumnFamily, Edit, Engine, EngineStats, IngestWriter, Integrity, KeyRange, StageManifest,
+        View,
     },
     error::StorageError,
 };
@@ -137,10 +138,10 @@ impl Engine for FaultyEngine {
         self.engine.is_worth_ingesting(bytes)
     }
 
-    fn ingest_run(&self, rows: &[(&Bytes, &Bytes)]) -> Result<bool, StorageError> {
+    fn ingest_batch(&self, batch: &Batch) -> Result<bool, StorageError> {
         self.step()?;
         Self::run_hook(&self.while_ingesting);
-        self.engine.ingest_run(rows)
+        self.engine.ingest_batch(batch)
     }
 
     fn stages(&self) -> Result<Vec<u64>, StorageError> {

@@ -156,6 +156,8 @@ pub(super) struct Memtables {
     pub(super) is_written_back: bool,
     /// Whether a batch is on its way to the engine past the memtables. No read fills the row cache meanwhile.
     pub(super) is_writing_through: bool,
+    /// How many batches are being ingested. No read caches an absence meanwhile.
+    pub(super) ingestions: u32,
     /// Incremented whenever the frozen memtable is replaced or dropped, and after a run is ingested.
     pub(super) generation: u64,
 }

@@ -177,13 +177,6 @@ impl RowCache {
         }
     }
 
-    pub(super) fn evict<'k>(&self, keys: impl Iterator<Item = &'k Bytes>) {
-        let Some(cache) = &self.cache else { return };
-        for key in keys {
-            cache.remove(key);
-        }
-    }
-
     pub(super) fn clear(&self) {
         if let Some(cache) = &self.cache {
             cache.clear();

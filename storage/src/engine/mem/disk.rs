@@ -41,6 +41,8 @@ pub(super) struct DiskState {
     pub(super) flushes: u64,
     /// How many runs were ingested.
     pub(super) runs: u64,
+    pub(super) run_bytes: u64,
+    pub(super) refuses_runs: bool,
     /// The value of `flushes` when the last run was ingested.
     pub(super) flushes_before_run: Option<u64>,
     pub(super) background_error: Option<StorageError>,
@@ -196,15 +198,20 @@ impl MemDisk {
         self.shared.state.lock().background_error = Some(error);
     }
 
+    /// Has every run written row by row.
+    pub fn refuse_runs(&self) {
+        self.shared.state.lock().refuses_runs = true;
+    }
+
     /// The number of ingested runs over all boots.
     #[must_use]
     pub fn runs(&self) -> u64 {
         self.shared.state.lock().runs
     }
 
-    /// Whether a run was ingested after the last flush, so that a power loss leaves its rows ahead of their position.
+    /// Whether a run was ingested after the last flush, so that a power loss undoes it.
     #[must_use]
-    pub fn has_run_ahead(&self) -> bool {
+    pub fn has_unflushed_run(&self) -> bool {
         let state = self.shared.state.lock();
         state.flushes_before_run == Some(state.flushes)
     }

@@ -5,18 +5,24 @@ use super::{
     ffi,
     options::Tuning,
 };
-use crate::{engine::ColumnFamily, error::StorageError};
+use crate::{
+    engine::{ColumnFamily, Edit},
+    error::StorageError,
+};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rocksdb::{
-    BoundColumnFamily, DB, FlushOptions, IngestExternalFileOptions, ReadOptions, WriteBatch, WriteOptions, properties,
+    BoundColumnFamily, DB, DEFAULT_COLUMN_FAMILY_NAME, FlushOptions, ReadOptions, WriteBatch, WriteOptions, properties,
 };
 use self_cell::self_cell;
 use std::{
-    path::{Path, PathBuf},
+    path::Path,
     sync::{Arc, OnceLock, Weak},
     thread,
 };
+
+/// Per-row overhead in a write batch: kind, column family, lengths.
+pub(super) const ROW_OVERHEAD_BYTES: usize = 12;
 
 type Handles<'db> = [Arc<BoundColumnFamily<'db>>; ColumnFamily::ALL.len()];
 
@@ -99,6 +105,26 @@ impl Database {
         &self.inner.borrow_dependent()[column.slot()]
     }
 
+    /// RocksDB's default column family, which holds the undo records of `runs`.
+    pub(super) fn undo_handle(&self) -> Arc<BoundColumnFamily<'_>> {
+        self.db().cf_handle(DEFAULT_COLUMN_FAMILY_NAME).expect("every database has it")
+    }
+
+    /// A batch of these edits.
+    pub(super) fn batch_of<'a>(&self, edits: impl Iterator<Item = &'a Edit> + Clone) -> WriteBatch {
+        let bytes = edits.clone().map(|edit| edit.bytes() + ROW_OVERHEAD_BYTES).sum();
+        let mut batch = WriteBatch::with_capacity_bytes(bytes);
+        for edit in edits {
+            let column = self.handle(edit.column());
+            match edit {
+                Edit::Put(_, key, value) | Edit::PutNew(_, key, value) => batch.put_cf(column, key, value),
+                Edit::Delete(_, key) => batch.delete_cf(column, key),
+                Edit::DeleteRange(_, start, end) => batch.delete_range_cf(column, start, end),
+            }
+        }
+        batch
+    }
+
     pub(super) fn get(
         &self,
         column: ColumnFamily,
@@ -117,19 +143,9 @@ impl Database {
         // A stopped database refuses this empty write at once. It would queue a flush and spend a second on failing it,
         // and it resumes only when that queue is empty.
         self.write(WriteBatch::default())?;
-        let handles = ColumnFamily::ALL.map(|column| self.handle(column));
+        let undo = self.undo_handle();
+        let handles: Vec<_> = ColumnFamily::ALL.map(|column| self.handle(column)).into_iter().chain([&undo]).collect();
         self.db().flush_cfs_opt(&handles, &FlushOptions::default()).map_err(|error| engine_error("flush", &error))
-    }
-
-    /// Moves files into the database. It reads the files that they overlap first.
-    pub(super) fn ingest(&self, column: ColumnFamily, paths: Vec<PathBuf>) -> Result<(), StorageError> {
-        let mut options = IngestExternalFileOptions::default();
-        options.set_move_files(true);
-        options.set_snapshot_consistency(true);
-        match self.db().ingest_external_file_cf_opts(self.handle(column), &options, paths) {
-            Err(error) if self.damage.record(error.as_ref()) => Err(StorageError::Damaged(error.into_string())),
-            ingested => ingested.map_err(|error| engine_error("ingest", &error)),
-        }
     }
 
     /// Converts the error of a read that began at `key`.

@@ -51,9 +51,9 @@ pub(super) struct StageDirectory {
 }
 
 impl StageDirectory {
-    /// Durably creates the engine's directory and its subdirectory `name`.
-    pub(super) fn open(directory: &Path, name: &str) -> Result<Self, StorageError> {
-        let path = directory.join(name);
+    /// Durably creates the engine's directory and its `stage` subdirectory.
+    pub(super) fn open(directory: &Path) -> Result<Self, StorageError> {
+        let path = directory.join("stage");
         fs::create_dir_all(&path).map_err(|why| io_error("create", &path, &why))?;
         sync_directory(directory)?;
         if let Some(parent) = directory.parent().filter(|parent| !parent.as_os_str().is_empty()) {

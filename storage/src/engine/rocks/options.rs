@@ -20,6 +20,9 @@ use rocksdb::{
 
 const MIB: usize = 1024 * 1024;
 
+/// All writes stop while a column family has this many unflushed memtables.
+const WRITE_BUFFERS_MAX: i32 = 4;
+
 /// RocksDB's default, which only zlib uses.
 const DEFAULT_WINDOW_BITS: i32 = -14;
 
@@ -120,21 +123,29 @@ impl Tuning {
         options
     }
 
-    /// The column families, RocksDB's own empty one included.
+    /// The column families, RocksDB's default one included.
     pub(super) fn columns(&self) -> Vec<ColumnFamilyDescriptor> {
         let ours = ColumnFamily::ALL.map(|column| ColumnFamilyDescriptor::new(column.name(), self.column(column)));
+        ours.into_iter().chain([ColumnFamilyDescriptor::new(DEFAULT_COLUMN_FAMILY_NAME, self.undo_column())]).collect()
+    }
+
+    /// Options of the default column family, which holds only the undo records of ingested runs.
+    pub(super) fn undo_column(&self) -> Options {
+        let mut options = self.base();
         // After a full disk, RocksDB resumes once the largest write buffer of any column family would fit.
-        let mut small = Options::default();
-        small.set_write_buffer_size(MIB);
-        let unused = ColumnFamilyDescriptor::new(DEFAULT_COLUMN_FAMILY_NAME, small);
-        ours.into_iter().chain([unused]).collect()
+        options.set_write_buffer_size(MIB);
+        options.set_max_write_buffer_number(WRITE_BUFFERS_MAX);
+        options.set_compression_type(DBCompressionType::None);
+        // Each record is a file, which goes as soon as its delete is flushed.
+        options.set_level_zero_file_num_compaction_trigger(1);
+        options
     }
 
     /// Options of one column family, for both database files and stage files.
     pub(super) fn column(&self, column: ColumnFamily) -> Options {
         let mut options = self.base();
         options.set_write_buffer_size(self.options.memory_bytes / 4);
-        options.set_max_write_buffer_number(4);
+        options.set_max_write_buffer_number(WRITE_BUFFERS_MAX);
         // A memtable allocates in blocks of this size. The default of 1 MiB per column family is too much for an idle
         // node.
         options.set_arena_block_size(256 * 1024);

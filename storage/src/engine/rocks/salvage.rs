@@ -113,6 +113,15 @@ impl Databases {
         ingest(&self.current.load_full())
     }
 
+    /// Runs `ingest` on the current database, and keeps a copy from beginning meanwhile. `None` if there is a copy.
+    pub(super) fn ingest_unless_copying<T>(&self, ingest: impl FnOnce(&Database) -> T) -> Option<T> {
+        let _ingesting = self.ingests.read();
+        if self.state.lock().copy().is_some() {
+            return None;
+        }
+        Some(ingest(&self.current.load_full()))
+    }
+
     pub(super) fn free_bytes(&self) -> Result<u64, StorageError> {
         let disk =
             rustix::fs::statvfs(&self.directory).map_err(|why| io_error("stat", &self.directory, &why.into()))?;

@@ -1,11 +1,9 @@
 //! RocksDB snapshots and iterators that own the database they borrow from.
 //!
-//! ```text
-//!   cursor ──owns──▶ pinned snapshot ──owns──▶ database and its column handles
-//! ```
+//! **Invariant.** Iterators and snapshots are released before their database closes, because each owns it.
 //!
-//! **Invariant.** An iterator is released before its snapshot, and a snapshot before its database closes, because each
-//! owns the next.
+//! An iterator pins the files and memtables that it reads, and so needs its snapshot only to be created. A long forward
+//! scan releases the snapshot, because RocksDB later rewrites every file that was ingested while one was held.
 //!
 //! There is no deadline: the holder of a view bounds its lifetime.
 
@@ -35,7 +33,7 @@ self_cell!(
 
 self_cell!(
     struct OwnedIterator {
-        owner: Arc<OwnedSnapshot>,
+        owner: Arc<Database>,
         #[covariant]
         dependent: RawIterator,
     }
@@ -62,7 +60,14 @@ impl View for RocksView {
 
     fn cursor(&self, column: ColumnFamily, range: KeyRange, direction: Direction) -> Box<dyn Cursor> {
         let iter = open_iterator(&self.snapshot, column, range.clone(), direction, true);
-        Box::new(RocksCursor { iter, column, range, direction, cached_bytes: 0 })
+        Box::new(RocksCursor {
+            iter,
+            snapshot: Some(Arc::clone(&self.snapshot)),
+            column,
+            range,
+            direction,
+            cached_bytes: 0,
+        })
     }
 }
 
@@ -84,8 +89,9 @@ fn open_iterator(
     if let Some(end) = range.end {
         options.set_iterate_upper_bound(end);
     }
-    let mut iter = OwnedIterator::new(Arc::clone(snapshot), |snapshot| {
-        snapshot.borrow_dependent().raw_iterator_cf_opt(snapshot.borrow_owner().handle(column), options)
+    options.set_snapshot(snapshot.borrow_dependent());
+    let mut iter = OwnedIterator::new(Arc::clone(snapshot.borrow_owner()), |database| {
+        database.db().raw_iterator_cf_opt(database.handle(column), options)
     });
     iter.with_dependent_mut(|_, iterator| match direction {
         Direction::Forward => iterator.seek_to_first(),
@@ -98,6 +104,8 @@ fn open_iterator(
 struct RocksCursor {
     /// `None` after the end, so that a finished cursor holds nothing.
     iter: Option<OwnedIterator>,
+    /// `None` once no further iterator is needed.
+    snapshot: Option<Arc<OwnedSnapshot>>,
     column: ColumnFamily,
     range: KeyRange,
     direction: Direction,
@@ -106,16 +114,26 @@ struct RocksCursor {
 }
 
 impl RocksCursor {
-    /// Continues behind `last_key` with an iterator over the same snapshot that does not fill the block cache.
+    /// Seeks behind `last_key`, with an iterator that does not fill the block cache.
     fn stop_filling_cache(&mut self, last_key: &[u8]) {
-        let Some(iter) = self.iter.take() else { return };
+        // The smallest key above.
+        let above = [last_key, &[0]].concat();
+        let Some(snapshot) = self.snapshot.take() else {
+            if let Some(iter) = &mut self.iter {
+                iter.with_dependent_mut(|_, iterator| iterator.seek(&above));
+            }
+            return;
+        };
         let mut rest = self.range.clone();
         match self.direction {
-            // The smallest key above.
-            Direction::Forward => rest.start = [last_key, &[0]].concat(),
-            Direction::Reverse => rest.end = Some(last_key.to_vec()),
+            Direction::Forward => rest.start = above,
+            Direction::Reverse => {
+                rest.end = Some(last_key.to_vec());
+                // No seek goes to the largest key below another, so a reverse scan may need a further iterator.
+                self.snapshot = Some(Arc::clone(&snapshot));
+            }
         }
-        self.iter = open_iterator(iter.borrow_owner(), self.column, rest, self.direction, false);
+        self.iter = open_iterator(&snapshot, self.column, rest, self.direction, false);
     }
 }
 
@@ -134,10 +152,11 @@ impl Cursor for RocksCursor {
             has_failed = !iterator.valid() && iterator.status().is_err();
             Ok(Some(row))
         });
-        let database = iter.borrow_owner().borrow_owner();
+        let database = iter.borrow_owner();
         let row = step.map_err(|error| database.read_error(self.column, &self.range.start, &error))?;
         let Some((key, value)) = row else {
             self.iter = None;
+            self.snapshot = None;
             return Ok(None);
         };
         if has_failed {

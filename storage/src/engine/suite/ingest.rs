@@ -2,7 +2,7 @@
 
 use super::{Damage, Fixture, get, keys, puts, stage};
 use crate::{
-    engine::{Batch, ColumnFamily, Direction, KeyRange, KeyspaceCache, StageManifest},
+    engine::{Batch, ColumnFamily, Direction, Engine, KeyRange, KeyspaceCache, StageManifest},
     error::StorageError,
 };
 use bytes::Bytes;
@@ -30,25 +30,72 @@ pub(super) fn ingest_is_durable(fixture: &mut dyn Fixture) {
     }
 }
 
-pub(super) fn run_is_durable_and_hidden_by_no_earlier_delete(fixture: &mut dyn Fixture) {
+/// Writes a run of these keys, and their names under a key of `meta`. Returns whether the engine has ingested it.
+fn write_run(engine: &dyn Engine, names: &[&str]) -> bool {
+    let mut batch = Batch::new();
+    for name in names {
+        batch.put(ColumnFamily::Data, (*name).to_owned(), "run");
+    }
+    batch.put(ColumnFamily::Meta, "last", names.concat());
+    let is_ingested = engine.ingest_batch(&batch).unwrap();
+    if !is_ingested {
+        engine.write(&batch).unwrap();
+    }
+    is_ingested
+}
+
+fn last_run(fixture: &dyn Fixture) -> Option<Bytes> {
+    fixture.engine().get(ColumnFamily::Meta, b"last").unwrap()
+}
+
+pub(super) fn run_is_visible_at_once(fixture: &mut dyn Fixture) {
     let engine = fixture.engine();
     let cache = KeyspaceCache::default();
-    let mut batch = Batch::new();
-    batch.delete(ColumnFamily::Data, "a");
-    engine.write(&batch).unwrap();
+    engine.write(&puts(ColumnFamily::Meta, &[("last", "none")])).unwrap();
     let before = engine.view();
     assert_eq!(engine.read_row(b"b", &cache).unwrap(), None);
-    let names = ["a", "b"].map(Bytes::from);
-    let value = Bytes::from("run");
-    let is_ingested = engine.ingest_run(&[(&names[0], &value), (&names[1], &value)]).unwrap();
-    assert_eq!(is_ingested, engine.is_worth_ingesting(4 << 20));
-    for name in &names {
-        assert_eq!(engine.read_row(name, &cache).unwrap().is_some(), is_ingested);
-    }
+    assert_eq!(write_run(engine, &["a", "b"]), engine.is_worth_ingesting(4 << 20));
+    assert_eq!(engine.read_row(b"b", &cache).unwrap().unwrap(), "run");
+    assert_eq!(last_run(fixture).unwrap(), "ab");
     assert_eq!(keys(&before, KeyRange::all(), Direction::Forward), "");
-    drop(before);
+    assert!(!write_run(engine, &["d", "c"]));
+    assert_eq!(data(fixture), "a b c d");
+}
+
+pub(super) fn run_is_durable_only_with_a_flush(fixture: &mut dyn Fixture) {
+    write_run(fixture.engine(), &["a", "e"]);
+    fixture.engine().flush().unwrap();
+    write_run(fixture.engine(), &["b", "d"]);
+    write_run(fixture.engine(), &["f", "g"]);
+    for _ in 0..2 {
+        fixture.lose_power();
+        assert_eq!((data(fixture).as_str(), last_run(fixture)), ("a e", Some("ae".into())));
+    }
+    // Rows that are flushed in the range of an undone run stay.
+    write_run(fixture.engine(), &["b", "c"]);
+    fixture.engine().flush().unwrap();
+    write_run(fixture.engine(), &["f", "g"]);
     fixture.lose_power();
-    assert_eq!(data(fixture), if is_ingested { "a b" } else { "" });
+    assert_eq!(data(fixture), "a b c e");
+    write_run(fixture.engine(), &["f", "g"]);
+    fixture.engine().flush().unwrap();
+    fixture.reopen();
+    assert_eq!((data(fixture).as_str(), last_run(fixture)), ("a b c e f g", Some("fg".into())));
+}
+
+pub(super) fn lost_run_takes_no_other_row_with_it(fixture: &mut dyn Fixture) {
+    fixture.engine().write(&puts(ColumnFamily::Data, &[("b", "old"), ("e", "old"), ("h", "old")])).unwrap();
+    fixture.engine().flush().unwrap();
+    let mut deletes = Batch::new();
+    deletes.delete(ColumnFamily::Data, "e");
+    deletes.delete_range(ColumnFamily::Data, "h", "hh");
+    fixture.engine().write(&deletes).unwrap();
+    for names in [["a", "c"], ["d", "f"], ["g", "i"]] {
+        write_run(fixture.engine(), &names);
+    }
+    assert_eq!(data(fixture), "a b c d f g i");
+    fixture.lose_power();
+    assert_eq!(data(fixture), "b e h");
 }
 
 pub(super) fn ingest_makes_earlier_writes_durable(fixture: &mut dyn Fixture) {

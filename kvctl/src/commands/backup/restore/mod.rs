@@ -305,8 +305,7 @@ impl<'a> Restore<'a> {
     ) -> anyhow::Result<()> {
         let stored = proto::BackupSettings::decode(backup.settings.0.clone())?.spec.unwrap_or_default();
         let spec = keyspace.spec.clone().unwrap_or_default();
-        let is_ingested = spec.mode == "cp"
-            && Sharding::of_spec(&spec) == Sharding::of_spec(&stored)
+        let is_ingested = Sharding::of_spec(&spec) == Sharding::of_spec(&stored)
             && Box::pin(self.cluster.client.admin().require(Feature::IngestedRuns)).await.is_ok();
         let pace = Pace::new(conditions, is_ingested);
         let routes = temporary::routes(self.cluster, keyspace).await?;
