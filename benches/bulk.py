@@ -1,10 +1,10 @@
-"""Times export, import, backup and restore on three local nodes, and prints a Markdown table. Linux only.
+"""Times export, import, backup, restore and conversion on three local nodes, and prints a Markdown table. Linux only.
 
     ./dev bench build
     python3 benches/bulk.py bin --mib 1024
 
 The keyspace has eight shards, and values of 1 KiB. Every import and restore gets a new cluster. The temporary directory
-needs ten times the size. A command that fails, or reports another number of rows, ends the run.
+needs 15 times the size. A command that fails, or reports another number of rows, ends the run.
 """
 
 import argparse
@@ -73,6 +73,9 @@ def measure_round(binaries: Path, export: str, backup: str, rows: int) -> dict[s
         os.remove(export)
         costs["`export`"] = measure(cluster, ["export", export], rows=rows)
         costs["`backup create`"] = measure(cluster, ["backup", "create", backup])
+        for mode in ["cp", "ap"]:
+            flags = ["--mode", mode, "--shard-by", "hash:4", "--yes"]
+            costs[f"`keyspace convert` to {mode.upper()}"] = measure(cluster, ["keyspace", "convert", KEYSPACE, *flags])
     for place, flags in [("into a new cluster", []), ("beside other keyspaces", ["--as", "copy"])]:
         with start_cluster(binaries) as cluster:
             costs[f"`backup restore` {place}"] = measure(cluster, ["backup", "restore", backup, *flags], rows=rows)

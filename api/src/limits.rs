@@ -27,6 +27,9 @@ pub const OUTCOME_VALUE_BYTES_MAX: usize = 4_096;
 /// Operations in one atomic batch.
 pub const BATCH_OPERATIONS_MAX: usize = 1_024;
 
+/// Operations in an atomic batch that has only puts without conditions and previous values.
+pub const BATCH_PLAIN_PUTS_MAX: usize = 8_192;
+
 /// Bytes of keys and values in one atomic batch.
 pub const BATCH_BYTES_MAX: usize = 16 << 20;
 
@@ -188,8 +191,8 @@ impl Default for Limits {
     }
 }
 
-/// What the operations of a large transaction cost besides their keys and values, in bytes. It counts towards timeouts
-/// and the memory of requests in flight, but not towards [`TXN_BYTES_MAX`]. 0 for a transaction that is not large.
+/// What the operations of a large transaction or batch cost besides their keys and values, in bytes. It counts towards
+/// timeouts and the memory of requests in flight, but not towards [`TXN_BYTES_MAX`]. 0 for one that is not large.
 #[must_use]
 pub const fn large_txn_overhead_bytes(operations: usize) -> usize {
     const OPERATION_BYTES: usize = 96;

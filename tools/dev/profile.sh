@@ -154,6 +154,8 @@ bulk_work() {
   "${admin[@]}" -k many import "$local_dir/flights.jsonl"
   "${admin[@]}" -k bulk backup create "$local_dir/backup"
   "${admin[@]}" -k bulk backup restore "$local_dir/backup" --as restored
+  "${admin[@]}" keyspace convert restored --shard-by hash:4 --yes
+  "${admin[@]}" keyspace convert imported --mode ap --yes
 }
 
 # KEYSPACE DRIVER WORKLOAD CLIENTS, and more flags of kvload.

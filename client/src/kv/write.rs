@@ -365,12 +365,15 @@ fn check_batch(operations: &[proto::Operation]) -> Result<(), Refused> {
         let problem = "a batch without operations: add at least one".to_owned();
         return Err(Refused::Malformed { field: "operations", problem });
     }
-    if operations.len() > limits::BATCH_OPERATIONS_MAX {
+    let is_plain_put = |operation: &proto::Operation| matches!(&operation.kind, Some(Kind::Put(put)) if put.condition.is_none() && !put.return_previous);
+    let operations_max =
+        if operations.iter().all(is_plain_put) { limits::BATCH_PLAIN_PUTS_MAX } else { limits::BATCH_OPERATIONS_MAX };
+    if operations.len() > operations_max {
         return Err(Refused::OverLimit {
             field: "operations",
             actual: operations.len() as u64,
             limit: "batch_operations_max",
-            max: limits::BATCH_OPERATIONS_MAX as u64,
+            max: operations_max as u64,
             fix: "split the batch; each part is atomic by itself",
         });
     }

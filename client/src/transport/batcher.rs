@@ -11,7 +11,7 @@ use crate::{failure::Failure, retry::inflight::AckWatermark};
 use bytes::Bytes;
 use kvorum_api::{
     ShardId, WriteAck,
-    frame::{BYTES_MAX, Body, CALLS_MAX, Call, Outcome},
+    frame::{BYTES_MAX, Body, CALLS_MAX, Call, OPERATIONS_MAX, Outcome},
 };
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -111,6 +111,7 @@ impl Batcher {
             replies: Vec::with_capacity(capacity),
         };
         let mut bytes = HEAD_BYTES_MAX;
+        let mut operations = 0;
         let mut left = VecDeque::new();
         for queued in self.queue.drain(..) {
             let is_eligible = queued.keyspace == keyspace
@@ -130,11 +131,13 @@ impl Batcher {
                 body: queued.body,
             };
             let size = call.size();
-            if bytes + size > BYTES_MAX && !batch.calls.is_empty() {
+            let added = if let Body::Batch { operations, .. } = &call.body { operations.len() } else { 0 };
+            if (bytes + size > BYTES_MAX || operations + added > OPERATIONS_MAX) && !batch.calls.is_empty() {
                 left.push_back(QueuedCall { body: call.body, ..queued });
                 continue;
             }
             bytes += size;
+            operations += added;
             batch.calls.push(call);
             batch.replies.push(queued.reply);
         }

@@ -473,7 +473,7 @@ async fn global_limits_are_checked_before_sending() {
         orders.get(vec![b'k'; 4_097]).await.unwrap_err(),
         orders.put("k", vec![0; (16 << 20) + 1]).await.unwrap_err(),
         orders.batch().await.unwrap_err(),
-        orders.batch().operations((0..1_025).map(|n| Put::new(n.to_string(), "v").into())).await.unwrap_err(),
+        orders.batch().operations((0..8_193).map(|n| Put::new(n.to_string(), "v").into())).await.unwrap_err(),
     ];
     let expected = ["key is empty", "key_bytes_max", "value_bytes_ceiling", "at least one", "batch_operations_max"];
     for (error, expected) in errors.iter().zip(expected) {

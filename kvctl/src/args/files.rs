@@ -59,9 +59,10 @@ pub struct Import {
     /// From Redis, also copy a replica that has lost its primary, and a server that is written meanwhile
     #[arg(long)]
     pub allow_stale: bool,
-    /// Rows per request
-    #[arg(long, value_name = "ROWS", default_value_t = 256, value_parser = clap::value_parser!(u16).range(1..=1024))]
-    pub batch: u16,
+    /// Rows per request, in the order of the file [default: 256; a large file for an empty cp keyspace is sorted, and
+    /// sent in larger requests]
+    #[arg(long, value_name = "ROWS", value_parser = clap::value_parser!(u16).range(1..=1024))]
+    pub batch: Option<u16>,
     /// Replicas that must acknowledge each row (ap): one, local_quorum, quorum, all [default: the keyspace's]
     #[arg(long, value_name = "ACK", value_parser = parse::ack)]
     pub ack: Option<WriteAck>,

@@ -94,7 +94,7 @@ async fn batch_is_atomic() {
     assert!(kv.batch(batch(vec![put("a"), put("b")])).await.unwrap().into_inner().applied);
     assert!(value(&mut kv, "b").await.unwrap().is_some());
     assert_eq!(refusal(kv.batch(batch(vec![])).await).reason, "MALFORMED");
-    let many = kv.batch(batch(vec![put("a"); limits::BATCH_OPERATIONS_MAX + 1])).await;
+    let many = kv.batch(batch(vec![put("a"); limits::BATCH_PLAIN_PUTS_MAX + 1])).await;
     assert_eq!(refusal(many).metadata["limit"], "batch_operations_max");
 }
 

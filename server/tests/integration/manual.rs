@@ -148,6 +148,7 @@ fn limits_page_has_the_constants_of_the_code() {
         ("time to live of a key", format!("{} years", count((limits::TTL_MS_MAX / (365 * 24 * HOUR_MS)) as usize))),
         ("siblings of a key", count(limits::SIBLINGS_MAX)),
         ("operations of a batch", count(limits::BATCH_OPERATIONS_MAX)),
+        ("puts of a batch without conditions or previous values", count(limits::BATCH_PLAIN_PUTS_MAX)),
         ("keys and values of a batch", size(limits::BATCH_BYTES_MAX)),
         ("previous values that a batch asks for", size(limits::BATCH_PREVIOUS_BYTES_MAX)),
         ("age of a request id", format!("{} minutes", limits::REQUEST_ID_AGE_MS_MAX / 60_000)),

@@ -7,6 +7,8 @@
 //!
 //! **Invariant.** The checkpoint never covers a row without an outcome. A resumed import resends puts in file order, so
 //! the last row of a key still wins. A collection is one row, so a half-written one is written again from its start.
+//!
+//! All sorted rows are one chunk. Until that is complete, the checkpoint has the ranges of keys that are stored.
 
 use super::rows::{Chunk, Row};
 use crate::{
@@ -14,11 +16,12 @@ use crate::{
     exit::{Usage, print_stderr},
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
+use bytes::Bytes;
 use flate2::Crc;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
 };
 use tokio::time::Instant;
@@ -53,6 +56,38 @@ struct CheckpointFile {
     /// The keyspace's count of evictions before the first row.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     evictions: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    sorted: Option<SortedProgress>,
+}
+
+/// How far the sorted rows at the start of a file are stored.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct SortedProgress {
+    /// Where the sorted rows end in the file.
+    pub end: ImportPosition,
+    /// How many of them have an outcome.
+    pub rows: u64,
+    /// The first and the last placement key of each range with an outcome.
+    #[serde(with = "key_ranges")]
+    ranges: BTreeMap<Bytes, Bytes>,
+}
+
+/// Ranges of keys as pairs in base64.
+mod key_ranges {
+    use base64::{Engine as _, prelude::BASE64_STANDARD};
+    use bytes::Bytes;
+    use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
+    use std::collections::BTreeMap;
+
+    pub fn serialize<S: Serializer>(ranges: &BTreeMap<Bytes, Bytes>, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(ranges.iter().map(|(first, last)| [first, last].map(|key| BASE64_STANDARD.encode(key))))
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<Bytes, Bytes>, D::Error> {
+        let decode = |key: &str| BASE64_STANDARD.decode(key).map(Bytes::from).map_err(D::Error::custom);
+        let pairs = Vec::<[String; 2]>::deserialize(deserializer)?;
+        pairs.iter().map(|[first, last]| Ok((decode(first)?, decode(last)?))).collect()
+    }
 }
 
 /// What is imported. Resuming requires the same scope.
@@ -75,10 +110,23 @@ pub struct Checkpointer {
 #[derive(Debug)]
 struct State {
     window: Window,
-    last_saved: Option<(Instant, ImportPosition)>,
+    /// With the rows that had an outcome then.
+    last_saved: Option<(Instant, u64)>,
     is_broken: bool,
     unfinished: BTreeSet<String>,
     evictions: Option<u64>,
+    sorted: Option<SortedProgress>,
+}
+
+impl State {
+    /// The progress of the sorted rows, unless the position is past them.
+    fn unfinished_sorted(&self) -> Option<&SortedProgress> {
+        self.sorted.as_ref().filter(|_| self.window.done.rows == 0)
+    }
+
+    fn rows_done(&self) -> u64 {
+        self.unfinished_sorted().map_or(self.window.done.rows, |sorted| sorted.rows)
+    }
 }
 
 impl Checkpointer {
@@ -90,6 +138,7 @@ impl Checkpointer {
             is_broken: false,
             unfinished: BTreeSet::new(),
             evictions: None,
+            sorted: None,
         };
         Checkpointer { sidecar, state: Mutex::new(state), saving: Mutex::new(()) }
     }
@@ -127,8 +176,8 @@ impl Checkpointer {
     }
 
     /// Loads the position of an interrupted import.
-    pub fn load(sidecar: &Sidecar, scope: &Scope) -> anyhow::Result<Option<ImportPosition>> {
-        let Some(saved) = sidecar.read::<CheckpointFile>()? else { return Ok(None) };
+    pub fn load(sidecar: &Sidecar, scope: &Scope) -> anyhow::Result<(ImportPosition, Option<SortedProgress>)> {
+        let Some(saved) = sidecar.read::<CheckpointFile>()? else { return Ok((ImportPosition::default(), None)) };
         let problem = if saved.format != FORMAT {
             "was written by another version of kvctl"
         } else if saved.keyspace_id != scope.keyspace_id {
@@ -136,7 +185,7 @@ impl Checkpointer {
         } else if saved.file_bytes != scope.file_bytes {
             "is for a file of another length: the input was changed"
         } else {
-            return Ok(Some(saved.mark));
+            return Ok((saved.mark, saved.sorted));
         };
         let path = sidecar.path().display();
         Err(Usage(format!("{path} {problem}. Omit --resume to start over")).into())
@@ -149,6 +198,53 @@ impl Checkpointer {
         for row in &mut chunk.rows {
             row.chunk = number;
         }
+    }
+
+    /// Continues the sorted rows of an interrupted import.
+    pub fn resume_sorted(&self, progress: Option<SortedProgress>) {
+        self.state.lock().sorted = progress;
+    }
+
+    /// Where the sorted rows of the interrupted import end.
+    pub fn sorted_end(&self) -> Option<ImportPosition> {
+        Some(self.state.lock().sorted.as_ref()?.end)
+    }
+
+    /// Registers the `remaining` sorted rows up to `end` as one chunk, and returns its number. The ranges of an
+    /// interrupted import count only if it has sorted the same rows.
+    pub fn read_sorted(&self, end: ImportPosition, remaining: usize) -> u64 {
+        let mut state = self.state.lock();
+        let resumed = state.sorted.take().filter(|sorted| sorted.end.rows == end.rows);
+        let sorted = resumed.unwrap_or_else(|| SortedProgress { end, ..SortedProgress::default() });
+        let number = state.window.read(end.rows, end.checksum, remaining, sorted.end.rejected);
+        state.sorted = Some(sorted);
+        number
+    }
+
+    /// Whether the sorted rows with this placement key have an outcome.
+    pub fn has_sorted(&self, key: &Bytes) -> bool {
+        let state = self.state.lock();
+        let range = state.sorted.as_ref().and_then(|sorted| sorted.ranges.range::<Bytes, _>(..=key).next_back());
+        range.is_some_and(|(_, last)| key <= last)
+    }
+
+    /// Records that the sorted rows from `first` to `last` have an outcome, `new_rows` of them for the first time.
+    pub fn complete_sorted(&self, first: &Bytes, last: &Bytes, new_rows: u64) {
+        let State { sorted: Some(sorted), window, .. } = &mut *self.state.lock() else { return };
+        // After a split, the range of an interrupted import may begin below `first`.
+        let covering = sorted.ranges.range::<Bytes, _>(..=first).next_back().filter(|(_, end)| first <= *end);
+        let start = covering.map_or(first, |(start, _)| start).clone();
+        let end = sorted.ranges.entry(start).or_default();
+        *end = last.max(end).clone();
+        sorted.rows += new_rows;
+        if let Some(chunk) = window.pending.front() {
+            sorted.end.rejected = chunk.rejected;
+        }
+    }
+
+    /// How many rows a resumed import would not send again.
+    pub fn rows_done(&self) -> u64 {
+        self.state.lock().rows_done()
     }
 
     /// Records that these rows have an outcome.
@@ -168,7 +264,7 @@ impl Checkpointer {
     pub fn save_if_due(&self) {
         let is_due = {
             let state = self.state.lock();
-            state.last_saved.is_none_or(|(at, mark)| at.elapsed() >= SAVE_INTERVAL && mark != state.window.done)
+            state.last_saved.is_none_or(|(at, rows)| at.elapsed() >= SAVE_INTERVAL && rows != state.rows_done())
         };
         if is_due {
             self.save();
@@ -183,7 +279,9 @@ impl Checkpointer {
         let mark = state.window.done;
         let unfinished = state.unfinished.clone();
         let evictions = state.evictions;
-        if (mark.rows == 0 && unfinished.is_empty()) || state.is_broken {
+        let sorted = state.unfinished_sorted().cloned();
+        let rows_done = state.rows_done();
+        if (rows_done == 0 && unfinished.is_empty()) || state.is_broken {
             return;
         }
         drop(state);
@@ -196,9 +294,10 @@ impl Checkpointer {
             mark,
             unfinished,
             evictions,
+            sorted,
         });
         let mut state = self.state.lock();
-        state.last_saved = Some((Instant::now(), mark));
+        state.last_saved = Some((Instant::now(), rows_done));
         if let Err(error) = written {
             state.is_broken = true;
             print_stderr(&format!("warning: {error:#}: if interrupted, this import cannot be resumed"));
@@ -304,10 +403,10 @@ mod tests {
         let folder = TempDir::new().unwrap();
         let sidecar = Sidecar::beside(&folder.path().join("a.csv"), "orders.import");
         let scope = Scope { keyspace: "orders".to_owned(), keyspace_id: 7, file_bytes: 90 };
-        assert_eq!(Checkpointer::load(&sidecar, &scope).unwrap(), None);
+        assert_eq!(Checkpointer::load(&sidecar, &scope).unwrap().0, ImportPosition::default());
         let mark = ImportPosition { rows: 5, rejected: 1, checksum: 9 };
         Checkpointer::begin(Some((sidecar.clone(), scope.clone())), mark).save();
-        assert_eq!(Checkpointer::load(&sidecar, &scope).unwrap(), Some(mark));
+        assert_eq!(Checkpointer::load(&sidecar, &scope).unwrap().0, mark);
         for other in [Scope { keyspace_id: 8, ..scope.clone() }, Scope { file_bytes: 91, ..scope }] {
             assert!(Checkpointer::load(&sidecar, &other).unwrap_err().is::<Usage>());
         }

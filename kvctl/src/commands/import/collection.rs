@@ -111,7 +111,7 @@ pub async fn store(context: &ImportContext, row: &Row, collection: &RowCollectio
     let is_rejected = matches!(outcome, Outcome::Rejected(_));
     match outcome {
         Outcome::Stored => context.report.stored(slice::from_ref(row)),
-        Outcome::Expired => context.report.expired(slice::from_ref(row)),
+        Outcome::Expired => context.report.expired(1),
         Outcome::Existed => context.report.existed(),
         Outcome::Rejected(problem) => {
             writer.remove_written().await?;

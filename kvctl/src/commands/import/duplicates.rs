@@ -1,24 +1,12 @@
-//! Counts the rows whose key an earlier row had, in bounded memory: an external merge sort of key hashes.
+//! Counts the rows whose key an earlier row had, in bounded memory, by sorting the hashes of the keys.
 
-use std::{
-    cmp::Reverse,
-    collections::BinaryHeap,
-    fs::File,
-    io::{self, Write as _},
-    os::unix::fs::FileExt as _,
-};
+use super::external_sort::ExternalSort;
+use bytes::Buf as _;
+use std::io;
 use xxhash_rust::xxh3::xxh3_128;
 
-/// Hashes that are sorted in memory and written as one run: 6 MiB.
-const RUN_HASHES: usize = 1 << 18;
-
-/// Hashes of each run that the merge reads at once.
-const READ_HASHES: usize = 64;
-
-/// A key's hash, and then the line of its row, so that the rows of one key sort by line.
-const HASH_BYTES: usize = 24;
-
-const KEY_HASH_BYTES: usize = 16;
+/// The hashes and lines that are sorted in memory.
+const BUFFER_BYTES: usize = 6 << 20;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Repeats {
@@ -28,74 +16,39 @@ pub struct Repeats {
     pub first_lines: Option<[u64; 2]>,
 }
 
-fn line_of(hash: &[u8; HASH_BYTES]) -> u64 {
-    u64::from_be_bytes(*hash.last_chunk().expect("it ends with the line"))
-}
+pub struct Duplicates(io::Result<ExternalSort>);
 
-#[derive(Default)]
-pub struct Duplicates {
-    hashes: Vec<[u8; HASH_BYTES]>,
-    /// Full runs, in a temporary file without a name.
-    runs: Option<File>,
-    error: Option<io::Error>,
+impl Default for Duplicates {
+    fn default() -> Self {
+        Duplicates(Ok(ExternalSort::new(1, BUFFER_BYTES)))
+    }
 }
 
 impl Duplicates {
     pub fn add(&mut self, key: &[u8], line: u64) {
-        let mut hash = [0; HASH_BYTES];
-        hash[..KEY_HASH_BYTES].copy_from_slice(&xxh3_128(key).to_le_bytes());
-        hash[KEY_HASH_BYTES..].copy_from_slice(&line.to_be_bytes());
-        self.hashes.push(hash);
-        if self.hashes.len() == RUN_HASHES {
-            self.error = self.error.take().or_else(|| self.spill().err());
-            self.hashes.clear();
+        let Ok(sort) = &mut self.0 else { return };
+        sort.add(0, &xxh3_128(key).to_le_bytes(), &[&line.to_be_bytes()]);
+        if let Err(error) = sort.spill_if_full() {
+            self.0 = Err(error);
         }
     }
 
-    fn spill(&mut self) -> io::Result<()> {
-        self.hashes.sort_unstable();
-        let file = self.runs.take().map_or_else(tempfile::tempfile, Ok)?;
-        self.runs.insert(file).write_all(self.hashes.as_flattened())
-    }
-
-    pub fn count(mut self) -> io::Result<Repeats> {
-        if let Some(error) = self.error.take() {
-            return Err(error);
-        }
-        self.hashes.sort_unstable();
-        let mut runs: Vec<Box<dyn Iterator<Item = io::Result<[u8; HASH_BYTES]>>>> = Vec::new();
-        if let Some(file) = &self.runs {
-            let count = file.metadata()?.len() as usize / (RUN_HASHES * HASH_BYTES);
-            runs.extend((0..count).map(|run| Box::new(read_run(file, run)) as _));
-        }
-        runs.push(Box::new(self.hashes.iter().copied().map(Ok)));
-        let mut heads = BinaryHeap::new();
-        for (index, run) in runs.iter_mut().enumerate() {
-            heads.extend(run.next().transpose()?.map(|hash| Reverse((hash, index))));
-        }
-        let mut last = None;
+    pub fn count(self) -> io::Result<Repeats> {
+        let mut hashes = self.0?.finish().merge(0)?;
         let mut repeats = Repeats::default();
-        while let Some(Reverse((hash, index))) = heads.pop() {
-            if let Some(earlier) = last.replace(hash).filter(|it| it[..KEY_HASH_BYTES] == hash[..KEY_HASH_BYTES]) {
+        let mut earlier_line = None;
+        while let Some(mut record) = hashes.next()? {
+            let line = record.payload.get_u64();
+            if let Some(earlier_line) = earlier_line {
                 repeats.count += 1;
-                if repeats.first_lines.is_none_or(|[_, later]| line_of(&hash) < later) {
-                    repeats.first_lines = Some([line_of(&earlier), line_of(&hash)]);
+                if repeats.first_lines.is_none_or(|[_, later]| line < later) {
+                    repeats.first_lines = Some([earlier_line, line]);
                 }
             }
-            heads.extend(runs[index].next().transpose()?.map(|hash| Reverse((hash, index))));
+            earlier_line = if hashes.next_key() == Some(&record.key) { Some(line) } else { None };
         }
         Ok(repeats)
     }
-}
-
-fn read_run(file: &File, run: usize) -> impl Iterator<Item = io::Result<[u8; HASH_BYTES]>> {
-    let mut block = [[0; HASH_BYTES]; READ_HASHES];
-    (run * RUN_HASHES..(run + 1) * RUN_HASHES).map(move |index| {
-        if index % READ_HASHES == 0 {
-            file.read_exact_at(block.as_flattened_mut(), (index * HASH_BYTES) as u64)?;
-        }
-        Ok(block[index % READ_HASHES])
-    })
 }
 
 #[cfg(test)]
@@ -104,12 +57,12 @@ mod tests {
 
     #[test]
     fn repeats_are_counted_within_and_across_runs() {
-        for (keys, distinct) in [(0, 1), (10, 7), (2 * RUN_HASHES + 5, RUN_HASHES + 1_000)] {
+        let run_hashes = BUFFER_BYTES / 32;
+        for (keys, distinct) in [(0, 1), (10, 7), (2 * run_hashes + 5, run_hashes + 1_000)] {
             let mut duplicates = Duplicates::default();
             for key in 0..keys {
                 duplicates.add(&(key % distinct).to_be_bytes(), key as u64);
             }
-            assert!(duplicates.hashes.capacity() <= RUN_HASHES);
             let count = keys.saturating_sub(distinct) as u64;
             let first_lines = if count > 0 { Some([0, distinct as u64]) } else { None };
             assert_eq!(duplicates.count().unwrap(), Repeats { count, first_lines });

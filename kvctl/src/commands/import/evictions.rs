@@ -39,12 +39,15 @@ impl EvictionCounter {
         self.before.as_mut().map(|bound| &mut bound.evictions)
     }
 
+    /// Whether the keyspace is known to have no bound.
+    pub fn is_unbounded(&self) -> bool {
+        self.before.as_ref().is_some_and(|bound| bound.settings.max_bytes == 0)
+    }
+
     /// The evictions since the start.
     pub async fn finish(&self) -> Evictions {
-        let is_unbounded =
-            |bound: &Option<BoundDescription>| bound.as_ref().is_some_and(|it| it.settings.max_bytes == 0);
-        let after = if is_unbounded(&self.before) { self.before.clone() } else { self.settled().await };
-        if is_unbounded(&after) {
+        let after = if self.is_unbounded() { self.before.clone() } else { self.settled().await };
+        if after.as_ref().is_some_and(|bound| bound.settings.max_bytes == 0) {
             return Evictions { count: Some(0), problem: None };
         }
         let name = &self.keyspace;

@@ -6,6 +6,8 @@
 //!       the checkpoints
 //! ```
 //!
+//! A large file for an empty CP keyspace is sorted first, and then passes no lane: see `sorted`.
+//!
 //! **Invariant.** The rows of one key stay in file order: a key always takes the same lane, and a lane waits for each
 //! outcome before it sends more. So the last row of a key wins, whatever is retried. Memory is bounded by lanes × batch
 //! size, not by the file.
@@ -17,10 +19,13 @@ mod collection;
 mod crdt;
 mod duplicates;
 mod evictions;
+mod external_sort;
 mod from_redis;
+mod reader;
 mod report;
 mod rows;
 mod shard_grouping;
+mod sorted;
 mod template;
 mod workers;
 
@@ -37,11 +42,11 @@ use crate::{
     overwrite,
 };
 use anyhow::Context as _;
-use checkpoint::{Checkpointer, Checksum, ImportPosition, Scope};
+use checkpoint::{Checkpointer, ImportPosition, Scope};
 use clock::Clock;
 use evictions::{EvictionCounter, Evictions};
 use indicatif::HumanCount;
-use kvorum_api::{MergeRule, limits::VALUE_BYTES_CEILING, proto::KeyspaceDescription};
+use kvorum_api::{Feature, MergeRule, ReadLevel, limits::VALUE_BYTES_CEILING, proto::KeyspaceDescription};
 use kvorum_client::{Client, Pacer};
 use report::{Input, Report};
 use rows::{Chunk, Rows};
@@ -52,6 +57,9 @@ use tokio::{
     sync::{Semaphore, mpsc},
 };
 use workers::{ImportContext, Lanes, WriteMode};
+
+/// Rows per request, unless `--batch` gives them.
+const BATCH_ROWS_DEFAULT: u16 = 256;
 
 /// Parsed chunks waiting for lanes.
 const CHUNKS_WAITING_MAX: usize = 2;
@@ -88,10 +96,18 @@ pub async fn run(globals: &Globals, output: &Output, import: Import) -> anyhow::
         *evictions = checkpointer.evictions_at_start(*evictions, import.resume);
     }
     let context = target.context(globals, &import, report, checkpointer)?;
+    let is_large = rows.reader.bytes_total().is_some_and(|bytes| bytes >= sorted::INPUT_BYTES_MIN);
+    let was_sorted = context.checkpointer.sorted_end().is_some();
+    let may_sort = is_large && from.rows == 0 && !import.if_absent && import.batch.is_none();
+    if was_sorted && !may_sort {
+        let problem = "--resume: the interrupted import had neither --batch nor --if-absent: leave them out";
+        return Err(Usage(problem.to_owned()).into());
+    }
+    let sorts = was_sorted || may_sort && Box::pin(target.takes_sorted_rows(&context)).await;
     let (chunks, parsed) = mpsc::channel::<Chunk>(CHUNKS_WAITING_MAX);
     let name = name_of(&import.file);
     let shared = context.clone();
-    let reader = tokio::task::spawn_blocking(move || read(rows, from, &shared, &chunks, &name));
+    let reader = tokio::task::spawn_blocking(move || reader::read(rows, from, sorts, &shared, &chunks, &name));
     load(&target, &context, &import, output, parsed, async { reader.await? }).await
 }
 
@@ -115,6 +131,16 @@ impl Target {
         spec.map_or(VALUE_BYTES_CEILING as u64, |spec| spec.value_bytes_max)
     }
 
+    /// Whether the keyspace is CP and empty. One that is in use gets small batches, which do not hold up its clients.
+    async fn takes_sorted_rows(&self, context: &ImportContext) -> bool {
+        if self.described.as_ref().is_none_or(is_leaderless) || !self.evictions.is_unbounded() {
+            return false;
+        }
+        let scan = context.keyspace.scan().full_scan().keys_only().limit(1).level(ReadLevel::Local);
+        let first_row = async { scan.await?.next().await };
+        matches!(first_row.await, Ok(None)) && self.client.admin().require(Feature::IngestedRuns).await.is_ok()
+    }
+
     fn context(
         &self,
         globals: &Globals,
@@ -128,7 +154,7 @@ impl Target {
             report,
             checkpointer,
             clock: Clock::new(self.client.clone()),
-            batch_rows: usize::from(import.batch),
+            batch_rows: usize::from(import.batch.unwrap_or(BATCH_ROWS_DEFAULT)),
             mode: write_mode(&self.client, globals, import, self.described.as_ref())?,
             is_if_absent: import.if_absent,
             collection_permits: Semaphore::new(COLLECTION_REQUESTS_MAX),
@@ -149,7 +175,8 @@ async fn load(
 ) -> anyhow::Result<ExitCode> {
     let checkpointer = &context.checkpointer;
     let mut lanes = Lanes::start(context, import.concurrency);
-    let mut is_interrupted = feed(parsed, &mut lanes, &context.report).await?;
+    let fed = feed(parsed, &mut lanes, context).await;
+    let mut is_interrupted = matches!(fed, Ok(true));
     let sent = if is_interrupted {
         stop(lanes).await?
     } else {
@@ -163,6 +190,7 @@ async fn load(
             }
         }
     };
+    let sent = fed.and(sent);
     let read = reader.await;
     let mut summary = context.report.finish();
     // Neither Ctrl-C nor a failed cluster waits for another request.
@@ -172,8 +200,8 @@ async fn load(
     summary.print(output)?;
     if is_interrupted || sent.is_err() || read.is_err() {
         checkpointer.save();
-        let completed = HumanCount(checkpointer.completed().rows);
-        if checkpointer.can_resume() && checkpointer.completed().rows > 0 {
+        let completed = HumanCount(checkpointer.rows_done());
+        if checkpointer.can_resume() && completed.0 > 0 {
             print_stderr(&format!("{completed} rows are done: repeat the command with --resume to continue"));
         } else if is_interrupted {
             print_stderr("interrupted: repeating the import is safe");
@@ -263,15 +291,17 @@ fn open_checkpointer(
     let sidecar = Sidecar::beside(&import.file, &format!("{}.import", globals.keyspace));
     let scope = Scope { keyspace: globals.keyspace.clone(), keyspace_id: described.id, file_bytes };
     let mut from = ImportPosition::default();
+    let mut sorted = None;
     if import.resume {
-        from = Checkpointer::load(&sidecar, &scope)?.unwrap_or_default();
-        match from.rows {
+        (from, sorted) = Checkpointer::load(&sidecar, &scope)?;
+        match sorted.as_ref().map_or(from.rows, |sorted| sorted.rows) {
             0 => print_stderr("no checkpoint to resume from: starting with the first row"),
             rows => print_stderr(&format!("resuming after {} rows", HumanCount(rows))),
         }
     }
     let checkpointer = Checkpointer::begin(Some((sidecar, scope)), from);
     checkpointer.inherit_unfinished();
+    checkpointer.resume_sorted(sorted);
     if !import.resume {
         // An earlier import's position does not apply to this one.
         checkpointer.remove()?;
@@ -280,15 +310,23 @@ fn open_checkpointer(
     Ok((Arc::new(checkpointer), from))
 }
 
-/// Feeds rows to the lanes until the input ends or a lane fails. Returns `true` on Ctrl-C.
-async fn feed(mut parsed: mpsc::Receiver<Chunk>, lanes: &mut Lanes, report: &Report) -> anyhow::Result<bool> {
+/// Stores the sorted rows, and feeds the others to the lanes until the input ends or a lane fails. Returns `true` on
+/// Ctrl-C.
+async fn feed(
+    mut parsed: mpsc::Receiver<Chunk>,
+    lanes: &mut Lanes,
+    context: &Arc<ImportContext>,
+) -> anyhow::Result<bool> {
     let interrupted = ctrl_c();
     tokio::pin!(interrupted);
     loop {
         let taken = async {
-            let Some(chunk) = parsed.recv().await else { return false };
-            report.read(&chunk);
-            lanes.push(chunk.rows).await
+            let Some(mut chunk) = parsed.recv().await else { return Ok(false) };
+            if let Some(sorted) = chunk.sorted.take() {
+                lanes.store_sorted(context, sorted).await?;
+            }
+            context.report.read(&chunk);
+            anyhow::Ok(lanes.push(chunk.rows).await)
         };
         tokio::select! {
             // Check the signal first, however fast rows arrive.
@@ -298,7 +336,7 @@ async fn feed(mut parsed: mpsc::Receiver<Chunk>, lanes: &mut Lanes, report: &Rep
                 return Ok(true);
             }
             has_more = taken => {
-                if !has_more {
+                if !has_more? {
                     // Dropping the receiver unblocks a reader that is waiting to send its next chunk.
                     return Ok(false);
                 }
@@ -308,7 +346,7 @@ async fn feed(mut parsed: mpsc::Receiver<Chunk>, lanes: &mut Lanes, report: &Rep
 }
 
 /// Waits for the requests in flight, unless Ctrl-C is pressed again.
-async fn stop(lanes: Lanes) -> anyhow::Result<Result<(), kvorum_client::ClientError>> {
+async fn stop(lanes: Lanes) -> anyhow::Result<anyhow::Result<()>> {
     print_stderr("interrupted: waiting for requests in flight; press Ctrl-C again to stop now");
     tokio::select! {
         biased;
@@ -318,46 +356,6 @@ async fn stop(lanes: Lanes) -> anyhow::Result<Result<(), kvorum_client::ClientEr
         }
         outcome = lanes.stop() => Ok(outcome),
     }
-}
-
-/// Parses until the input ends, an error occurs or the receiver is dropped. Rows before `from` are verified and
-/// skipped.
-fn read(
-    mut rows: Rows,
-    from: ImportPosition,
-    context: &ImportContext,
-    chunks: &mpsc::Sender<Chunk>,
-    name: &str,
-) -> anyhow::Result<()> {
-    let changed = || {
-        let problem = format!("{name} has changed: its first {} rows differ. Import it without --resume", from.rows);
-        anyhow::Error::from(Usage(problem))
-    };
-    let checkpointer = &context.checkpointer;
-    let mut checksum = Checksum::default();
-    let mut count = 0;
-    while let Some(mut chunk) = rows.next_chunk()? {
-        checksum.add(&chunk);
-        // A row may repeat the key of one that an interrupted import has stored.
-        context.report.add_keys(&chunk);
-        count += chunk.len() as u64;
-        if count <= from.rows {
-            if count == from.rows && checksum.sum() != from.checksum {
-                return Err(changed());
-            }
-            continue;
-        }
-        // Chunking is deterministic, so a checkpoint must fall on a chunk boundary.
-        if count - (chunk.len() as u64) < from.rows {
-            return Err(changed());
-        }
-        checkpointer.read(&mut chunk, count, checksum.sum());
-        if chunks.blocking_send(chunk).is_err() {
-            return Ok(());
-        }
-        checkpointer.save_if_due();
-    }
-    if count < from.rows { Err(changed()) } else { Ok(()) }
 }
 
 /// The file's display name.

@@ -116,6 +116,35 @@ impl Report {
         });
     }
 
+    /// Takes back the count of a row that was read, because an interrupted import has stored it.
+    pub fn skip_row(&self) {
+        self.rows.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    /// Says that the rows which are read now are sorted, and not stored yet.
+    pub fn begin_sorting(&self) {
+        self.bar.set_message("sorting");
+    }
+
+    /// Has the bar show how much of this many bytes of sorted rows is stored.
+    pub fn begin_sorted(&self, bytes: u64) {
+        self.bar.set_length(bytes);
+        self.bar.reset();
+    }
+
+    pub fn advance_sorted(&self, bytes: u64) {
+        self.bar.inc(bytes);
+    }
+
+    /// Has the bar show the position in the file again.
+    pub fn end_sorted(&self) {
+        if let Input::File { bytes_total: Some(bytes_total), bytes_read } = &self.input {
+            self.bar.set_length(*bytes_total);
+            self.bar.set_position(bytes_read.load(Ordering::Relaxed));
+            self.bar.reset_eta();
+        }
+    }
+
     /// Notes the keys of a chunk, to find those that repeat.
     pub fn add_keys(&self, chunk: &Chunk) {
         let mut duplicates = self.duplicates.lock();
@@ -141,8 +170,8 @@ impl Report {
         self.bar.set_message(format!("{} rows", HumanCount(imported)));
     }
 
-    pub fn expired(&self, rows: &[Row]) {
-        self.expired.fetch_add(rows.len() as u64, Ordering::Relaxed);
+    pub fn expired(&self, rows: usize) {
+        self.expired.fetch_add(rows as u64, Ordering::Relaxed);
     }
 
     pub fn existed(&self) {

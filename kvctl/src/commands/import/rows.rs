@@ -5,6 +5,7 @@
 
 use super::{
     assembly::{Assembly, PartLine},
+    sorted::SortedRows,
     template::Template,
 };
 use crate::{
@@ -99,8 +100,10 @@ pub struct Bad {
 }
 
 /// Some rows, in file order.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct Chunk {
+    /// All rows before these, if they were sorted.
+    pub sorted: Option<SortedRows>,
     pub rows: Vec<Row>,
     pub bad: Vec<Bad>,
     /// Of the rows.

@@ -8,7 +8,7 @@ use kvorum_api::{Sharding, proto::KeyspaceDescription};
 /// The keyspace's shard boundaries at the start of the import.
 #[derive(Clone, Debug)]
 pub struct ShardGrouping {
-    sharding: Sharding,
+    pub sharding: Sharding,
     /// In placement order.
     starts: Vec<Bytes>,
 }
@@ -24,10 +24,14 @@ impl ShardGrouping {
         ShardGrouping { sharding: sharding.unwrap_or(Sharding::Range), starts }
     }
 
-    /// A number that keys of one shard have in common.
+    /// The index of a key's shard.
     pub fn group_of(&self, key: &Bytes) -> usize {
-        let placement = self.sharding.placement_key(key);
-        self.starts.partition_point(|start| *start <= placement)
+        self.group_at(&self.sharding.placement_key(key))
+    }
+
+    /// The index of the shard that has a placement key.
+    pub fn group_at(&self, placement: &Bytes) -> usize {
+        self.starts.partition_point(|start| start <= placement).saturating_sub(1)
     }
 
     /// How many shards there are, at least one.
@@ -58,7 +62,7 @@ mod tests {
         let ranges = PlacementRange::of_hashes(8);
         for number in 0..1_000 {
             let key = Bytes::from(format!("key-{number}"));
-            let index = grouping.group_of(&key) - 1;
+            let index = grouping.group_of(&key);
             assert!(ranges[index].contains(&Sharding::Hash.placement_key(&key)));
         }
         let unknown = ShardGrouping::of(None);

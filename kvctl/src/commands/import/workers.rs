@@ -5,7 +5,7 @@
 
 use super::{
     checkpoint::Checkpointer, clock::Clock, collection, crdt::CrdtWriter, report::Report, rows::Row,
-    shard_grouping::ShardGrouping,
+    shard_grouping::ShardGrouping, sorted::SortedRows,
 };
 use crate::{commands::export::spool::PART_WEIGHT_MAX, output::escaped};
 use futures::future::join_all;
@@ -80,6 +80,8 @@ pub struct Lanes {
     load_rows: usize,
     load_bytes: usize,
     workers: JoinSet<Result<(), ClientError>>,
+    /// The sorted rows while they are stored, and the task that does that.
+    sorted: Option<(SortedRows, JoinSet<anyhow::Result<()>>)>,
 }
 
 struct Lane {
@@ -98,7 +100,28 @@ impl Lanes {
         });
         let lanes = lanes.collect();
         let requests = context.grouping.count().min(LOAD_REQUESTS_MAX);
-        Lanes { lanes, load_rows: context.batch_rows * requests, load_bytes: REQUEST_BYTES_MAX * requests, workers }
+        Lanes {
+            lanes,
+            load_rows: context.batch_rows * requests,
+            load_bytes: REQUEST_BYTES_MAX * requests,
+            workers,
+            sorted: None,
+        }
+    }
+
+    /// Stores the rows that precede all others. If this is cancelled, [`Lanes::stop`] waits for their requests.
+    pub async fn store_sorted(&mut self, context: &Arc<ImportContext>, sorted: SortedRows) -> anyhow::Result<()> {
+        let mut task = JoinSet::new();
+        task.spawn(sorted.clone().store(context.clone(), self.lanes.len()));
+        self.sorted = Some((sorted, task));
+        self.join_sorted().await
+    }
+
+    async fn join_sorted(&mut self) -> anyhow::Result<()> {
+        let Some((_, task)) = &mut self.sorted else { return Ok(()) };
+        let stored = task.join_next().await.expect("the task is there until it is joined");
+        self.sorted = None;
+        stored?
     }
 
     /// Queues rows in file order, waiting while their lanes are busy. Returns `false` if a lane has failed.
@@ -123,7 +146,7 @@ impl Lanes {
     }
 
     /// Sends the buffered rows and waits for every outcome.
-    pub async fn finish(mut self) -> Result<(), ClientError> {
+    pub async fn finish(mut self) -> anyhow::Result<()> {
         for lane in &mut self.lanes {
             // A failed lane's error is returned by `stop`.
             let _has_ended = lane.flush().await;
@@ -132,13 +155,17 @@ impl Lanes {
     }
 
     /// Drops the buffered rows and waits for the requests in flight.
-    pub async fn stop(mut self) -> Result<(), ClientError> {
+    pub async fn stop(mut self) -> anyhow::Result<()> {
+        if let Some((sorted, _)) = &self.sorted {
+            sorted.stop();
+        }
+        self.join_sorted().await?;
         self.lanes.clear();
         let mut outcomes = Vec::new();
         while let Some(ended) = self.workers.join_next().await {
             outcomes.push(ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic())));
         }
-        worst(outcomes)
+        Ok(worst(outcomes)?)
     }
 }
 
@@ -213,8 +240,17 @@ impl ImportContext {
             }
             return Ok(());
         }
+        self.store_parts(requests(rows, self.batch_rows), || self.pacer.request_bytes()).await
+    }
+
+    /// Stores plain rows of one shard in one request, unless that is refused.
+    pub async fn store_run(&self, rows: Vec<Row>) -> Result<(), ClientError> {
+        if rows.is_empty() { Ok(()) } else { self.store_parts(vec![rows], || usize::MAX).await }
+    }
+
+    /// Sends one part after the other, and halves those above `bytes_max`.
+    async fn store_parts(&self, mut parts: Vec<Vec<Row>>, bytes_max: impl Fn() -> usize) -> Result<(), ClientError> {
         // A stack: the last part is sent next.
-        let mut parts = requests(rows, self.batch_rows);
         parts.reverse();
         while let Some(mut part) = parts.pop() {
             if let [row] = &part[..]
@@ -224,7 +260,7 @@ impl ImportContext {
                 Box::pin(collection::store(self, row, large)).await?;
                 continue;
             }
-            while part.len() > 1 && weight_of(&part) > self.pacer.request_bytes() {
+            while part.len() > 1 && weight_of(&part) > bytes_max() {
                 parts.push(part.split_off(part.len() / 2));
             }
             match self.pacer.run(weight_of(&part), Box::pin(self.store(&part))).await {
@@ -263,13 +299,14 @@ impl ImportContext {
     /// Stores the rows, with one request for their plain values and one for their collections where there are batches.
     /// Of several rows with one key the last is sent.
     async fn store(&self, rows: &[Row]) -> Result<(), ClientError> {
-        let newest: BTreeMap<&[u8], &Row> = rows.iter().map(|row| (&row.key[..], row)).collect();
+        let newest: BTreeMap<&[u8], usize> = rows.iter().enumerate().map(|(at, row)| (&row.key[..], at)).collect();
         let mut puts = Vec::with_capacity(newest.len());
-        let mut expired = Vec::new();
-        for row in newest.into_values() {
-            if self.clock.has_expired(row.expires_ms).await? {
-                expired.push(row.clone());
-            } else {
+        let mut unexpired = Vec::with_capacity(rows.len());
+        for (at, row) in rows.iter().enumerate() {
+            if newest.len() < rows.len() && newest[&row.key[..]] != at {
+                unexpired.push(row);
+            } else if !self.clock.has_expired(row.expires_ms).await? {
+                unexpired.push(row);
                 puts.push(row);
             }
         }
@@ -297,9 +334,8 @@ impl ImportContext {
             }
             WriteMode::Crdt(writer) => worst(join_all(puts.into_iter().map(|row| writer.store(row))).await)?,
         }
-        let is_expired = |row: &&Row| expired.iter().any(|expired| expired.line == row.line);
-        self.report.stored(rows.iter().filter(|row| !is_expired(row)));
-        self.report.expired(&expired);
+        self.report.expired(rows.len() - unexpired.len());
+        self.report.stored(unexpired);
         self.checkpointer.complete(rows, false);
         Ok(())
     }
@@ -330,7 +366,7 @@ impl ImportContext {
         let mut puts = Vec::with_capacity(rows.len());
         for row in rows {
             if self.clock.has_expired(row.expires_ms).await? {
-                self.report.expired(slice::from_ref(&row));
+                self.report.expired(1);
                 self.checkpointer.complete(slice::from_ref(&row), false);
                 continue;
             }

@@ -138,6 +138,9 @@ impl Frontend {
             Mutations::Single(operation) => validate::single(id, operation, row)?,
             Mutations::Batch(operations) => validate::batch(id, operations, row)?,
         };
+        if command.operations.len() > row.limits.batch_operations_max {
+            validate::check_large_batch(&resolved.table.map, row, command.operations.len())?;
+        }
         command.principal = author;
         validate::check_write_supported(&command, row)?;
         let keys = command.operations.iter().map(kvorum_storage::Operation::key);

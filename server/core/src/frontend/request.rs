@@ -107,7 +107,8 @@ impl WriteRequest {
 
     /// The size of the operations in bytes, for admission and for the default timeout.
     pub fn bytes(&self) -> usize {
-        self.operations.iter().map(operation_bytes).sum()
+        self.operations.iter().map(operation_bytes).sum::<usize>()
+            + kvorum_api::limits::large_txn_overhead_bytes(self.operations.len())
     }
 }
 

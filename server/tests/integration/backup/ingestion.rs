@@ -1,6 +1,6 @@
-//! Restores and conversions whose rows the nodes ingest as table files.
+//! Restores, conversions and imports whose rows the nodes ingest as table files.
 
-use super::{Background, HOUR, destination, entries, fill, start};
+use super::{Background, HOUR, connect, content, destination, entries, fill, start};
 use crate::{
     cluster::{
         Cluster, FAST_ELECTIONS, Kvd, calls,
@@ -9,13 +9,19 @@ use crate::{
     },
     conversion::convert_now,
     encryption::key_file,
+    full_disk::SmallDisk,
     memory::metric,
 };
 use bytes::Bytes;
-use kvorum_client::Client;
+use futures::StreamExt as _;
+use kvorum_client::{Client, Options, watch::Event};
 use std::{
     cell::Cell,
     collections::{BTreeMap, BTreeSet},
+    fmt::Write as _,
+    fs,
+    path::Path,
+    time::Duration,
 };
 
 const ROWS: u64 = 4_000;
@@ -105,4 +111,145 @@ async fn converted_rows_are_ingested_beside_writes_and_deletes() {
     assert_eq!(rows.iter().filter(|row| row.expires_ms.is_some()).count(), 20);
     assert_equal_on_every_node(&cluster, "source").await;
     assert!(cluster.nodes.iter().all(|node| metric(node, INGESTED) > 0));
+}
+
+#[tokio::test]
+async fn rows_of_an_ap_target_are_ingested_and_survive_a_kill_of_all_nodes() {
+    let (mut cluster, client) = start(3).await;
+    fill_source(&client).await;
+    let expected = content(&client, "source").await;
+    convert_now(&cluster, "source --mode ap").await;
+    assert!(cluster.nodes.iter().all(|node| metric(node, INGESTED) > ROWS * VALUE_BYTES as u64 / 2));
+    let place = destination(&cluster);
+    kvctl(&cluster, &["backup", "create", &place, "-k", "source"]).await.ok();
+    let before = metric(&cluster.nodes[0], INGESTED);
+    kvctl(&cluster, &["backup", "restore", &place, "-k", "source", "--as", "copy"]).await.ok();
+    assert!(metric(&cluster.nodes[0], INGESTED) > before);
+
+    kill_and_restart_all(&mut cluster).await;
+    let client = connect(&cluster);
+    for keyspace in ["source", "copy"] {
+        assert!(content(&client, keyspace).await == expected, "{keyspace} differs");
+    }
+}
+
+async fn kill_and_restart_all(cluster: &mut Cluster) {
+    cluster.nodes.iter_mut().for_each(Kvd::kill);
+    cluster.nodes.iter_mut().for_each(Kvd::start);
+    for node in &mut cluster.nodes {
+        node.ready().await;
+    }
+}
+
+/// A file that does not fit into the sort's memory. Its keys are out of order, and some of them repeat.
+fn write_rows(folder: &Path, last_lines: &str) -> (String, BTreeMap<Bytes, Bytes>) {
+    let mut text = String::new();
+    let mut expected = BTreeMap::new();
+    for line in 0..6_000 {
+        let key = format!("key/{:06}", line * 37 % 5_501);
+        let value = format!("{line:04}").repeat(VALUE_BYTES / 4);
+        let expiry = if line % 100 == 0 { ",\"expires_ms\":4102444800000" } else { "" };
+        writeln!(text, r#"{{"key":"{key}","value":"{value}"{expiry}}}"#).unwrap();
+        expected.insert(key.into(), value.into());
+    }
+    let path = folder.join("rows.jsonl");
+    fs::write(&path, text + last_lines).unwrap();
+    (path.display().to_string(), expected)
+}
+
+async fn assert_has_rows(client: &Client, keyspace: &str, expected: &BTreeMap<Bytes, Bytes>) {
+    let rows = entries(client, keyspace).await;
+    assert!(rows.iter().map(|row| (&row.key, &row.value)).eq(expected), "{keyspace} has other rows");
+    assert_eq!(rows.iter().filter(|row| row.expires_ms.is_some()).count(), 55);
+}
+
+#[tokio::test]
+async fn sorted_import_is_ingested_watched_and_equal_after_kills() {
+    let (mut cluster, client) = start(3).await;
+    client.admin().create_keyspace_from("rows", calls::hash(2).unwrap().into()).await.unwrap();
+    let (path, expected) = write_rows(cluster.root(), "");
+    let mut watch = client.keyspace("rows").watch_prefix("").await.unwrap();
+    let arguments = ["-k", "rows", "import", &path, "--allow-duplicates", "--timeout", "60s"];
+    let mut import = Background::start(&cluster, &arguments, &[]);
+    wait_until("an ingested run", || std::future::ready((metric(&cluster.nodes[2], INGESTED) > 0).then_some(()))).await;
+    cluster.node(3).kill();
+    cluster.node(3).start();
+    let mut watched = BTreeSet::new();
+    while watched.len() < expected.len() {
+        let event = tokio::time::timeout(Duration::from_secs(60), watch.next()).await.unwrap().unwrap().unwrap();
+        if let Event::Change(change) = event {
+            assert!(watched.insert(change.key), "a row was written twice");
+        }
+    }
+    assert_eq!(import.exit_code().await, 0);
+    assert!(metric(&cluster.nodes[0], INGESTED) > ROWS * VALUE_BYTES as u64 / 2);
+
+    kill_and_restart_all(&mut cluster).await;
+    assert_has_rows(&connect(&cluster), "rows", &expected).await;
+    assert_equal_on_every_node(&cluster, "rows").await;
+}
+
+#[tokio::test]
+async fn killed_sorted_import_resumes_and_refuses_a_changed_file() {
+    let (cluster, client) = start(1).await;
+    let (path, expected) = write_rows(cluster.root(), "not a row\n");
+    let arguments = ["import", &path, "--allow-duplicates", "--concurrency", "1", "-o", "json"];
+    let import = Background::start(&cluster, &arguments, &[]);
+    let checkpoint = cluster.root().join("rows.jsonl.default.import");
+    wait_until("the checkpoint", || std::future::ready(checkpoint.exists().then_some(()))).await;
+    drop(import);
+
+    let resume = [&arguments[..], &["--resume"]].concat();
+    let text = fs::read_to_string(&path).unwrap();
+    fs::write(&path, text.replacen("00010001", "00020001", 1)).unwrap();
+    kvctl(&cluster, &resume).await.refused(&["has changed"]);
+    fs::write(&path, text).unwrap();
+    kvctl(&cluster, &[&resume[..], &["--batch", "9"]].concat()).await.refused(&["--batch"]);
+    let resumed = kvctl(&cluster, &resume).await;
+    assert!(resumed.code == 1 && resumed.err.contains("resuming after"), "the bad row still counts: {resumed:?}");
+    assert!((1..6_000).contains(&resumed.json()["imported"].as_u64().unwrap()), "{resumed:?}");
+    assert!(!checkpoint.exists());
+    assert_has_rows(&client, "default", &expected).await;
+}
+
+#[tokio::test]
+async fn rows_after_the_sorted_ones_win() {
+    let (cluster, client) = start(1).await;
+    let list = r#"{"key":"key/000037","type":"list","part":1,"total":1,"elements":["a"]}"#;
+    let last_lines = format!("{list}\n{}\n", r#"{"key":"key/000037","value":"last"}"#);
+    let (path, mut expected) = write_rows(cluster.root(), &last_lines);
+    expected.insert("key/000037".into(), "last".into());
+    let summary = kvctl(&cluster, &["import", &path, "--allow-duplicates", "-o", "json"]).await.ok().json();
+    assert_eq!((summary["imported"].as_u64(), summary["replaced"].as_u64()), (Some(6_002), Some(501)));
+    assert_has_rows(&client, "default", &expected).await;
+
+    // Without a temporary file the sort ends at its first spill.
+    kvctl(&cluster, &["keyspace", "create", "other"]).await.ok();
+    let arguments = ["-e", &cluster.endpoints()[0], "-k", "other", "import", &path, "--allow-duplicates"];
+    let run = kvctl_with(&[("TMPDIR", "/nonexistent")], &arguments).await.ok();
+    assert!(run.err.contains("cannot sort in TMPDIR"), "{run:?}");
+    assert_has_rows(&client, "other", &expected).await;
+}
+
+#[tokio::test]
+async fn sorted_import_that_meets_a_full_disk_is_completed_later() {
+    let Some(disk) = SmallDisk::mount(512) else { return };
+    let mut node = Kvd::new(1, disk.node_directory());
+    node.configure("[storage]\njournal_segment = \"34MiB\"\nballast = \"8MiB\"\nlow_water = \"8MiB\"\n");
+    node.start();
+    node.ready().await;
+    let (path, expected) = write_rows(disk.node_directory(), "");
+    let arguments = ["-e", &node.address(), "import", &path, "--allow-duplicates", "--concurrency", "1", "--resume"];
+    let fill = async {
+        wait_until("an ingested run", || std::future::ready((metric(&node, INGESTED) > 0).then_some(()))).await;
+        disk.fill()
+    };
+    // The import may end before the node notices, since the journal's space is allocated already.
+    let (_, filler) = tokio::join!(kvctl_with(&[], &arguments), fill);
+    node.kill();
+    node.start();
+    node.ready().await;
+    fs::remove_file(filler).unwrap();
+    wait_until("the import", || async { (kvctl_with(&[], &arguments).await.code == 0).then_some(()) }).await;
+    assert_has_rows(&Client::new([node.address()], Options::default()).unwrap(), "default", &expected).await;
 }

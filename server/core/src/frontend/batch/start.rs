@@ -253,7 +253,10 @@ impl Frame<'_> {
             Body::Single { operation, .. } => Intent::Write { keyspace, operations: slice::from_ref(operation) },
             Body::Batch { operations, .. } => Intent::Write { keyspace, operations },
         };
-        let bytes = call.size();
+        let mut bytes = call.size();
+        if let Body::Batch { operations, .. } = &call.body {
+            bytes += kvorum_api::limits::large_txn_overhead_bytes(operations.len());
+        }
         let timeout = match call.deadline_ms {
             0 => None,
             ms => Some(Duration::from_millis(ms.into())),

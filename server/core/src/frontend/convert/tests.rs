@@ -69,7 +69,12 @@ fn each_exceeded_limit_is_named() {
     assert_eq!(rejection(None, vec![put(0, 1)]), Refused::KeyEmpty);
     assert_eq!(limit(&rejection(None, vec![put(17, 1)])), "key_bytes_max");
     assert_eq!(limit(&rejection(None, vec![put(1, 33)])), "value_bytes_max");
-    assert_eq!(limit(&rejection(None, vec![put(1, 1); 4])), "batch_operations_max");
+    let mut mixed = vec![put(1, 1); 3];
+    let increment = proto::Increment { key: "k".into(), delta: 1, ..proto::Increment::default() };
+    mixed.push(proto::Operation { kind: Some(operation::Kind::Increment(increment)) });
+    assert_eq!(limit(&rejection(None, mixed)), "batch_operations_max");
+    assert!(batch(None, vec![put(1, 1); 4]).is_ok(), "plain puts have a limit of their own");
+    assert_eq!(limit(&rejection(None, vec![put(1, 1); 8_193])), "batch_operations_max");
     assert_eq!(limit(&rejection(None, vec![put(1, 31), put(2, 31)])), "batch_bytes_max");
     let mut long_lived = put(1, 1);
     if let Some(operation::Kind::Put(put)) = &mut long_lived.kind {

@@ -188,6 +188,28 @@ pub fn single(
     Ok(WriteCommand { request, principal: None, operations: vec![operation(requested, keyspace)?] })
 }
 
+/// Refuses a batch of plain puts above the keyspace's limit while a node of the last release could refuse its retry.
+pub(crate) fn check_large_batch(map: &ClusterMap, keyspace: &KeyspaceRow, operations: usize) -> Result<(), Refused> {
+    if map.has(Feature::IngestedRuns) {
+        return Ok(());
+    }
+    Err(too_many_operations(operations, keyspace.limits.batch_operations_max))
+}
+
+fn too_many_operations(actual: usize, max: usize) -> Refused {
+    Refused::OverLimit {
+        field: "operations",
+        actual: actual as u64,
+        limit: "batch_operations_max",
+        max: max as u64,
+        fix: "send several batches",
+    }
+}
+
+fn is_plain_put(operation: &frame::Operation) -> bool {
+    matches!(operation, frame::Operation::Put { condition: frame::Condition::None, return_previous: false, .. })
+}
+
 /// Validates an atomic batch.
 ///
 /// # Errors
@@ -201,14 +223,13 @@ pub fn batch(
     if requested.is_empty() {
         return Err(malformed("operations", "is empty: a batch has at least one operation"));
     }
-    if requested.len() > limits.batch_operations_max {
-        return Err(Refused::OverLimit {
-            field: "operations",
-            actual: requested.len() as u64,
-            limit: "batch_operations_max",
-            max: limits.batch_operations_max as u64,
-            fix: "send several batches",
-        });
+    let operations_max = if requested.len() > limits.batch_operations_max && requested.iter().all(is_plain_put) {
+        limits::BATCH_PLAIN_PUTS_MAX
+    } else {
+        limits.batch_operations_max
+    };
+    if requested.len() > operations_max {
+        return Err(too_many_operations(requested.len(), operations_max));
     }
     // A single operation is bounded by its own limits; its condition may hold a second value of the largest size.
     let is_single = requested.len() == 1;
