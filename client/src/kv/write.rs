@@ -359,13 +359,17 @@ fn check_put(put: &proto::Put) -> Result<(), Refused> {
     check_value(&put.value)
 }
 
+fn is_plain_put(operation: &proto::Operation) -> bool {
+    use proto::operation::Kind;
+    matches!(&operation.kind, Some(Kind::Put(put)) if put.condition.is_none() && !put.return_previous)
+}
+
 fn check_batch(operations: &[proto::Operation]) -> Result<(), Refused> {
     use proto::operation::Kind;
     if operations.is_empty() {
         let problem = "a batch without operations: add at least one".to_owned();
         return Err(Refused::Malformed { field: "operations", problem });
     }
-    let is_plain_put = |operation: &proto::Operation| matches!(&operation.kind, Some(Kind::Put(put)) if put.condition.is_none() && !put.return_previous);
     let operations_max =
         if operations.iter().all(is_plain_put) { limits::BATCH_PLAIN_PUTS_MAX } else { limits::BATCH_OPERATIONS_MAX };
     if operations.len() > operations_max {

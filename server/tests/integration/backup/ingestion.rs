@@ -202,7 +202,7 @@ async fn killed_sorted_import_resumes_and_refuses_a_changed_file() {
     let resume = [&arguments[..], &["--resume"]].concat();
     let text = fs::read_to_string(&path).unwrap();
     fs::write(&path, text.replacen("00010001", "00020001", 1)).unwrap();
-    kvctl(&cluster, &resume).await.refused(&["has changed"]);
+    super::assert_fails(kvctl(&cluster, &resume).await, 2, &["has changed"]);
     fs::write(&path, text).unwrap();
     kvctl(&cluster, &[&resume[..], &["--batch", "9"]].concat()).await.refused(&["--batch"]);
     let resumed = kvctl(&cluster, &resume).await;
