@@ -24,7 +24,8 @@ use args::{Cli, Command, Globals, TransportArg};
 use clap::{ArgMatches, CommandFactory as _};
 use kvorum_client::{Client, ClientError, Options, Routing, Transport};
 use output::Output;
-use std::{process::ExitCode, sync::LazyLock, time::Duration};
+use rustix::fs::{Access, access};
+use std::{env, path::Path, process::ExitCode, sync::LazyLock, time::Duration};
 
 /// Imports and restores allocate each row on one thread and free it on another, which is slow with glibc's allocator.
 #[global_allocator]
@@ -48,6 +49,7 @@ fn main() -> ExitCode {
     if commands::lock::supervisor::is_requested() {
         return exit::code_of(commands::lock::supervisor::main(), false);
     }
+    keep_temporary_files_on_disk();
     let words = commands::shell::launcher::arguments();
     if let [command, line] = &words[..]
         && command == completion::KEYSPACES
@@ -67,6 +69,14 @@ fn main() -> ExitCode {
     let is_verbose = cli.globals.verbose;
     let outcome = block_on(trace::in_span(&matches, args::connects(&cli.command), Box::pin(run(cli, &matches))));
     exit::code_of(outcome, is_verbose)
+}
+
+/// A temporary file can be as large as the input, and many systems keep `/tmp` in memory.
+fn keep_temporary_files_on_disk() {
+    let directory = Path::new("/var/tmp");
+    if env::var_os("TMPDIR").is_none() && access(directory, Access::WRITE_OK).is_ok() {
+        tempfile::env::override_temp_dir(directory).expect("nothing else chooses the directory");
+    }
 }
 
 fn block_on(command: impl Future<Output = anyhow::Result<ExitCode>>) -> anyhow::Result<ExitCode> {

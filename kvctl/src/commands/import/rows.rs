@@ -22,7 +22,7 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_analytics::reader::{Cells, ColumnType, Format, LoadError, ReadError, Reader, Record, for_each_field};
-use kvorum_api::{MergeRule, Refused};
+use kvorum_api::{MergeRule, Refused, limits::EXPIRES_MS_MAX};
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 /// Rows of one chunk.
@@ -296,6 +296,10 @@ impl Encoder {
 
     /// Fits a line of an export to the keyspace's merge rule.
     fn row_of_entry(&self, line: u64, entry: ExportedEntry) -> Result<Parsed, String> {
+        // A node would refuse it too, but in a sort the row would by then have replaced an earlier one of its key.
+        if let Some(expires_ms) = entry.expires_ms.filter(|expires_ms| *expires_ms > EXPIRES_MS_MAX) {
+            return Err(format!("expires_ms is {expires_ms}, which is after the year 9999: write Unix milliseconds"));
+        }
         let rule = self.rule;
         let mut row = Row { expires_ms: entry.expires_ms, ..Row::new(line, entry.key, Bytes::new()) };
         let takes_several = matches!(rule, MergeRule::Set | MergeRule::Siblings);

@@ -63,7 +63,7 @@ impl<'a> Sorter<'a> {
     pub fn add(&mut self, chunk: &Chunk) -> io::Result<()> {
         for row in &chunk.rows {
             let placement = self.grouping.sharding.placement_key(&row.key);
-            let expires_ms = row.expires_ms.map_or(NO_EXPIRY, |expires_ms| expires_ms.min(NO_EXPIRY - 1));
+            let expires_ms = row.expires_ms.unwrap_or(NO_EXPIRY);
             let parts = [&row.line.to_be_bytes()[..], &expires_ms.to_be_bytes(), &row.value];
             self.sort.add(self.grouping.group_at(&placement), &placement, &parts);
         }
