@@ -4,7 +4,7 @@ use super::{Background, HOUR, connect, content, destination, entries, fill, star
 use crate::{
     cluster::{
         Cluster, FAST_ELECTIONS, Kvd, calls,
-        program::{kvctl, kvctl_with},
+        program::{kvctl, kvctl_with, program},
         wait_until, wait_until_settled,
     },
     conversion::convert_now,
@@ -20,7 +20,9 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Write as _,
     fs,
+    io::Write as _,
     path::Path,
+    process::{Command, Stdio},
     time::Duration,
 };
 
@@ -232,6 +234,33 @@ async fn rows_after_the_sorted_ones_win() {
 }
 
 #[tokio::test]
+async fn rejected_row_replaces_no_sorted_row() {
+    let (cluster, client) = start(1).await;
+    let in_microseconds = r#"{"key":"key/000037","value":"last","expires_ms":4102444800000000}"#;
+    let (path, expected) = write_rows(cluster.root(), &format!("{in_microseconds}\n"));
+    let run = kvctl(&cluster, &["import", &path, "--allow-duplicates", "--lenient", "-o", "json"]).await.ok();
+    assert!(run.err.contains("after the year 9999"), "{run:?}");
+    assert_eq!(run.json()["imported"], 6_000);
+    assert_has_rows(&client, "default", &expected).await;
+}
+
+#[tokio::test]
+async fn temporary_files_are_in_var_tmp_by_default() {
+    let (cluster, _) = start(1).await;
+    let mut command = Command::new(program());
+    command.env_clear().args(["-e", &cluster.endpoints()[0], "import", "-", "--format", "csv", "--key", "{id}"]);
+    let mut import = Background(command.stdin(Stdio::piped()).spawn().unwrap());
+    // The copy of the pipe is open for as long as the pipe is.
+    let rows = "id,text\n".to_owned() + &format!("1,{}\n", "x".repeat(1_000)).repeat(4_000);
+    import.0.stdin.as_mut().unwrap().write_all(rows.as_bytes()).unwrap();
+    let has_file = || {
+        let mut files = fs::read_dir(format!("/proc/{}/fd", import.0.id())).unwrap().flatten();
+        files.any(|file| fs::read_link(file.path()).is_ok_and(|target| target.starts_with("/var/tmp")))
+    };
+    wait_until("a temporary file", || std::future::ready(has_file().then_some(()))).await;
+}
+
+#[tokio::test]
 async fn sorted_import_that_meets_a_full_disk_is_completed_later() {
     let Some(disk) = SmallDisk::mount(512) else { return };
     let mut node = Kvd::new(1, disk.node_directory());
@@ -248,8 +277,17 @@ async fn sorted_import_that_meets_a_full_disk_is_completed_later() {
     let (_, filler) = tokio::join!(kvctl_with(&[], &arguments), fill);
     node.kill();
     node.start();
-    node.ready().await;
+    // The node starts while the ballast's space is left. If it noticed the filler early, that has taken the space, too.
+    while node.is_ready().await {
+        node.kill();
+        disk.fill();
+        node.start();
+    }
+    assert_eq!(node.exit().await.code(), Some(1));
+    assert!(node.exit_message().contains("No space left on device"), "{}", node.exit_message());
     fs::remove_file(filler).unwrap();
+    node.start();
+    node.ready().await;
     wait_until("the import", || async { (kvctl_with(&[], &arguments).await.code == 0).then_some(()) }).await;
     assert_has_rows(&Client::new([node.address()], Options::default()).unwrap(), "default", &expected).await;
 }
