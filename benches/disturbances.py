@@ -7,6 +7,7 @@ Each node has its own group id, by which nftables tells the senders on loopback 
 import argparse
 import base64
 import http.client
+import itertools
 import json
 import os
 import subprocess
@@ -240,16 +241,35 @@ def measure_bulk_work(cluster: Kvorum) -> None:
         with tempfile.TemporaryDirectory(dir=cluster.directory) as target:
             cluster.kvctl("backup", "create", target)
 
+    names = (f"copy{number}" for number in itertools.count())
+    modes = itertools.cycle(["ap", "cp"])
+    backup = str(cluster.directory / "backup")
+
+    def load_new_keyspace() -> None:
+        name = next(names)
+        cluster.kvctl("keyspace", "create", name)
+        cluster.kvctl("-k", name, "import", str(rows))
+
+    def restore() -> None:
+        cluster.kvctl("-k", "bulk", "backup", "restore", backup, "--as", next(names))
+
+    def convert() -> None:
+        cluster.kvctl("keyspace", "convert", "bulk", "--mode", next(modes), "--yes")
+
     scan = partial(cluster.kvctl, "-k", "bulk", "scan")
     load = partial(cluster.kvctl, "-k", "bulk", "import", str(rows))
     jobs: list[tuple[str, Callable[[], object], int]] = [
         ("8 scans", scan, 8),
         ("backup", back_up, 1),
         ("import", load, 1),
+        ("import into an empty keyspace", load_new_keyspace, 1),
+        ("restore", restore, 1),
+        ("conversion", convert, 1),
     ]
     with cluster.started():
         cluster.kvctl("keyspace", "create", "bulk")
         load()
+        cluster.kvctl("-k", "bulk", "backup", "create", backup)
         healthy = measure(cluster, cluster.get, MEASURE_SECONDS)
         for name, job, clients in jobs:
             with repeated(job, clients):

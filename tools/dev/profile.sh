@@ -137,6 +137,7 @@ work() {
   done
   for workload in hset lpush rate-limit; do
     load one resp "$workload" 50 --adapters "$(addresses "$PORT_REDIS")" --value-bytes 32
+    load one resp "$workload" 50 --adapters "$(addresses "$PORT_REDIS")" --value-bytes 32 --batch 16
   done
   bulk_work 100000
 }

@@ -54,7 +54,9 @@ find_runnable() {
     [[ "${KVORUM_TEST_TOOLS:-}" != required ]] || die "the third-party clients are required: see above"
     warn "the tests that need them are skipped"
   fi
-  if [[ -n "${KVORUM_TEST_PYTHON:-}" ]]; then runnable+=(python:: sql_acceptance:: resp::libraries::python_libraries); fi
+  if [[ -n "${KVORUM_TEST_PYTHON:-}" ]]; then
+    runnable+=(python:: sql_acceptance:: resp::libraries::python_libraries resp::typed::shop_serves)
+  fi
   if [[ -n "${KVORUM_TEST_VALKEY:-}" ]]; then runnable+=(resp::differential resp::import_redis); fi
   if install_postgres; then
     runnable+=(real_sinks::postgres_table::constrained_table)
