@@ -56,7 +56,7 @@ def measure(cluster: Cluster, command: list[str], **expected: int) -> Cost:
         peak = pool.submit(peak_mib, cluster, stop)
         try:
             started = time.monotonic()
-            output = cluster.kvctl("-k", KEYSPACE, "-o", "json", *command)
+            output = cluster.kvctl("-o", "json", *command)
             seconds = time.monotonic() - started
         finally:
             stop.set()
@@ -72,13 +72,14 @@ def measure_round(binaries: Path, export: str, backup: str, rows: int) -> dict[s
         costs["`import`"] = measure(cluster, ["import", export], imported=rows)
         os.remove(export)
         costs["`export`"] = measure(cluster, ["export", export], rows=rows)
-        costs["`backup create`"] = measure(cluster, ["backup", "create", backup])
+        costs["`backup create`"] = measure(cluster, ["-k", KEYSPACE, "backup", "create", backup])
         for mode in ["cp", "ap"]:
             flags = ["--mode", mode, "--shard-by", "hash:4", "--yes"]
             costs[f"`keyspace convert` to {mode.upper()}"] = measure(cluster, ["keyspace", "convert", KEYSPACE, *flags])
     for place, flags in [("into a new cluster", []), ("beside other keyspaces", ["--as", "copy"])]:
         with start_cluster(binaries) as cluster:
-            costs[f"`backup restore` {place}"] = measure(cluster, ["backup", "restore", backup, *flags], rows=rows)
+            restore = ["-k", KEYSPACE, "backup", "restore", backup, *flags]
+            costs[f"`backup restore` {place}"] = measure(cluster, restore, rows=rows)
     shutil.rmtree(backup)
     return costs
 

@@ -1,8 +1,7 @@
 //! `kvload large`: data larger than memory. Fills a cluster, runs YCSB on it, and restarts a node.
 //!
-//! Kvorum has its default memory and eight range shards, and gets the keys in scattered order, which is the hard case
-//! for an LSM tree. etcd gets them in key order, the easy case for its B-tree. The systems run one after the other,
-//! each with all members on one core.
+//! Kvorum has its default memory and eight range shards. Both systems get the keys in the same scattered order, which
+//! is the hard case for an LSM tree. They run one after the other, each with all members on one core.
 
 use crate::{
     case::{CaseResult, CaseSpec},
@@ -185,7 +184,6 @@ async fn measure(target: &Target, arguments: &LargeArguments, settings: &[Option
 
 /// Writes one part of `keys` keys. Returns the longest time that a request took, and the failed attempts.
 async fn fill(target: &Target, range: std::ops::Range<u64>, keys: u64) -> Result<CaseResult> {
-    let factor = if target.driver == Driver::Etcd { 1 } else { SCATTER };
     let workload = Workload { batch: BATCH as usize, ..Workload::plain("put")? };
     let writers = target.callers(&workload, WRITERS).await?.into_iter().enumerate().map(|(number, mut caller)| {
         let range = range.clone();
@@ -193,7 +191,7 @@ async fn fill(target: &Target, range: std::ops::Range<u64>, keys: u64) -> Result
             let mut longest = Duration::ZERO;
             let mut failures = Vec::new();
             for first in (range.start + number as u64 * BATCH..range.end).step_by(WRITERS * BATCH as usize) {
-                let scatter = |number| (u128::from(number) * factor % u128::from(keys)) as u64;
+                let scatter = |number| (u128::from(number) * SCATTER % u128::from(keys)) as u64;
                 let batch: Vec<u64> = (first..range.end.min(first + BATCH)).map(scatter).collect();
                 let started = Instant::now();
                 // A failed attempt counts as a stall.
