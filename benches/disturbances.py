@@ -258,7 +258,10 @@ def measure_bulk_work(cluster: Kvorum) -> None:
 
     scan = partial(cluster.kvctl, "-k", "bulk", "scan")
     load = partial(cluster.kvctl, "-k", "bulk", "import", str(rows))
+    # The control shows what the scheduler alone adds when every core is busy.
+    spin = partial(subprocess.run, ["timeout", "1", "sha256sum", "/dev/zero"], check=False)
     jobs: list[tuple[str, Callable[[], object], int]] = [
+        ("a busy loop for each core", spin, len(os.sched_getaffinity(0))),
         ("8 scans", scan, 8),
         ("backup", back_up, 1),
         ("import", load, 1),
